@@ -362,11 +362,11 @@ static __always_inline bool may_be_outdated(const struct packet *packet, const s
 }
 
 /*
- * Return true if a UDP flow's SNAT address has moved away before the flow was replicated. The new holder drops the
- * node's replies while the client's datagrams keep arriving here, so they have to open a new flow.
+ * Return true if a packet has to open a new flow, because the SNAT address of its old one is held elsewhere. That
+ * holder would drop the replies of a UDP flow that was not replicated, and the SYN/ACK of a new connection.
  */
 static __always_inline bool is_outdated(const struct packet *packet, const struct flow_match *match, __u8 number) {
-    return may_be_outdated(packet, match) && opens_flow(packet) &&
+    return (may_be_outdated(packet, match) || match->word & ENDED) && opens_flow(packet) &&
            !may_open(floating_of(NULL, match->source), bpf_ktime_get_ns());
 }
 #else

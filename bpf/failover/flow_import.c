@@ -56,20 +56,15 @@ long describe_import(struct import *import) {
                                            : SERVES_IPV6 && HAS_SOURCE6 && describe_copy(import, 6);
 }
 
-/* Return true if two return paths have the same node, protocol and ports. */
-static __always_inline bool has_same_port(const struct return_path *path, const struct return_path *copy) {
-    return is_return_path(path, copy->node, copy->node_port, copy->source_port, copy->protocol);
-}
-
 /*
- * Return true if an entry holds the same connection as a copy. Versions before 0.6.0 do not send the ISN. A flow that
- * no node has answered has none either, but it is a new attempt from the same port.
+ * Return true if an entry holds the same connection as a copy. Versions before 0.6.0 do not send the ISN. A TCP flow
+ * that no node has answered has none either, but it is a new attempt from the same port.
  */
 static __always_inline bool is_same_connection(const struct return_path *path, __u64 word,
                                                const struct return_path *copy) {
-    return (word & (USED | LOCKED | ANSWERED)) == (USED | ANSWERED) && has_same_port(path, copy) &&
+    return (word & (USED | LOCKED)) == USED && has_same_port(path, copy) &&
            is_for_client(path, &copy->client, copy->client_port, copy->listener) &&
-           (path->isn == copy->isn || !path->isn || !copy->isn);
+           (copy->protocol == IPPROTO_UDP || (word & ANSWERED && (path->isn == copy->isn || !path->isn || !copy->isn)));
 }
 
 /*
@@ -132,6 +127,8 @@ long refresh_if_known(struct import *import) {
         change_flags(&path->word, word, UNPROVEN, CLAIMED);
         import_numbers(import);
     }
+    if (copy->protocol == IPPROTO_UDP && lifetime_of(copy) > lifetime_of(path))
+        path->isn = copy->isn;
     update_word(&path->word, word, ESTABLISHED, timestamp, 0);
     update_flow_word(&match.entry->word, match.word, ESTABLISHED | EXPORTED, timestamp - JIFFIES_PER_S, 0);
     return true;
@@ -225,11 +222,18 @@ static __always_inline bool may_replace(const struct return_path *path, __u64 wo
     const struct return_path *copy = &import->copy.path;
     __u64 rank = rank_of_path(path, copy, word, import->copy.now);
 
+    if (path->protocol == IPPROTO_UDP && is_in_own_share(path->source_port) && word & (USED | ENDED)) {
+        bool is_kept = is_reserved(path, word, import->copy.now);
+
+        if (is_kept && !has_same_port(path, copy))
+            return false; /* No other load balancer keeps this port reserved. */
+        /* Nobody else can have given this port to a client since. */
+        if ((is_kept || word & USED) && has_same_port(path, copy) && is_served_here(copy->listener, FLOW_SOURCE(copy)))
+            return is_for_client(path, &copy->client, copy->client_port, copy->listener);
+    }
     if (!(word & USED))
         return true;
     if (is_served_here(path->listener, FLOW_SOURCE(path))) {
-        if (path->protocol == IPPROTO_UDP && is_in_own_share(path->source_port) && has_same_port(path, copy))
-            return rank == RANK(SAME_FLOW); /* Nobody else can have given this port to a client since. */
         if (word & ENDED)
             return true;
         if (!(word & ANSWERED)) /* The node does not answer, because it has the other connection at this port. */
@@ -322,8 +326,7 @@ long import_report(struct import *import) {
     if (copy->protocol == IPPROTO_TCP) {
         if (needs_proof(path, word))
             store_client_numbers(path, word, import->progress.numbers, false);
-    } else if (is_served_here(path->listener, FLOW_SOURCE(path)) &&
-               !is_expired(word, IPPROTO_UDP, path->listener, import->copy.now)) {
+    } else if (is_served_here(path->listener, FLOW_SOURCE(path)) && !CALL(has_expired, path)) {
         update_word(&path->word, word, 0, import->copy.now, JIFFIES_PER_S);
         confirm_if_due(path, word);
     }

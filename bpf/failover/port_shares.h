@@ -4,20 +4,22 @@
  * for, so two usable entries must never give one SNAT port to different clients, however much replication has lost:
  *
  * 1. At a floating address, each load balancer opens UDP flows only from its own share of the ports. So its entry for
- *    such a port is always the latest one.
- * 2. An entry for any other port is a copy, and forwards nothing once it has expired. Its idle time comes from the
- *    holder (udp_flows.c), so it expires no later than the original.
- * 3. The port of a flow that may have copies stays reserved until they have expired, even if ports are scarce or the
- *    flow has been killed.
+ *    such a port is always the latest one. Any other entry is a copy.
+ * 2. A flow gets a lifetime before it is exported (udp_flows.c). A copy forwards nothing once it has been idle for that
+ *    long. Both times come from the holder, so a copy does not outlive its original, even if timeouts are changed.
+ * 3. A port stays reserved until all copies of its flow have expired, even if ports are scarce or the flow was killed.
+ * 4. A flow may go on at another holder while its confirmations are lost. So if an address changes hands during a gap
+ *    in the replication, the flows that were open when the gap began count as active again (flow_sync.c).
  *
- * A load balancer that has rebooted and never received the flows again does not know which of its ports are in use. So
- * ports are chosen by a hash instead of being preserved, and those to which a node still sends are avoided.
+ * A load balancer that has lost its tables and never received the flows again does not know which of its ports are in
+ * use. So ports are chosen by a hash instead of being preserved, and those to which a node still sends are avoided.
  */
 #pragma once
 #include "flows/flow_timeout.h"
 
-#define STREAM_DELAY_MAX TICKS(10) /* A copy looks younger than its original by the time that it spent in transit. */
-#define CONFIRMATIONS 8            /* An active flow is exported this many times within its idle timeout. */
+/* This allows for a confirmation's time in transit, and for the gaps that are too short for rule 4. */
+#define STREAM_DELAY_MAX TICKS(10)
+#define CONFIRMATIONS 8 /* An active flow is exported this many times within its lifetime. */
 
 /* Return true if a listener's flows are limited to this load balancer's share. A single one has all ports. */
 static __always_inline bool uses_port_share(const struct listener *listener) {
@@ -33,36 +35,51 @@ static __always_inline __be16 port_in_own_share(__u32 random) {
     return bpf_htons(GLOBALS->cluster.udp_ports.first + ((__u64)random * GLOBALS->cluster.udp_ports.count >> 32));
 }
 
-static __always_inline __u32 established_udp_timeout(const struct listener *listener) {
-    return own_or_default(listener->idle_timeout, TIMEOUT_ANSWERED);
+/* Return the lifetime of a UDP flow in jiffies, or 0 if it has none. Its return path has it in `isn`, in seconds. */
+static __always_inline __u32 lifetime_of(const struct return_path *path) {
+    return bpf_ntohl(path->isn) * JIFFIES_PER_S;
 }
 
-/* Return true for an entry of `returns` that rule 2 applies to. Older versions confirm their flows too rarely. */
-static __always_inline bool is_udp_copy(const struct return_path *path) {
-    return uses_port_share(listener_at(path->listener)) && !is_in_own_share(path->source_port) &&
-           !GLOBALS->cluster.has_older_versions;
+/* Return the lifetime that a flow's next confirmation gives it. A short one keeps retried questions cheap. */
+static __always_inline __u32 next_lifetime(const struct return_path *path, __u64 word) {
+    return own_or_default(listener_at(path->listener)->idle_timeout,
+                          word & ANSWERED ? TIMEOUT_ANSWERED : TIMEOUT_UNANSWERED);
+}
+
+/*
+ * Return true for a UDP entry of `returns` that rule 2 applies to. That includes one whose port was in another share
+ * after its last packet. Older versions confirm their flows too rarely for the rule.
+ */
+static __always_inline bool is_udp_copy(const struct return_path *path, __u64 word, __u32 now) {
+    const struct cluster *cluster = &GLOBALS->cluster;
+
+    if (!listener_at(path->listener)->floating || cluster->has_older_versions)
+        return false;
+    return (cluster->udp_ports.count && !is_in_own_share(path->source_port)) ||
+           (cluster->share_changed && word_age(word, now) > now - cluster->share_changed);
+}
+
+/* Return true if a UDP flow has been idle for its whole lifetime. Without one, 0 - 1 is too long for that. */
+static __always_inline bool is_past_lifetime(const struct return_path *path, __u64 word, __u32 now) {
+    return word_age(word, now) > lifetime_of(path) - 1;
 }
 
 /* Return true if a flow's packet is the first in a new period. The port keeps the flows' periods out of step. */
 static __always_inline bool is_confirmation_due(const struct return_path *path, __u64 word, __u32 now) {
-    __u32 period = established_udp_timeout(listener_at(path->listener)) / CONFIRMATIONS;
+    __u32 lifetime = next_lifetime(path, word), age = word_age(word, now);
 
-    return word_age(word, now) >= JIFFIES_PER_S && (now + path->source_port) % period < word_age(word, now);
+    return age >= JIFFIES_PER_S &&
+           (lifetime_of(path) < lifetime || (now + path->source_port) % (lifetime / CONFIRMATIONS) < age);
 }
 
-/*
- * Return the eviction class of a UDP entry of `returns` whose port is reserved. FREE means that it has no reservation,
- * so that the usual rules apply. The entry may be in use, be killed, or only mark a port to which a node still sends.
- */
-static __always_inline enum eviction_class reservation_of(const struct return_path *path, __u64 word, bool same_port,
-                                                          __u32 now) {
-    const struct listener *listener = listener_at(path->listener);
-    __u32 reserved = established_udp_timeout(listener) + STREAM_DELAY_MAX;
+/* Return how long after its last known packet a UDP flow's port is reserved. The holder may have seen later ones. */
+static __always_inline __u32 reservation_of(const struct return_path *path) {
+    __u32 lifetime = lifetime_of(path);
 
-    if (!is_in_own_share(path->source_port) || (!listener->floating && path->listener != NO_LISTENER))
-        return FREE;
-    if (word_age(word, now) < reserved)
-        return word & ESTABLISHED ? NOT_EVICTABLE : same_port && !(word & USED) ? IDLE_ESTABLISHED : FREE;
-    /* The flow may have gone on at the former holder, whose confirmations were lost. */
-    return word & ESTABLISHED && now - (__u32)GLOBALS->address_arrived < reserved ? RECENTLY_EXPIRED : FREE;
+    return lifetime + lifetime / CONFIRMATIONS + STREAM_DELAY_MAX;
+}
+
+/* Return true if rule 3 applies to a UDP entry of `returns` that is in use or killed. */
+static __always_inline bool is_reserved(const struct return_path *path, __u64 word, __u32 now) {
+    return path->isn && word_age(word, now) < reservation_of(path);
 }

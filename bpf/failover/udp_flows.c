@@ -11,11 +11,16 @@
 
 /* Establish and export a flow if its latest datagram calls for that. `before` is the state word that it has found. */
 static __always_inline void confirm_if_due(struct return_path *path, __u64 before) {
-    __u32 now = bpf_jiffies64();
+    __u64 word = read_word(&path->word);
+    __u32 now = bpf_jiffies64(), lifetime = next_lifetime(path, before);
+    bool is_due = before & ESTABLISHED ? is_confirmation_due(path, before, now)
+                                       : word & ESTABLISHED || word_age(before, now) >= JIFFIES_PER_S;
 
-    if (before & ESTABLISHED ? !is_confirmation_due(path, before, now) : word_age(before, now) < JIFFIES_PER_S)
+    if (!is_due || !same_version(before, word))
         return;
-    update_word(&path->word, before, ESTABLISHED, now, 0);
+    if (lifetime > lifetime_of(path)) /* It never shrinks, because some copy may have the longer one. */
+        path->isn = bpf_htonl(lifetime / JIFFIES_PER_S);
+    update_word(&path->word, word, ESTABLISHED, now, 0);
     update_flow(path, ESTABLISHED | EXPORT_DUE | now, WORD_TIMESTAMP, false);
 }
 
@@ -34,14 +39,15 @@ long note_client_datagram(struct client_packet *packet) {
         confirm_if_due(path, packet->word);
         return 0;
     }
-    if (is_udp_copy(path)) /* The holder has not seen this datagram, so it must not keep the copy alive. */
+    /* The holder has not seen this datagram, so it must not keep a copy alive. */
+    if (is_udp_copy(path, packet->word, bpf_jiffies64()))
         set_timestamp(&path->word, packet->word);
     if (WITH_ROUTED)
         update_flow(path, EXPORT_DUE, 0, false);
     return 0;
 }
 
-/* Mark the port of a node's datagram that has no flow, as if its flow had just been killed (kill.c). */
+/* Mark the port of a node's datagram that has no usable flow, as if its flow had just been killed (kill.c). */
 long mark_port_in_use(struct packet_meta *meta) {
     if (!meta || !is_for_own_share(&meta->destination, meta->destination_port))
         return 0;
@@ -58,8 +64,9 @@ long mark_port_in_use(struct packet_meta *meta) {
         return 0;
 
     __u64 word = read_word(&path->word);
+    bool is_marked = !(word & USED) && has_same_port(path, &mark) && !path->isn;
 
-    if (rank_of_path(path, &mark, word, now) < RANK(REUSABLE) || !lock_entry(&path->word, word))
+    if (!(is_marked || rank_of_path(path, &mark, word, now) >= RANK(REUSABLE)) || !lock_entry(&path->word, word))
         return 0;
     __builtin_memcpy(path, &mark, __builtin_offsetof(struct return_path, word));
     unlock_entry(&path->word, make_word(now, 0, ENDED));
@@ -74,15 +81,14 @@ enum verdict check_node_datagram(struct packet_meta *meta) {
         return UNDECIDED;
 
     bool is_tracked = !DRY_RUN && !is_error_packet(meta);
+    bool has_flow = find_reply_flow(&meta->source, meta->source_port, &meta->destination, meta->destination_port,
+                                    IPPROTO_UDP, meta->version, &reply);
 
-    if (!find_reply_flow(&meta->source, meta->source_port, &meta->destination, meta->destination_port, IPPROTO_UDP,
-                         meta->version, &reply)) {
+    if (!has_flow || is_expired_copy(reply.path, reply.word, bpf_jiffies64())) {
         if (is_tracked)
             CALL(mark_port_in_use, meta);
-        return UNDECIDED;
+        return has_flow ? COPY_EXPIRED : UNDECIDED;
     }
-    if (is_udp_copy(reply.path) && is_expired(reply.word, IPPROTO_UDP, reply.listener, bpf_jiffies64()))
-        return COPY_EXPIRED;
     if (is_tracked && reply.word & ANSWERED && listener_at(reply.listener)->floating)
         confirm_if_due(reply.path, reply.word);
     return UNDECIDED;

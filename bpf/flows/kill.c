@@ -93,7 +93,7 @@ long kill_flow(struct kill_request *request) {
         if (lock_entry(&path->word, word)) {
             log_killed(path, word, request->ending);
             kill_entry(path, killed);
-            unlock_entry(&path->word, killed | (word & ESTABLISHED)); /* port_shares.h needs the flag. */
+            unlock_entry(&path->word, killed | (word & ESTABLISHED)); /* renew_flow() needs the flag. */
             return true;
         }
     }

@@ -49,6 +49,18 @@ static __always_inline void expect_synack(const struct packet *packet, const str
         *tcp_state = (struct sequences){end_of_segment(packet, tcp), bpf_ntohl(tcp->seq) + 1};
 }
 
+/*
+ * Store the numbers of a node's segment that ends at `end`. In the routed build, a retransmission does not move `next`
+ * back. The client's segments may pass another load balancer there, so only `next` shows that the following one fits.
+ */
+static __always_inline void store_node_numbers(struct sequences *tcp_state, const struct tcphdr *tcp, __u32 end) {
+    __u32 behind = tcp_state->next - end;
+
+    if (WITH_ROUTED)
+        end += behind * (is_less(behind, FIN_WINDOW) & !tcp->syn);
+    *tcp_state = (struct sequences){bpf_ntohl(tcp->ack_seq), end};
+}
+
 #define EXPORTED_BYTES (1 << 21) /* A flow is exported again whenever its client has sent this much more. */
 
 /* Return true if a node's segment has one of the two numbers that are expected, and no export is due. */

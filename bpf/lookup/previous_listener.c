@@ -80,14 +80,22 @@ static __always_inline __u16 dsr_connection_listener(const struct directory *dir
 /* This says whether a listener has an entry for a flow, and whether that entry has expired. */
 enum flow_entry { NO_ENTRY, EXPIRED_ENTRY, LIVE_ENTRY };
 
-/* Return what kind of entry an l4 listener has for this client and port. */
-static __always_inline enum flow_entry entry_at_listener(const struct directory *directory, const union address *client,
-                                                         __be16 client_port, __u32 protocol, __u16 number) {
+/* These are the arguments of entry_at_listener(). */
+struct entry_search {
+    union address client;
+    __be16 client_port;
+    __u16 listener;
+    __u32 protocol;
+};
+
+/* Return what kind of entry an l4 listener has for a client and port, as an enum flow_entry. */
+long entry_at_listener(struct entry_search *search) {
     struct flow_match match;
 
-    if (directory->listeners[number & (LISTENERS - 1)].mode != L4 || !find_flow(client, client_port, number, &match))
+    if (!search || listener_at(search->listener)->mode != L4 ||
+        !find_flow(&search->client, search->client_port, search->listener, &match))
         return NO_ENTRY;
-    return is_expired(match.word, protocol, number, bpf_jiffies64()) ? EXPIRED_ENTRY : LIVE_ENTRY;
+    return is_expired(match.word, search->protocol, search->listener, bpf_jiffies64()) ? EXPIRED_ENTRY : LIVE_ENTRY;
 }
 
 /*
@@ -104,12 +112,14 @@ static __always_inline __u16 current_or_previous(const struct directory *directo
         (!previous_is_dsr || directory->listeners[current].mode == L4))
         return current;
 
-    enum flow_entry at_current = entry_at_listener(directory, client, client_port, protocol, current);
+    struct entry_search search = {*client, client_port, current, protocol};
+    enum flow_entry at_current = CALL(entry_at_listener, &search);
 
     if (at_current == LIVE_ENTRY)
         return current;
+    search = (struct entry_search){*client, client_port, previous, protocol};
 
-    enum flow_entry at_previous = entry_at_listener(directory, client, client_port, protocol, previous);
+    enum flow_entry at_previous = CALL(entry_at_listener, &search);
 
     if (at_previous == LIVE_ENTRY)
         return previous;

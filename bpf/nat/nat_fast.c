@@ -86,8 +86,10 @@ static __always_inline bool insert_fast(const struct new_flow *new_flow, struct 
     __u32 now = new_flow->now;
 
     if (!is_vacant(flow, flow_word, now) || may_still_deliver(flow_word, now) ||
-        (word & (USED | WITH_FLOATING * ENDED) &&
-         (!may_leave_stale_entry(path, word, now) || rank_of_path(path, &new_flow->path, word, now) < RANK(REUSABLE))))
+        (word & USED && (!may_leave_stale_entry(path, word, now) ||
+                         rank_of_used_path(path, &new_flow->path, word, now) < RANK(REUSABLE))))
+        return false;
+    if (WITH_FLOATING && (word & (USED | ENDED)) == ENDED) /* A killed flow may keep its port (port_shares.h). */
         return false;
     if (!lock_entry(&path->word, word))
         return false;

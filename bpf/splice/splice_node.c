@@ -162,6 +162,16 @@ static __always_inline enum step sort_while_owing(const struct packet_meta *meta
     return take_node_turn(opening, REPLAY_HELLO);
 }
 
+/*
+ * Return true if a node's answer to gale's SYN acknowledges the client's first bytes. Another load balancer has then
+ * sent them, and its message was lost. Replacing that connection would repeat the request.
+ */
+static __always_inline bool has_got_first_bytes(const struct packet_meta *meta, const struct splice_work *work,
+                                                const struct hello *hello) {
+    return WITH_FLOATING && listener_at(work->owner)->floating && !(meta->tcp_flags & TCP_SYN) &&
+           work->segment.ack - hello->first - 1 < RESET_WINDOW;
+}
+
 /* Decide about a node's packet after find_node_opening(). */
 enum step sort_opening_reply(struct packet_meta *meta) {
     struct splice_work *work = current_work();
@@ -191,6 +201,8 @@ enum step sort_opening_reply(struct packet_meta *meta) {
         return work->segment.ack == start ? RETRY_ELSEWHERE : decided(SPLICE_AWAITED);
     if (meta->tcp_flags & TCP_SYN && work->segment.ack == start)
         return JOIN_NODE;
+    if (has_got_first_bytes(meta, work, hello))
+        return RESET_CLIENT;
     return take_node_turn(&hello->opening, RESEND_SYN);
 }
 

@@ -310,8 +310,12 @@ class Balancer:
 
     def idle(self, seconds: float) -> None:
         """Age all flows, as if nothing had been sent for this long."""
+        ticks = round(seconds * jiffies.per_second())
         for table in (self.flows, self.returns):
-            table.age(round(seconds * jiffies.per_second()))
+            table.age(ticks)
+        cluster = self.table("globals").field("cluster").cast("I")
+        if cluster[1]:  # This is the time at which its share of the UDP ports has changed.
+            cluster[1] = cluster[1] - ticks & STAMP
 
     def set_flag(self, flag: str) -> None:
         """Set a state flag on all flows, in both tables."""

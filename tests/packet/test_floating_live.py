@@ -5,7 +5,7 @@ import select
 import socket
 import struct
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -517,6 +517,21 @@ def test_generic_xdp_is_used_if_the_driver_has_no_native_xdp(net: Network) -> No
     net.bridge("bridge0", "public", (PUBLIC, PUBLIC6))
     net.offload(net.client, "tso", "off", "gso", "off")
     works(net, replace(FIRST, public_interface="bridge0"), {"bridge0": "generic", "private": "tc"})
+
+
+def test_a_larger_table_keeps_the_numbers_of_its_flows(bpf: None) -> None:
+    with switched() as pair, ExitStack() as stack:
+        dataplane = stack.enter_context(closing(started(pair.first, FIRST)))
+        dataplane.serve_address(0, FOR_EVER_MS)
+        settled(pair, pair.first)
+        ((client, node),) = connections(pair, stack, 1)
+        assert_alive(client, node)
+        dataplane.close()
+        dataplane = stack.enter_context(closing(started(pair.first, replace(FIRST, flows=2 * FIRST.flows))))
+        dataplane.serve_address(0, FOR_EVER_MS)
+        node.sendall(b"hello")
+        assert client.recv(9) == b"hello"
+        assert not dataplane.verdicts().get("client_probed")
 
 
 def test_no_step_of_a_start_lets_the_kernel_refuse_a_client(net: Network) -> None:

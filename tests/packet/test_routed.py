@@ -142,6 +142,28 @@ def test_a_client_proves_its_flow_through_another_load_balancer(
     assert second.private(reply).verdict == "returned"
 
 
+def test_a_retransmission_does_not_make_the_next_reply_wait_for_a_report(pair: tuple[Routed, Routed]) -> None:
+    """The client's segments pass another load balancer, so the holder sees only the node's."""
+    first, _ = pair
+    establish(first, TCP4, source(0, TCP4))
+    for seq, ack in ((10, 2), (14, 2), (10, 2), (18, 500)):
+        first.idle(2)
+        reply = TCP4.from_node(to=source(0, TCP4), seq=seq, ack=ack, payload=b"data")
+        assert first.private(reply).verdict == "returned"
+
+
+def test_a_syn_over_an_ended_copy_opens_a_flow_with_the_own_source(pair: tuple[Routed, Routed]) -> None:
+    first, second = pair
+    establish(first, TCP4, source(0, TCP4))
+    for _ in range(2):
+        for part in first.sharing.changes():
+            second.sharing.adopt(part)
+        first.public(TCP4.from_client("R", seq=2))
+    second.public(TCP4.from_client("S", seq=1 << 20)).must_be(
+        "opened", TCP4.to_node("S", source=source(1, TCP4), seq=1 << 20)
+    )
+
+
 def test_datagrams_through_another_load_balancer_keep_a_flow_alive(pair: tuple[Routed, Routed]) -> None:
     first, second = pair
     establish(first, UDP4, source(0, UDP4))

@@ -286,6 +286,22 @@ def test_the_new_holder_does_not_open_a_connection_that_a_node_has_accepted_a_se
         client.recv(1)
 
 
+def test_a_request_is_not_repeated_if_the_message_and_the_nodes_acknowledgement_are_lost(
+    held: tuple[Pair, BpfDataplane, BpfDataplane], stack: ExitStack
+) -> None:
+    pair, first, second = held
+    listening = stack.enter_context(pair.first.listen(WEB_ON_NODES, address="0.0.0.0"))
+    with firewall(pair.first.node, f"tcp sport {WEB_ON_NODES} tcp flags & syn == 0 drop", "output"):
+        client = stack.enter_context(pair.first.connect(NAMED_PORT, address=FLOATING))
+        client.sendall(HELLO)
+        assert receive(stack.enter_context(listening.accept()[0]), len(HELLO)) == HELLO
+        moves(pair, first, second)
+    eventually(lambda: is_readable(client) or is_readable(listening))
+    assert not is_readable(listening), "the node has got the request again"
+    with pytest.raises(ConnectionResetError):
+        client.recv(1)
+
+
 LOST_SYNACK = f"ip saddr {OTHER_NODE} tcp sport {WEB_ON_NODES} drop", "output"
 LOST_REQUEST = f"ip daddr {OTHER_NODE} tcp dport {WEB_ON_NODES} tcp flags & syn == 0 drop", "input"
 

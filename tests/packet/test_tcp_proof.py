@@ -94,6 +94,16 @@ def test_a_new_flow_ignores_the_handshake_of_another_client(floating_pair: Pair)
     assert_withheld(foreign.node_sends(holder))
 
 
+def test_a_syn_with_the_numbers_of_a_challenge_ack_gets_no_data(floating_pair: Pair) -> None:
+    """The node answers a SYN from the port of a lost connection with that connection's numbers."""
+    holder, _ = floating_pair
+    foreign = Connection(up=77_000_000)
+    foreign.later(-1, 0).client_sends(holder, "S")
+    assert_withheld(foreign.node_sends(holder))
+    foreign.client_sends(holder)
+    assert_withheld(foreign.node_sends(holder))
+
+
 def test_a_former_client_gains_nothing_by_repeating_the_numbers_of_its_probes(floating_pair: Pair) -> None:
     foreign, holder = inherited(floating_pair).later(1 << 28, 65_537), floating_pair[1]
     for _ in range(3):

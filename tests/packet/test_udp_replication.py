@@ -1,15 +1,17 @@
 """Test which UDP flows are replicated, and that no SNAT port leads to two clients when replication fails."""
 
 import asyncio
+import random
 
 import pytest
 from scapy.layers.inet import UDP
 from scapy.layers.l2 import Ether
 
 from gale.core.floating.port_shares import udp_port_share
+from gale.linux.bpf.test_run import run_program
 from gale.types import FlowChoice
-from tests.packet.floating import SOURCE, SyncingBalancer, adopt, flow_admin, move
-from tests.packet.packets import CLIENT, NODE_B, SPORT, FrameBuilder
+from tests.packet.floating import SOURCE, TCP4, SyncingBalancer, adopt, flow_admin, move
+from tests.packet.packets import CLIENT, NODE_B, SPORT, VIP, FrameBuilder
 
 Pair = tuple[SyncingBalancer, SyncingBalancer]
 UDP4 = FrameBuilder(4, "udp")
@@ -22,6 +24,14 @@ def pair(floating_pair: Pair) -> Pair:
     for balancer, share in zip(floating_pair, SHARES, strict=True):
         balancer.sharing.set_cluster(share, False)
     return floating_pair
+
+
+ONE_PORT = range(2_000, 2_001)
+
+
+def kill_all(balancer: SyncingBalancer) -> int:
+    with flow_admin(balancer) as admin:
+        return asyncio.run(admin.kill(FlowChoice()))
 
 
 def send(balancer: SyncingBalancer, client: str = CLIENT, port: int = SPORT) -> int | str:
@@ -100,17 +110,16 @@ def test_a_crowded_load_balancer_stays_within_its_share(pair: Pair) -> None:
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_a_port_is_reused_only_after_every_copy_has_expired(pair: Pair, is_killed: bool) -> None:
     first, second = pair
-    first.sharing.set_cluster(range(2_000, 2_001), False)
+    first.sharing.set_cluster(ONE_PORT, False)
     port = subscribe(pair)
     wait(pair, 100)
     assert adopt(second, first.exported(everything=True)) == [0], "this must not make the copy younger"
     if is_killed:
-        with flow_admin(first) as admin:
-            assert asyncio.run(admin.kill(FlowChoice())) == 1
+        assert kill_all(first) == 1
     wait(pair, 81)
     assert send(first, OTHER) == "no_port"
     assert reply(second, port) == "copy_expired"
-    wait(pair, 110)
+    wait(pair, 140)
     assert send(first, OTHER) == port
     move(first, second)
     assert reply(second, port) == "copy_expired"
@@ -129,7 +138,7 @@ def test_datagrams_that_bypass_the_holder_do_not_keep_a_copy_alive(pair: Pair) -
 
 def test_a_late_copy_does_not_take_a_port_of_the_holders_own_share(pair: Pair) -> None:
     first, second = pair
-    first.sharing.set_cluster(range(2_000, 2_001), False)
+    first.sharing.set_cluster(ONE_PORT, False)
     port = subscribe(pair)
     second.hold()
     first.forget_flows()
@@ -153,3 +162,124 @@ def test_the_load_balancer_that_opened_a_flow_serves_it_after_any_pause(pair: Pa
     port = subscribe(pair)
     wait(pair, 600)
     assert reply(pair[0], port) == CLIENT
+
+
+def test_a_copy_stays_expired_when_its_port_joins_the_own_share(pair: Pair) -> None:
+    first, second = pair
+    port = subscribe(pair)
+    wait(pair, 600)
+    second.sharing.set_cluster(range(0), False)
+    move(first, second)
+    assert reply(second, port) == "copy_expired"
+
+
+def test_a_copy_stays_expired_when_the_timeout_is_raised(pair: Pair) -> None:
+    first, second = pair
+    port = subscribe(pair)
+    wait(pair, 600)
+    second.set_idle_timeout(3_600)
+    move(first, second)
+    assert second.exported(everything=True) == []
+    assert reply(second, port) == "copy_expired"
+    assert send(second) != port
+
+
+def test_a_retried_question_reserves_its_port_only_briefly(pair: Pair) -> None:
+    first, second = pair
+    first.sharing.set_cluster(ONE_PORT, False)
+    port = send(first)
+    first.idle(2)
+    send(first)
+    assert reply(first, port) == CLIENT
+    assert adopt(second, first.exported()) == [0]
+    wait(pair, 31)
+    assert (send(first, OTHER), reply(second, port)) == ("no_port", "copy_expired")
+    wait(pair, 14)
+    assert send(first, OTHER) == port
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_client_that_opens_its_flow_again_does_not_end_the_reservation(pair: Pair, is_killed: bool) -> None:
+    first, _ = pair
+    first.sharing.set_cluster(ONE_PORT, False)
+    subscribe(pair)
+    assert not is_killed or kill_all(first) == 1
+    wait(pair, 1 if is_killed else 181)
+    send(first)
+    wait(pair, 4)
+    assert send(first, OTHER) == "no_port"
+
+
+def test_a_colliding_copy_does_not_end_a_reservation(pair: Pair) -> None:
+    """The second load balancer lacks the flow, and gives its entry to a connection from another port."""
+    first, second = pair
+    first.sharing.set_cluster(ONE_PORT, False)
+    port = subscribe(pair)
+    (reserved,) = first.returns.indexes()
+    move(first, second)
+    syn = bytes(TCP4.from_client("S"))
+    for client_port in range(1_024, 65_536):
+        second.forget_flows()
+        run_program(second.program.public_fd, syn[:34] + client_port.to_bytes(2) + syn[36:])
+        if second.returns.words[reserved]:
+            break
+    second.set_flag("established")
+    assert adopt(first, second.exported()) == [1]
+    move(second, first)
+    assert (send(first, OTHER), reply(first, port)) == ("no_port", CLIENT)
+
+
+def test_a_flow_that_has_gone_on_unnoticed_keeps_its_port(pair: Pair) -> None:
+    first, second = pair
+    first.sharing.set_cluster(ONE_PORT, False)
+    port = subscribe(pair)
+    move(first, second)
+    for _ in range(5):
+        wait(pair, 100)
+        assert reply(second, port) == CLIENT
+    assert first.sharing.renew_udp_flows([VIP], 200) == 0, "it had expired before such a short gap"
+    assert first.sharing.renew_udp_flows([VIP], 500) == 1
+    move(second, first)
+    assert (send(first, OTHER), send(first)) == ("no_port", port)
+
+
+@pytest.mark.thorough("it takes some thousand frames")
+@pytest.mark.parametrize("seed", range(4))
+def test_no_history_of_losses_and_moves_delivers_to_another_client(pair: Pair, seed: int) -> None:
+    """Each load balancer has two ports. The node answers whoever has last sent from a port, as a real one would."""
+    rng, holder, standby = random.Random(seed), *pair
+    shares = {holder: range(2_000, 2_002), standby: range(3_000, 3_002)}
+    for balancer, share in shares.items():
+        balancer.sharing.set_cluster(share, False)
+    peers, gap_s, is_cut, verdicts = {}, 0.0, False, set()
+    for step in range(500):
+        match rng.choice(("send", "send", "send", "wait", "wait", "move", "cut", "kill", "timeout")):
+            case "send":
+                if isinstance(port := send(holder, client := f"198.18.0.{rng.randrange(4)}"), int):
+                    peers[port] = client
+            case "wait":
+                wait(pair, seconds := rng.choice((1.1, 1.1, 4, 20, 50, 170, 400)))
+                gap_s += seconds * is_cut
+            case "move":
+                standby.sharing.renew_udp_flows([VIP], gap_s) if gap_s > 5 else None
+                move(holder, standby)
+                holder, standby, gap_s = standby, holder, 0
+            case "cut":
+                if not (is_cut := not is_cut):
+                    adopt(standby, holder.exported(everything=True))
+                    gap_s = 0
+            case "kill" if rng.random() < 0.3:
+                kill_all(holder)
+            case "timeout" if rng.random() < 0.3:
+                timeout_s = rng.choice((0, 20, 600))
+                for balancer in pair:
+                    balancer.set_idle_timeout(timeout_s)
+        for port, client in peers.items():
+            if rng.random() < 0.3:
+                verdicts.add(result := reply(holder, port))
+                assert result == client or not result.startswith("198."), step
+        changes = holder.exported()
+        if not is_cut:
+            adopt(standby, changes)
+    assert "copy_expired" in verdicts
+    assert verdicts & set(peers.values())

@@ -102,6 +102,7 @@ class MemorySharing:
         self.adopted: set[int] = set()
         self.most = 1_000_000
         self.known = frozenset(self.LISTENERS.values())
+        self.renewals: list[tuple[set[str], float]] = []
         self._unsent: set[int] = set()
         self._received_s: dict[int, float] = {}
 
@@ -123,6 +124,10 @@ class MemorySharing:
 
     def set_cluster(self, udp_ports: range, has_older_versions: bool) -> None:
         self.cluster = udp_ports, has_older_versions
+
+    def renew_udp_flows(self, addresses: Collection[str], gap_s: float) -> int:
+        self.renewals.append((set(addresses), gap_s))
+        return 0
 
     def destinations(self) -> frozenset[tuple[str, int, str]]:
         return self.known

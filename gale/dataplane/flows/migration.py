@@ -11,6 +11,7 @@ from typing import Any
 
 from gale.dataplane.address import is_ipv6
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, WORD, flags, flags_of, generation_of
+from gale.dataplane.flows.sequences import SequenceCopier
 from gale.dataplane.flows.splices import SpliceCopier
 from gale.dataplane.flows.table import is_port_reusable
 from gale.dataplane.programs.builds import REHASH_ENTRIES, REHASH_FLAG
@@ -124,13 +125,14 @@ class TableMigration:
         changes: FingerprintChanges | None = None,
         idle_timeouts_s: Mapping[int, int] | None = None,
         splices: SpliceCopier | None = None,
+        sequences: SequenceCopier | None = None,
     ) -> None:
         """`program` is the new packet path. `changes` is None if it has the same secrets as the old one.
 
         `idle_timeouts_s` has the `idle_timeout` of each listener that has one. `splices` is needed for `returns`, if
-        the old table may have spliced flows.
+        the old table may have spliced flows, and `sequences` if it may have flows of floating addresses.
         """
-        self._splices = splices
+        self._splices, self._sequences = splices, sequences
         self._idle_timeouts_s = idle_timeouts_s or {}
         self._old, self._new = old.mapped(), new.mapped()
         self._new_words = self._new.column("word")
@@ -178,6 +180,8 @@ class TableMigration:
                     self.broken.add(_key(entry))
         if self._splices:
             self._splices.catch_up(self._copied)
+        if self._sequences:
+            self._sequences.catch_up(self._copied)
         self.broken -= copied
         lost |= not_copied
         lost -= copied  # A client's port may have an older return path besides the current one.

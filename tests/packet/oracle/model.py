@@ -352,7 +352,7 @@ class Model:
         return opens or (flow.ended_s is not None and got[0] in ("to_holder", "not_held", "ttl_expired"))
 
     def _has_lost_source(self, flow: Flow) -> bool:
-        """Return whether a UDP flow has to open again, because routers still send it here while its source has gone."""
+        """Return whether a flow has to open again, because routers still send it here while its source has gone."""
         floating = self.world.floating
         address = floating.on_link(flow.source, public=False)
         if not floating.routed or address is None or flow.listener.protocol != UDP:

@@ -87,6 +87,17 @@ async def test_an_address_is_served_until_its_lease_ends() -> None:
     assert box.dataplane.served == {0: 0, 1: 1_234}
 
 
+async def test_after_a_gap_the_udp_ports_are_reserved_before_an_address_is_served() -> None:
+    box = await Box().begin()
+    sharing = box.dataplane.sharing = MemorySharing()
+    box.clock.now_ms += 60_000
+    box.leases.ends_ms = {box.index(TWO): box.clock.now_ms + 400}
+    renewals_by_then = {}
+    box.dataplane.serve_address = lambda number, _: renewals_by_then.update({number: list(sharing.renewals)})
+    await box.turn()
+    assert renewals_by_then[1] == [({TWO.name}, 60)]
+
+
 async def test_an_address_is_no_longer_served_when_it_is_released() -> None:
     box = await Box().begin()
     box.leases.ends_ms = {box.index(TWO): box.clock.now_ms + 400}
@@ -320,6 +331,21 @@ async def test_a_stop_goes_ahead_without_a_confirmation_and_says_so(monkeypatch:
     await box.floating.leave()
     await box.turn()
     assert box.leases.ineligible_reason == STOPS_UNCONFIRMED
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+async def test_a_stop_keeps_its_routes_while_it_waits_for_a_confirmation(
+    monkeypatch: pytest.MonkeyPatch, is_confirmed: bool
+) -> None:
+    monkeypatch.setattr("gale.lb.floating.floating.CONFIRMATION_TIMEOUT_S", 60 if is_confirmed else 0.01)
+    monkeypatch.setattr("gale.lb.floating.floating.HAND_OVER_S", 0.01)
+    box = await Box().begin()
+    leaving = asyncio.create_task(box.floating.leave())
+    await asyncio.sleep(0)
+    assert (box.floating.stopping, box.floating.stops_now) == (True, False)
+    await (box.consensus.propose(MoveAddress(0, TWO.name, OTHER)) if is_confirmed else leaving)
+    assert box.floating.stops_now
+    leaving.cancel()
 
 
 @pytest.mark.parametrize("way_out", ["time", "no quorum", "dead holder", "own address"])
