@@ -195,7 +195,7 @@ enum verdict check_node_segment(struct call call) {
     bool is_synack = meta->tcp_flags & TCP_SYN;
 
     if (!known || !note_segment(work, meta, FRAME(skb), FRAME_END(skb)))
-        return WRONG_CONNECTION;
+        return DRY_RUN ? UNDECIDED : WRONG_CONNECTION; /* The fast path does not check the header's size. */
 
     bool is_empty = !segment->size && meta->fragment == UNFRAGMENTED;
 

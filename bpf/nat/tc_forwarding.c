@@ -192,6 +192,19 @@ long may_hide_header(struct call call) {
     return true;
 }
 
+/* Return true if admit_segment() may refuse a segment of a spliced flow. */
+static __always_inline bool may_be_first_bytes_at_standby(struct packet *packet, const struct listener *listener,
+                                                          const struct splice *splice) {
+#if WITH_FLOATING
+    const struct tcphdr *tcp = packet->transport;
+
+    return listener->floating && (void *)(tcp + 1) <= packet->end && bpf_ntohl(tcp->ack_seq) == splice->cookie &&
+           !may_open(floating_of(listener, GLOBALS->routing.source), bpf_ktime_get_ns());
+#else
+    return false;
+#endif
+}
+
 /*
  * Check a segment for a replayed SYN cookie, and translate its numbers if its flow is spliced. Return false and leave
  * it unchanged if the full path has to do that.
@@ -218,6 +231,7 @@ long guard_in_tc(struct call call) {
     const struct splice *splice = splice_of(listener, node, match.source, match.source_port, meta->version);
 
     if (!splice || splice->state != SPLICE_OPEN || splice->client_scale ||
+        may_be_first_bytes_at_standby(&packet, listener, splice) ||
         !renumber_plain(&packet, listener, node, &match, splice->seq_delta, splice->stamp_delta, &change))
         return false;
     bpf_l4_csum_replace(skb, segment_offset(meta) + TCP_CHECK, 0, csum_fold(change), 0);

@@ -369,6 +369,27 @@ static __always_inline enum verdict admit_connection(struct xdp_md *ctx, struct 
     return verdict == OPENED ? UNDECIDED : verdict;
 }
 
+/*
+ * Decide about a segment of a spliced flow before it is translated, and let the fast path take the following ones.
+ * Return UNDECIDED if it may go to the node.
+ *
+ * A client's first bytes can open a connection at any load balancer that has missed the flow. So one that has lost its
+ * address must not forward them too. The node's ACK would go elsewhere and be lost, and the client would repeat them.
+ */
+static __always_inline enum verdict admit_segment(struct xdp_md *ctx, struct packet_meta *meta,
+                                                  struct splice_work *work) {
+    bool is_early = WITH_FLOATING && listener_at(meta->listener)->floating && acknowledges_flow_cookie(work);
+
+    if (is_early && !work->segment.size)
+        return UNDECIDED; /* The fast path would not stop the first bytes. */
+
+    enum verdict verdict = is_early ? admit_connection(ctx, meta) : UNDECIDED;
+
+    if (!DRY_RUN && verdict == UNDECIDED)
+        CALL(cache_splice, work);
+    return verdict;
+}
+
 /* Describe the SYN/ACK for a SYN. An explanation can ask for the SYN that a listener's node would get instead. */
 static __always_inline enum verdict answer_syn(struct xdp_md *ctx, struct packet_meta *meta) {
     if (!is_unicast(&meta->source, meta->version))
@@ -487,8 +508,11 @@ enum verdict splice_from_client(struct call call) {
         CALL_ON(read_client_options, ctx, meta);
         step = CALL_ON(advance_opening, ctx, meta);
     }
-    if (step == RENUMBER)
-        return CALL_ON(renumber_for_node, ctx, meta);
+    if (step == RENUMBER) {
+        enum verdict refusal = admit_segment(ctx, meta, work);
+
+        return refusal == UNDECIDED ? CALL_ON(renumber_for_node, ctx, meta) : refusal;
+    }
     if (step == SEND_SYN)
         return turn_into_syn(ctx, meta, work);
 

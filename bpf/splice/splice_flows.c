@@ -141,17 +141,20 @@ static __always_inline __u64 cache_tag(const struct flow *flow, __u32 index, __u
 }
 
 /* Let the fast path handle the flow that the scratch space describes, unless its windows need translation. */
-static __always_inline void cache_splice(const struct splice_work *work, const struct flow_match *match, __u32 index) {
+long cache_splice(struct splice_work *work) {
+    if (!work)
+        return 0;
+
     __u32 splice_index = work->index;
     const struct splice *splice = splices.lookup(&splice_index);
-    struct cached_splice *cached = cached_splice_at(index);
-    __u64 tag = cache_tag(match->entry, index, match->word, work->dispatcher);
+    struct cached_splice *cached = cached_splice_at(work->flow_index);
 
-    if (!splice || !cached || splice->client_scale || !(match->word & SPLICED))
-        return;
+    if (!splice || !cached || splice->client_scale || work->state != SPLICE_OPEN || !(work->cache_tag & SPLICED))
+        return 0;
     cached->seq_delta = splice->seq_delta;
     cached->stamp_delta = splice->stamp_delta;
-    __sync_lock_test_and_set(&cached->tag, tag);
+    __sync_lock_test_and_set(&cached->tag, work->cache_tag);
+    return 0;
 }
 
 /* Describe the flow that `meta->listener` has for a client's packet in the scratch space. Return false if it has none.
@@ -179,8 +182,8 @@ long describe_client_flow(struct packet_meta *meta) {
 
     if (path)
         note_flow(work, path, index_of_path(path), word);
-    if (!DRY_RUN && work->state == SPLICE_OPEN)
-        cache_splice(work, &match, index);
+    work->flow_index = index;
+    work->cache_tag = cache_tag(match.entry, index, match.word, work->dispatcher);
     return true;
 }
 

@@ -15,6 +15,7 @@ from random import Random
 from e2e.chaos.cluster import Cluster, Setup, until
 from e2e.chaos.records import MOVED
 from e2e.chaos.workload import Workload
+from gale.core.floating.confirmation import CONFIRMATION_TIMEOUT_S
 from gale.errors import GaleError
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -336,19 +337,29 @@ class Injector:
         for other in others:
             await self.cluster.set_drained(other, False)
 
-    async def drain_in_gap(self) -> None:
-        """An operator drains the holder while all its replication is lost. The move must wait, and harm nothing."""
-        await asyncio.to_thread(self.cluster.drop_replication, name := self.holder(), 100)
+    async def order_in_gap(self, what: str, name: str, order: Callable[[], Awaitable[object]]) -> None:
+        """Order a move that can wait while all of the holder's replication is lost, and let that pass again."""
+        await asyncio.to_thread(self.cluster.drop_replication, name, 100)
         self.note("replication is blocked from", name)
         await asyncio.sleep(self.random.uniform(0.1, 0.4))
-        self.note("drain", name)
-        drain = asyncio.create_task(self.cluster.set_drained(name, True))
-        await asyncio.sleep(self.random.uniform(0.3, 0.8) * self.linger_s)
+        self.note(what, name)
+        ordered = asyncio.ensure_future(order())
+        await asyncio.sleep(self.random.uniform(0.3, 0.8) * min(self.linger_s, CONFIRMATION_TIMEOUT_S - 1))
         await asyncio.to_thread(self.cluster.drop_replication, name, 0)
         self.note("replication passes again from", name)
-        await drain
+        await ordered
         await self.wait_for_handover(name)
+
+    async def drain_in_gap(self) -> None:
+        """An operator drains the holder while all its replication is lost. The move must wait, and harm nothing."""
+        await self.order_in_gap("drain", name := self.holder(), partial(self.cluster.set_drained, name, True))
         await self.cluster.set_drained(name, False)
+
+    async def stop_in_gap(self) -> None:
+        """The holder's gale-lb is stopped while all its replication is lost. That must wait too."""
+        self.cluster.away.add(name := self.holder())
+        await self.order_in_gap("stop", name, partial(asyncio.to_thread, self.cluster.lab.stop, name))
+        await self.recover(name, self.cluster.start)
 
     # The faults that hit only a standby
 
@@ -416,6 +427,7 @@ FAULTS: dict[str, Callable[[Injector], Awaitable[None]]] = {
         Injector.gap_then_pause,
         Injector.gap_then_return,
         Injector.drain_in_gap,
+        Injector.stop_in_gap,
         Injector.standby_no_route,
         Injector.standby_unanswered,
         Injector.standby_cut_public,

@@ -54,10 +54,10 @@ def test_no_connection_is_harmed(setup: str, faults: str) -> None:
 @pytest.mark.parametrize(
     ("setup", "faults"),
     [
-        ("floating", "gap_then_power gap_then_pause gap_then_return drain_in_gap"),
+        ("floating", "gap_then_power gap_then_pause gap_then_return drain_in_gap stop_in_gap"),
         ("floating", "power_in_turn power_in_turn power_in_turn"),
         ("pair+tc+distant", "gap_then_power gap_then_return drain_in_gap"),
-        pytest.param("bgp", "gap_then_power gap_then_pause drain_in_gap", marks=needs_bird),
+        pytest.param("bgp", "gap_then_power gap_then_pause drain_in_gap stop_in_gap", marks=needs_bird),
     ],
 )
 def test_missed_replication_misdirects_no_data(setup: str, faults: str) -> None:

@@ -629,5 +629,12 @@ def test_a_routed_load_balancer_answers_only_while_it_holds_a_source(own_namespa
                 sent = ends.open()
                 expected = ends.to_node("A", sent, 0, options=stamps(CLIENT_STAMP, NODE_STAMP))
                 lb.public(ends.from_client("A", sent)).must_be("forwarded", expected)
+            ends = Connection(lb, port=WEB, sport=SPORT + 1, source=source)
+            steps = ends.syn(), ends.send_first(b""), ends.accept(), ends.send_first(b"")
+            assert [step.verdict for step in steps] == ["cookie_sent", "opened", "hello_sent", "forwarded"]
+            addresses.serve(0, 0)
+            assert ends.send_first(b"request").verdict == "not_held", "another load balancer would accept it too"
+            addresses.serve(0, 1 << 40)
+            assert ends.send_first(b"request").verdict == "forwarded"
     finally:
         addresses.close()

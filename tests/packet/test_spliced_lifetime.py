@@ -6,7 +6,7 @@ import shutil
 import socket
 import struct
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 from unittest.mock import patch
@@ -300,6 +300,28 @@ def test_a_request_is_not_repeated_if_the_message_and_the_nodes_acknowledgement_
     assert not is_readable(listening), "the node has got the request again"
     with pytest.raises(ConnectionResetError):
         client.recv(1)
+
+
+@pytest.mark.thorough("loads more programs")
+@pytest.mark.parametrize("hook", ["xdp", "tc"])
+def test_a_former_holder_does_not_forward_first_bytes_that_the_next_one_would_accept(
+    hook: str, stack: ExitStack
+) -> None:
+    pair = stack.enter_context(switched())
+    holder = stack.enter_context(closing(start(pair.first, replace(spliced(FIRST), hook=hook))))
+    holder.serve_address(0, FOR_EVER_MS)
+    settled(pair, pair.first)
+    listening = stack.enter_context(pair.first.listen(WEB_ON_NODES, address="0.0.0.0"))
+    client = stack.enter_context(pair.first.connect(WEB, address=FLOATING))
+    node = stack.enter_context(listening.accept()[0])
+    holder.serve_address(0, 0)
+    before = holder.verdicts()["not_held"]
+    client.sendall(b"request")
+    eventually(lambda: holder.verdicts()["not_held"] > before + 1 or is_readable(node))
+    assert not is_readable(node)
+    with namespace(pair.first.balancer):
+        holder.serve_address(0, FOR_EVER_MS)
+    assert receive(node, 7) == b"request"
 
 
 LOST_SYNACK = f"ip saddr {OTHER_NODE} tcp sport {WEB_ON_NODES} drop", "output"

@@ -63,6 +63,7 @@ class Flow:
     source_port: int
     return_routes: list[tuple[bytes, bytes]] = field(default_factory=list)
     floats: bool = False  # Its service is at a floating address.
+    is_routed: bool = False  # The programs are built for routed addresses.
     client_fin: bool = False
     node_fin: bool = False
     opened_s: float = 0
@@ -160,7 +161,9 @@ class Flow:
 
     def _record(self, segment: Segment) -> None:
         if segment.flags & (ACK | RST) == ACK:
-            self.numbers = segment.ack, (segment.seq + segment.length) % NUMBERS
+            end = (segment.seq + segment.length) % NUMBERS
+            is_repeated = self.is_routed and not segment.flags & SYN and (self.numbers[1] - end) % NUMBERS < 1 << 26
+            self.numbers = segment.ack, self.numbers[1] if is_repeated else end
 
 
 def _near(number: int, other: int, distance: int = NEAR) -> bool:

@@ -317,7 +317,7 @@ class Model:
         flow = self.flows.by_key.get((packet.source, packet.source_port, listener))
         if flow and (back := return_route(frame, packet)) not in flow.return_routes:
             flow.return_routes.append(back)
-        if flow and (self._is_left_to_holder(flow, opens, got) or (opens and self._has_lost_source(flow))):
+        if flow and (self._is_left_to_holder(flow, opens, got) or (opens and self._has_lost_source(flow, got))):
             flow = None
         if flow is None or (self.flows.may_have_expired(flow, ran) and got[0] != "forwarded"):
             begun = self._without_flow(frame, packet, listener, got, ran, opens) or ("no_flow", frame)
@@ -351,13 +351,18 @@ class Model:
             return False
         return opens or (flow.ended_s is not None and got[0] in ("to_holder", "not_held", "ttl_expired"))
 
-    def _has_lost_source(self, flow: Flow) -> bool:
-        """Return whether a flow has to open again, because routers still send it here while its source has gone."""
+    def _has_lost_source(self, flow: Flow, got: Result) -> bool:
+        """Return whether a flow has to open again, because routers still send it here while its source has gone.
+
+        That is so for UDP, and for a TCP connection that has ended.
+        """
         floating = self.world.floating
         address = floating.on_link(flow.source, public=False)
-        if not floating.routed or address is None or flow.listener.protocol != UDP:
+        if not floating.routed or address is None or address.held:
             return False
-        return not address.held and address is not floating.addresses[floating.opens_with]
+        if flow.listener.protocol == UDP:
+            return address is not floating.addresses[floating.opens_with]
+        return flow.ended_s is not None and got[0] != "forwarded"
 
     def _without_flow(
         self, frame: bytes, packet: Packet, listener: Listener, got: Result, ran: Span, opens: bool
@@ -394,6 +399,7 @@ class Model:
         port = int.from_bytes(got[1][at : at + 2], "big")
         flow = Flow(packet.source, packet.source_port, listener, number, node.generation, destination, source, port)
         flow.return_routes.append(return_route(frame, packet))
+        flow.is_routed = self.world.floating.routed
         if address := self.world.floating.of_service(listener.address):
             flow.floats, flow.is_suspect = True, address.state is LeaseState.JUST_ARRIVED
         if complaint := self.flows.open(flow, ran):
