@@ -26,6 +26,7 @@ STANDBY_FAULT_S = 12.0  # This is long enough for health checks and checks of th
 STANDBY_RETURN_S = 2.0
 STANDBY_FAULT_BEGINS, STANDBY_FAULT_ENDS = "a standby's fault begins:", "the standby has recovered:"
 POWER_OFF, KILL, PAUSE, CUT_PRIVATE = FAILURES = ("power off", "kill", "pause", "cut private")
+CUT_PUBLIC, BACK = "cut public", "back"
 UPGRADED = "upgraded"
 GAP_BEGINS, GAP_ENDS = "replication begins to be lost from", "the failover without replication is over for"
 OFF_FOR_S = READY_FOR_S = (0.0, 0.5, 2.0, 5.0, 12.0)
@@ -80,7 +81,7 @@ class Injector:
 
     async def recover(self, name: str, action: Callable[..., None], *arguments: str) -> None:
         await asyncio.sleep(self.random.uniform(0, self.linger_s))
-        await self.do("back", name, action, *arguments)
+        await self.do(BACK, name, action, *arguments)
         self.cluster.away.discard(name)
 
     async def cut_power(self, what: str, name: str) -> None:

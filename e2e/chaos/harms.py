@@ -12,6 +12,8 @@ from typing import Any
 from e2e.chaos.cluster import LEARNING_S
 from e2e.chaos.datagrams import ONLY_SERVER_SENDS
 from e2e.chaos.faults import (
+    BACK,
+    CUT_PUBLIC,
     FAILURES,
     GAP_BEGINS,
     GAP_ENDS,
@@ -38,6 +40,7 @@ UDP_YOUNG_S = 2.0  # A UDP flow is replicated once it has lasted for about a sec
 NOTICED_WITHIN_S = 0.2  # The test's own event loop may record something this much later than it happened.
 SYN_TIMEOUT_S = 1.0
 FAILOVER_S = 4.0  # The address moves within this time, even if two load balancers die.
+SILENT_LINK_S = 8.0  # It moves within this time after the holder's public link has gone silent.
 
 
 class Kind(StrEnum):
@@ -228,11 +231,21 @@ def _excuse_for_udp(kind: Kind, connection: Connection, timeline: Timeline) -> s
         return UNREPLICATED
     for move in timeline.between(began - NOTICED_WITHIN_S, NEVER, MOVED):
         failures = timeline.between(move.at - FAILOVER_S, move.at, *FAILURES)
+        failures += timeline.between(move.at - SILENT_LINK_S, move.at, CUT_PUBLIC)
         if began >= min((e.at for e in failures if e.subject == move.previous), default=move.at) - UDP_YOUNG_S:
             return "the UDP flow was too young to be replicated"
+    if kind is Kind.REOPENED and _was_rerouted_young(connection.servers, timeline):
+        return "the UDP flow was too young to be replicated"
     if _release_took_part(began, connection.ended, timeline):
         return "the previous release does not replicate all UDP flows"
     return None
+
+
+def _was_rerouted_young(servers: Sequence[End], timeline: Timeline) -> bool:
+    """Return whether a young flow came from another source address, because a load balancer had announced its route."""
+    first, last = servers[0], servers[-1]
+    is_young = last.opened - first.opened < UDP_YOUNG_S and last.remote[0] != first.remote[0]
+    return is_young and bool(timeline.between(last.opened - FAILOVER_S, last.opened, MOVED, BACK))
 
 
 def _is_in_gap(at: float, timeline: Timeline, delay_s: float = 0) -> bool:

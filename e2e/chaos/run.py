@@ -21,6 +21,7 @@ from e2e.chaos.observers import find_foreign_packets, find_intruding_packets
 from e2e.chaos.records import LAST_OPENED, NEVER, OK, Connection
 from e2e.chaos.report import Result
 from e2e.chaos.workload import ANSWER, PLANS, REQUEST, Plans, Workload
+from gale.dataplane.flows.inherited import CLOSED_WITHIN_S
 from gale.errors import GaleError, LabError
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -42,7 +43,7 @@ class Schedule:
     rate: float = 60.0
     gap_s: float = 2.0
     linger_s: float = 3.0
-    settle_s: float = 60.0
+    settle_s: float = CLOSED_WITHIN_S
     plans: Plans = field(default_factory=lambda: PLANS)
 
 

@@ -10,11 +10,8 @@ from e2e.chaos.records import Step, Timeline
 from e2e.chaos.run import FOLDER, Schedule, run
 from e2e.chaos.services import SERVICES
 from e2e.chaos.workload import ANSWER, PLANS, REQUEST, Plans
-from gale.dataplane.flows.inherited import PAUSE_MAX_S, TIME_WAIT_S
 from tests.support.labs import lab_prefix
 
-SETTLE_S = TIME_WAIT_S + 2 * PAUSE_MAX_S
-"""A flow whose ends both answer from TIME-WAIT is only removed after that."""
 BRIEF_PLANS: Plans = {
     **PLANS,
     "download": lambda random: [REQUEST, *[Step("server", 0.3, 6_000)] * random.randint(5, 12)],
@@ -66,9 +63,7 @@ def test_missed_replication_misdirects_no_data(setup: str, faults: str) -> None:
 
 def assert_unharmed(setup: str, faults: str, plans: Plans, linger_s: float = 3) -> None:
     cluster = Cluster(lab_prefix("gale-chaos"), Setup.named(setup), SERVICES, Timeline())
-    schedule = Schedule(
-        seed=1, seconds=0, faults=faults.split(), gap_s=linger_s / 3, linger_s=linger_s, settle_s=SETTLE_S, plans=plans
-    )
+    schedule = Schedule(seed=1, seconds=0, faults=faults.split(), gap_s=linger_s / 3, linger_s=linger_s, plans=plans)
     result = asyncio.run(run(cluster, schedule, FOLDER / f"test-{setup}"))
     assert result.passed, "\n\n".join([result.summary(), result.details(most=3), result.history()])
     assert result.timeline.moves >= len(schedule.faults) - 1

@@ -59,3 +59,15 @@ def can_confirm(state: ClusterState, target: str) -> bool:
     """Return whether a load balancer's version reports which flows it has. An older one gets addresses at once."""
     known = state.load_balancers.get(target)
     return known is not None and parse_version(known.version) >= FLOWS_LAG_SINCE
+
+
+def must_confirm(state: ClusterState, move: Move) -> list[str]:
+    """Return the load balancers that need the holder's flows before a move, beginning with its target.
+
+    Routers spread the holder's clients over all load balancers that have a source address, and not only to the target.
+    """
+    routed = {address.name for address in state.shared.floating if address.routed}
+    holders = {floating.holder for name, floating in state.floating.items() if name in routed}
+    alive = {name for name, known in state.load_balancers.items() if known.alive}
+    others = sorted(holders & alive - {move.holder, move.target}) if move.address in routed else []
+    return [name for name in (move.target, *others) if can_confirm(state, name)]

@@ -44,8 +44,10 @@ SETTLED_S = GRACE_NS / 1e9 + 0.5
 """By then the former holder opens no more flows, and the handshakes that the move has interrupted are complete."""
 PAUSE_MAX_S = 20.0  # The pause between two rounds doubles up to this.
 SILENT_S = 1.0  # A flow is probed only after this long without a packet.
-TIME_WAIT_S = 61.0
+TIME_WAIT_S = 68.0  # Linux waits for 60 seconds, but such a long timer may fire up to an eighth late.
 FIRST_ROUNDS_S = 1.5 * PAUSE_MAX_S
+CLOSED_WITHIN_S = FIRST_ROUNDS_S + TIME_WAIT_S + PAUSE_MAX_S
+"""A flow whose ends both answer from TIME-WAIT has had its last probe this long after its address has arrived."""
 _STAMP = 0xFFFFFFFF
 
 
@@ -61,7 +63,7 @@ def patience_after(since_arrival_s: float, is_routed: bool) -> Patience:
     """Return the patience of a round that begins this long after an address has arrived."""
     if since_arrival_s < FIRST_ROUNDS_S:
         return Patience(SILENT_S, SILENT_S if is_routed else TIME_WAIT_S, probes_unproven=True)
-    is_last_check_due = since_arrival_s < TIME_WAIT_S + 3 * PAUSE_MAX_S
+    is_last_check_due = since_arrival_s < CLOSED_WITHIN_S + PAUSE_MAX_S / 2
     return Patience(SILENT_S if is_routed else TIME_WAIT_S, TIME_WAIT_S if is_last_check_due else math.inf)
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from gale.conditions import ConditionTracker
 from gale.contracts import ReplicationSource
 from gale.core.conditions import Condition, Severity
-from gale.core.floating.confirmation import OVERDUE_MS, Confirmation, Move, ReceivedFlows, can_confirm
+from gale.core.floating.confirmation import OVERDUE_MS, Confirmation, Move, ReceivedFlows, must_confirm
 from gale.errors import RemoteError
 from gale.lb.controller import Controller
 from gale.types import Replication
@@ -34,6 +34,15 @@ class _Target:
     error: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class _Wanted:
+    """A _Wanted says when the leader has first and last wanted a move, and whose confirmation it is waiting for."""
+
+    first_ms: int
+    last_ms: int
+    awaited: str
+
+
 class FlowConfirmations:
     """FlowConfirmations is the one procedure by which the leader's moves and `address move` wait for the flows.
 
@@ -49,7 +58,7 @@ class FlowConfirmations:
         self._own = own
         self._source = source
         self._targets: dict[str, _Target] = {}
-        self._moves: dict[Move, tuple[int, int]] = {}  # The leader wanted each move first and last at these times.
+        self._moves: dict[Move, _Wanted] = {}
         self.conditions = ConditionTracker()
 
     @property
@@ -59,11 +68,11 @@ class FlowConfirmations:
     def of_move(self, move: Move) -> Confirmation:
         """Return whether the leader may make a move. It has to ask at every step while it wants the move."""
         now_ms = self._now_ms()
-        wanted_ms, _ = self._moves.get(move, (now_ms, now_ms))
-        self._moves[move] = wanted_ms, now_ms
-        if self._has_confirmed(move, wanted_ms):
-            del self._moves[move]
+        wanted_ms = self._moves[move].first_ms if move in self._moves else now_ms
+        if not (unconfirmed := self._unconfirmed(move, wanted_ms)):
+            self._moves.pop(move, None)
             return Confirmation.GIVEN
+        self._moves[move] = _Wanted(wanted_ms, now_ms, unconfirmed[0])
         return Confirmation.OVERDUE if now_ms - wanted_ms >= OVERDUE_MS else Confirmation.AWAITED
 
     async def wait(self, address: str, target: str) -> None:
@@ -73,15 +82,15 @@ class FlowConfirmations:
             if move is None or move.holder != floating.holder:
                 move, wanted_ms = Move(address, floating.holder, target), self._now_ms()
             holder = self._controller.state.load_balancers.get(move.holder)
-            if not holder or not holder.alive or move.holder == target or self._has_confirmed(move, wanted_ms):
+            if not holder or not holder.alive or move.holder == target or not self._unconfirmed(move, wanted_ms):
                 return
             await asyncio.sleep(ASK_MS / 4_000)
 
     def step(self) -> None:
         """Forget the moves that the leader no longer wants, and warn about those that are overdue."""
         now_ms = self._now_ms()
-        self._moves = {move: times for move, times in self._moves.items() if now_ms - times[1] < FORGET_MS}
-        overdue = (move for move, (first_ms, last_ms) in self._moves.items() if last_ms - first_ms >= OVERDUE_MS)
+        self._moves = {move: wanted for move, wanted in self._moves.items() if now_ms - wanted.last_ms < FORGET_MS}
+        overdue = (move for move, wanted in self._moves.items() if wanted.last_ms - wanted.first_ms >= OVERDUE_MS)
         self.conditions.report_all(MOVE_WAITS, map(self._warning, overdue))
 
     def close(self) -> None:
@@ -90,21 +99,25 @@ class FlowConfirmations:
                 target.question.cancel()
 
     def _warning(self, move: Move) -> Condition:
-        message = f"{move.target} has not confirmed that it has the flows of {move.holder}"
-        return MOVE_WAITS.because(message, self._targets[move.target].error or REMEDY, subject=message)
+        name = self._moves[move].awaited
+        message = f"{name} has not confirmed that it has the flows of {move.holder}"
+        return MOVE_WAITS.because(message, self._targets[name].error or REMEDY, subject=message)
 
-    def _has_confirmed(self, move: Move, wanted_ms: int) -> bool:
-        """Return whether the target's last answer allows a move. If it does not, ask again when that is due."""
+    def _unconfirmed(self, move: Move, wanted_ms: int) -> list[str]:
+        """Return the load balancers whose confirmation a move still needs."""
+        names = must_confirm(self._controller.state, move) if self._source else ()
+        return [name for name in names if not self._has_confirmed(name, move.holder, wanted_ms)]
+
+    def _has_confirmed(self, name: str, holder: str, wanted_ms: int) -> bool:
+        """Return whether a load balancer's last answer allows a move. If not, ask again when that is due."""
         state, now_ms = self._controller.state, self._now_ms()
-        if self._source is None or not can_confirm(state, move.target):
-            return True
-        target = self._targets.setdefault(move.target, _Target())
-        if (received := target.by_holder.get(move.holder)) and received.confirms(wanted_ms, now_ms):
+        target = self._targets.setdefault(name, _Target())
+        if (received := target.by_holder.get(holder)) and received.confirms(wanted_ms, now_ms):
             return True
         pause_ms = ASK_MS if now_ms - wanted_ms < OVERDUE_MS else ASK_OVERDUE_MS
         if target.question is None or (target.question.done() and now_ms - target.asked_ms >= pause_ms):
             target.asked_ms = now_ms
-            target.question = asyncio.create_task(self._ask(move.target, state.load_balancers[move.target].api))
+            target.question = asyncio.create_task(self._ask(name, state.load_balancers[name].api))
         return False
 
     async def _ask(self, name: str, api: str) -> None:

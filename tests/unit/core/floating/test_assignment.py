@@ -17,7 +17,7 @@ from gale.core.commands import (
     ShareSecret,
 )
 from gale.core.floating.assignment import SETTLED_MS, STARTUP_GRACE_MS, LoadBalancerReadiness
-from gale.core.floating.confirmation import STOPS, STOPS_UNCONFIRMED, Confirmation
+from gale.core.floating.confirmation import STOPS, STOPS_UNCONFIRMED, Confirmation, Move, must_confirm
 from gale.core.floating.reach import Failure, Reach, Span
 from gale.core.next_proposal import next_proposal
 from gale.core.outcome import Applied, Rejected
@@ -198,6 +198,17 @@ def test_with_routes_a_load_balancer_without_a_source_gets_one() -> None:
     assert log.decide(LoadBalancerReadiness(eligible_ms=dict.fromkeys(ALL, SETTLED_MS))) is None, (
         "a third one has none, others one each"
     )
+
+
+@pytest.mark.parametrize(("routed", "expected"), [(False, [B]), (True, [B, C])])
+def test_with_routes_everybody_who_gets_clients_must_confirm_a_move(routed: bool, expected: list[str]) -> None:
+    shared = SharedConfig(floating=(replace(ONE, routed=routed), replace(TWO, routed=routed)))
+    log = Log(shared)
+    for name in ALL:
+        log.put(announce(name, shared, leads=name == A, version="0.6.0"))
+    log.give(shared.floating[0], A)
+    log.give(shared.floating[1], C)
+    assert must_confirm(log.state, Move(shared.floating[0].name, A, B)) == expected
 
 
 def test_a_load_balancer_with_another_configuration_gets_no_address() -> None:
