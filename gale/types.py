@@ -304,6 +304,7 @@ class SharedFlows:
     splices: bytes = b""
     # These are the TCP numbers or UDP idle times of `entries`. Versions before 0.7.0 send none.
     progress: bytes = b""
+    late_ms: int = 0  # The receiver sets this if the flows may have taken this much longer to arrive than is tolerated.
 
     @property
     def count(self) -> int:

@@ -79,9 +79,9 @@ static __always_inline bool has_same_splice(__u64 word, const struct splice *loc
 
 /* Return the timestamp for a copy. A UDP flow brings its idle time along (port_shares.h). */
 static __always_inline __u32 timestamp_of_copy(const struct import *import) {
-    __u64 idle_ms = import->copy.path.protocol == IPPROTO_UDP ? import->progress.idle_ms : 0;
+    __u64 age = import->progress.idle_ms * JIFFIES_PER_S / 1000 + import->delay;
 
-    return import->copy.now - idle_ms * JIFFIES_PER_S / 1000;
+    return import->copy.now - (import->copy.path.protocol == IPPROTO_UDP ? age : 0);
 }
 
 /* Give the copy of a TCP flow the holder's numbers. */
@@ -324,7 +324,10 @@ long import_report(struct import *import) {
         !is_for_client(path, &copy->client, copy->client_port, copy->listener))
         return 0;
     if (copy->protocol == IPPROTO_TCP) {
-        if (needs_proof(path, word))
+        /* The client has answered a probe with a reset. The node never will if it has another connection here. */
+        if (import->flow.ended && word & UNPROVEN && path->isn == copy->isn)
+            CALL(end_copy, path);
+        else if (needs_proof(path, word))
             store_client_numbers(path, word, import->progress.numbers, false);
     } else if (is_served_here(path->listener, FLOW_SOURCE(path)) && !CALL(has_expired, path)) {
         update_word(&path->word, word, 0, import->copy.now, JIFFIES_PER_S);

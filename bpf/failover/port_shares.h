@@ -8,8 +8,8 @@
  * 2. A flow gets a lifetime before it is exported (udp_flows.c). A copy forwards nothing once it has been idle for that
  *    long. Both times come from the holder, so a copy does not outlive its original, even if timeouts are changed.
  * 3. A port stays reserved until all copies of its flow have expired, even if ports are scarce or the flow was killed.
- * 4. A flow may go on at another holder while its confirmations are lost. So if an address changes hands during a gap
- *    in the replication, the flows that were open when the gap began count as active again (flow_sync.c).
+ * 4. A flow may go on at another holder while its confirmations are lost. So during a gap in the replication, the
+ *    flows from the own share that were open when the gap began count as active (flow_sync.c).
  *
  * A load balancer that has lost its tables and never received the flows again does not know which of its ports are in
  * use. So ports are chosen by a hash instead of being preserved, and those to which a node still sends are avoided.
@@ -17,7 +17,7 @@
 #pragma once
 #include "flows/flow_timeout.h"
 
-/* This allows for a confirmation's time in transit, and for the gaps that are too short for rule 4. */
+/* This allows for the gaps that are too short for rule 4, and for delays that gale-lb does not report on import. */
 #define STREAM_DELAY_MAX TICKS(10)
 #define CONFIRMATIONS 8 /* An active flow is exported this many times within its lifetime. */
 
@@ -68,7 +68,7 @@ static __always_inline bool is_past_lifetime(const struct return_path *path, __u
 static __always_inline bool is_confirmation_due(const struct return_path *path, __u64 word, __u32 now) {
     __u32 lifetime = next_lifetime(path, word), age = word_age(word, now);
 
-    return age >= JIFFIES_PER_S &&
+    return age >= JIFFIES_PER_S && GLOBALS->cluster.udp_ports.count &&
            (lifetime_of(path) < lifetime || (now + path->source_port) % (lifetime / CONFIRMATIONS) < age);
 }
 

@@ -5,7 +5,7 @@
  *
  * Only established flows are exported. Here a flow also becomes established if either end still sends after a second,
  * so syslog and subscriptions are replicated, and a DNS question with its answer is not. While a flow is active, the
- * holder confirms it by exporting it again from time to time.
+ * holder confirms it by exporting it again from time to time. A load balancer that is alone does none of this.
  */
 #if WITH_FLOATING
 
@@ -16,7 +16,7 @@ static __always_inline void confirm_if_due(struct return_path *path, __u64 befor
     bool is_due = before & ESTABLISHED ? is_confirmation_due(path, before, now)
                                        : word & ESTABLISHED || word_age(before, now) >= JIFFIES_PER_S;
 
-    if (!is_due || !same_version(before, word))
+    if (!is_due || !GLOBALS->cluster.udp_ports.count || !same_version(before, word))
         return;
     if (lifetime > lifetime_of(path)) /* It never shrinks, because some copy may have the longer one. */
         path->isn = bpf_htonl(lifetime / JIFFIES_PER_S);

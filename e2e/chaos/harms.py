@@ -134,15 +134,23 @@ def leaked_flows(
     """
     waiting = {(end.machine, end.remote[1], end.local[1]) for end in unidentified if end.outcome == OPEN}
     latest = {connection.key: connection for connection in connections}
+    still_open = {
+        (end.machine, end.remote[1], end.local[1]): connection.number
+        for connection in latest.values()
+        for end in connection.servers
+        if end.outcome == OPEN
+    }
     for flow in flows:
         connection = latest.get(entry_key(flow))
         is_open = flow["protocol"] == "tcp" and flow["state"] != "ended"
-        is_awaited = (flow["node"], flow["source_port"], flow["destination_port"]) in waiting
-        if is_open and not is_awaited and (connection is None or connection.ended != NEVER):
+        at_server = flow["node"], flow["source_port"], flow["destination_port"]
+        if is_open and at_server not in waiting and (connection is None or connection.ended != NEVER):
             detail = (
                 f"{flow['load_balancer']} has {flow['client']} port {flow['client_port']} as {flow['state']}, to"
                 f" {flow['node']} from port {flow['source_port']}, quiet for {flow['quiet_s']:.1f} s"
             )
+            if at_server in still_open:
+                detail += f"; the server still has connection {still_open[at_server]} at that port"
             yield Harm(Kind.LEAKED_FLOW, connection, detail=detail)
 
 
@@ -242,10 +250,10 @@ def _excuse_for_udp(kind: Kind, connection: Connection, timeline: Timeline) -> s
 
 
 def _was_rerouted_young(servers: Sequence[End], timeline: Timeline) -> bool:
-    """Return whether a young flow came from another source address, because a load balancer had announced its route."""
+    """Return whether a flow came from another source address, because the routes had changed while it was young."""
     first, last = servers[0], servers[-1]
-    is_young = last.opened - first.opened < UDP_YOUNG_S and last.remote[0] != first.remote[0]
-    return is_young and bool(timeline.between(last.opened - FAILOVER_S, last.opened, MOVED, BACK))
+    changes = timeline.between(first.opened - FAILOVER_S, first.opened + UDP_YOUNG_S, MOVED, BACK, CUT_PUBLIC)
+    return bool(changes) and last.remote[0] != first.remote[0] and first.last_received - first.opened < UDP_YOUNG_S
 
 
 def _is_in_gap(at: float, timeline: Timeline, delay_s: float = 0) -> bool:

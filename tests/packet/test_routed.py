@@ -142,6 +142,19 @@ def test_a_client_proves_its_flow_through_another_load_balancer(
     assert second.private(reply).verdict == "returned"
 
 
+def test_a_client_ends_an_outdated_flow_through_another_load_balancer(pair: tuple[Routed, Routed]) -> None:
+    first, second = pair
+    establish(first, TCP4, source(0, TCP4))
+    for part in first.sharing.changes():
+        second.sharing.adopt(part)
+    foreign = TCP4.from_node(to=source(0, TCP4), seq=7_000, ack=1 << 30, payload=b"data")
+    assert first.private(foreign).verdict == "client_probed"
+    second.public(TCP4.from_client("R", seq=0))
+    for part in second.sharing.changes():
+        first.sharing.adopt(part)
+    assert "ended" in first.returns.entries()[0].flags
+
+
 def test_a_retransmission_does_not_make_the_next_reply_wait_for_a_report(pair: tuple[Routed, Routed]) -> None:
     """The client's segments pass another load balancer, so the holder sees only the node's."""
     first, _ = pair

@@ -2,12 +2,14 @@
 
 import asyncio
 import random
+from dataclasses import replace
 
 import pytest
 from scapy.layers.inet import UDP
 from scapy.layers.l2 import Ether
 
 from gale.core.floating.port_shares import udp_port_share
+from gale.dataplane.flows.migration import TableMigration
 from gale.linux.bpf.test_run import run_program
 from gale.types import FlowChoice
 from tests.packet.floating import SOURCE, TCP4, SyncingBalancer, adopt, flow_admin, move
@@ -184,6 +186,37 @@ def test_a_copy_stays_expired_when_the_timeout_is_raised(pair: Pair) -> None:
     assert send(second) != port
 
 
+def test_a_copy_that_arrives_late_does_not_live_longer(pair: Pair) -> None:
+    first, second = pair
+    port = subscribe(pair)
+    second.forget_flows()
+    adopt(second, [replace(part, late_ms=100_000) for part in first.exported(everything=True)])
+    second.idle(81)
+    assert reply(second, port) == "copy_expired"
+
+
+def test_a_load_balancer_that_is_alone_reserves_no_port(floating_pair: Pair) -> None:
+    alone, _ = floating_pair
+    reply(alone, port := send(alone))
+    alone.idle(2)
+    send(alone)
+    alone.idle(181)
+    assert send(alone, OTHER) == port
+
+
+@pytest.mark.thorough("loads more programs")
+def test_a_larger_table_keeps_the_port_of_a_killed_flow(pair: Pair) -> None:
+    first, _ = pair
+    first.sharing.set_cluster(ONE_PORT, False)
+    subscribe(pair)
+    assert kill_all(first) == 1
+    larger = SyncingBalancer(replace(first.settings, flows=2 * first.settings.flows))
+    larger.hold()
+    larger.sharing.set_cluster(ONE_PORT, False)
+    TableMigration(first.table("returns"), larger.table("returns"), larger.program).run(set())
+    assert send(larger, OTHER) == "no_port"
+
+
 def test_a_retried_question_reserves_its_port_only_briefly(pair: Pair) -> None:
     first, second = pair
     first.sharing.set_cluster(ONE_PORT, False)
@@ -259,9 +292,10 @@ def test_no_history_of_losses_and_moves_delivers_to_another_client(pair: Pair, s
                     peers[port] = client
             case "wait":
                 wait(pair, seconds := rng.choice((1.1, 1.1, 4, 20, 50, 170, 400)))
-                gap_s += seconds * is_cut
+                if (gap_s := gap_s + seconds * is_cut) > 5:
+                    standby.sharing.renew_udp_flows([VIP], gap_s)
+                    gap_s = 0
             case "move":
-                standby.sharing.renew_udp_flows([VIP], gap_s) if gap_s > 5 else None
                 move(holder, standby)
                 holder, standby, gap_s = standby, holder, 0
             case "cut":

@@ -7,7 +7,8 @@ from gale.core.versions import FLOW_PROGRESS_SINCE
 
 PORTS = range(1_024, 65_536)
 TOLERATED_GAP_MS = 5_000
-"""The packet path reserves ports for long enough to cover a gap of this length (STREAM_DELAY_MAX)."""
+TOLERATED_DELAY_MS = 4_000
+"""STREAM_DELAY_MAX reserves ports for long enough to cover such a gap, and a copy that is this late."""
 
 
 def udp_port_share(me: str, members: Collection[str]) -> range:
@@ -25,29 +26,24 @@ def has_older_versions(state: ClusterState) -> bool:
 
 
 class ReplicationGaps:
-    """ReplicationGaps notices when an address changes hands while this load balancer is missing its flows.
+    """ReplicationGaps notices when this load balancer has been missing the flows of an address for too long.
 
-    A UDP flow from this load balancer's ports may have gone on during the gap, although it seems to have expired here.
-    The former holder's stream would have corrected that, but the next holder may not know the flow either.
+    A UDP flow from its own ports may be going on at the holder then, although it seems to expire here.
     """
 
-    def __init__(self, me: str) -> None:
-        self._me = me
-        self._known: dict[str, tuple[str, int]] = {}
-        """This has the holder of each address, and the time up to which this load balancer knows the flows."""
+    def __init__(self) -> None:
+        self._covered_ms: dict[str, int] = {}
+        """Up to this time, the flows of each address are known here, or their ports have been reserved."""
 
-    def update(self, holders: Mapping[str, str], lags_ms: Mapping[str, int], now_ms: int) -> dict[str, int]:
+    def update(self, lags_ms: Mapping[str, int], now_ms: int) -> dict[str, int]:
         """Return the length of the gap for each address whose ports have to be reserved again now.
 
-        `holders` has the holder of each address, which is this load balancer only while it serves the address.
-        `lags_ms` says how far the copies of each peer's flows lag behind.
+        `lags_ms` says for each address how far the local flows lag behind those of its holder.
         """
-        gaps_ms, known = {}, {}
-        for address, holder in holders.items():
-            former, known_ms = self._known.get(address, (holder, now_ms))
-            if holder != former and now_ms - known_ms > TOLERATED_GAP_MS:
-                gaps_ms[address], known_ms = now_ms - known_ms, now_ms
-            lag_ms = 0 if holder == self._me else lags_ms.get(holder)
-            known[address] = holder, known_ms if lag_ms is None else max(known_ms, now_ms - lag_ms)
-        self._known = known
-        return gaps_ms
+        gaps_ms = {address: now_ms - self._covered_ms.get(address, now_ms) for address in lags_ms}
+        overdue_ms = {address: gap_ms for address, gap_ms in gaps_ms.items() if gap_ms > TOLERATED_GAP_MS}
+        self._covered_ms = {
+            address: now_ms if address in overdue_ms else now_ms - min(gaps_ms[address], lag_ms)
+            for address, lag_ms in lags_ms.items()
+        }
+        return overdue_ms

@@ -7,6 +7,7 @@ programs have opened are never overwritten.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from socket import IPPROTO_UDP
 from typing import Any
 
 from gale.dataplane.address import is_ipv6
@@ -161,8 +162,11 @@ class TableMigration:
         entries: list[tuple[int, Any]] = []
         not_copied = set[FlowKey]()
         copied = set[FlowKey]()
+        reserved: list[tuple[int, Any]] = []
         for old_index, entry in self._changed_entries():
             state, key = flags_of(entry.word), _key(entry)
+            if self._name == "returns" and _reserves_port(entry):
+                reserved.append((old_index, entry))
             if not state & flag["used"] or state & flag["locked"] or (self._name == "flows" and key in lost):
                 continue
             if self._changes is None or self._is_worth_copying(entry, now):
@@ -178,6 +182,9 @@ class TableMigration:
                 not_copied.add(_key(entry))
                 if _priority(entry.word) == 0:
                     self.broken.add(_key(entry))
+        for (old_index, entry), first in zip(reserved, self._first_indexes(reserved), strict=True):
+            if not self._new_words[first]:
+                self._insert(old_index, entry, first)
         if self._splices:
             self._splices.catch_up(self._copied)
         if self._sequences:
@@ -320,6 +327,12 @@ class TableMigration:
 
 def _key(entry: Any) -> FlowKey:
     return bytes(entry.client), entry.client_port, entry.listener
+
+
+def _reserves_port(path: Any) -> bool:
+    """Return whether a return path is a killed UDP flow that other load balancers may still have copies of."""
+    state, flag = flags_of(path.word), flags()
+    return bool(state & (flag["used"] | flag["ended"]) == flag["ended"] and path.protocol == IPPROTO_UDP and path.isn)
 
 
 def _priority(word: int) -> int:

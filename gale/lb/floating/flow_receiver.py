@@ -12,6 +12,7 @@ from gale.contracts import Clock, FlowMirror, FlowSource
 from gale.core.backoff import backoff_s
 from gale.core.conditions import Condition, Severity
 from gale.core.floating.flow_sharing import NEVER_MS, SILENT_MS, PeerClock
+from gale.core.floating.port_shares import TOLERATED_DELAY_MS
 from gale.errors import DataplaneError, RemoteError, UnknownCallError
 from gale.runner import describe_error, in_slices
 from gale.types import SHARED_PINNED_SIZE, FlowSyncMessage, MirrorToken, Replication, SharedFlows
@@ -48,6 +49,11 @@ def split_batch(flows: SharedFlows) -> Iterator[SharedFlows]:
     size = PINNED_PER_PART * SHARED_PINNED_SIZE
     for start in range(0, len(flows.strays), size):
         yield SharedFlows({}, b"", strays=flows.strays[start : start + size])
+
+
+def _next_read_ms(message: FlowSyncMessage, peer_clock: PeerClock, now_ms: int) -> int:
+    """Return the local time after which the peer has read the flows of its next message from its table."""
+    return now_ms if message.scanned_ms is None else peer_clock.local_ms(message.scanned_ms)
 
 
 class FlowReceiver:
@@ -168,7 +174,7 @@ class FlowReceiver:
 
     async def _receive(self) -> str:
         """Receive flows over one connection, and return why it has ended."""
-        begin_ms = connected_ms = self._clock.monotonic_ms()
+        begin_ms = connected_ms = read_ms = self._clock.monotonic_ms()
         held = self._held()
         complete, is_first, peer_clock = False, True, PeerClock()
         settled_ms = math.inf
@@ -178,7 +184,8 @@ class FlowReceiver:
                 while True:
                     async with asyncio.timeout(RECEIVE_TIMEOUT_S):
                         message = await anext(messages)
-                    async for flows in in_slices(split_batch(message.flows)):
+                    late_ms = max(0, self._clock.monotonic_ms() - read_ms - TOLERATED_DELAY_MS)
+                    async for flows in in_slices(split_batch(replace(message.flows, late_ms=late_ms))):
                         self._adopt(flows)
                     self._last_message_ms = self._clock.monotonic_ms()
                     self._sends_flows = True
@@ -186,6 +193,7 @@ class FlowReceiver:
                         self._sent_ms = self._scanned_ms = self._last_message_ms - NEVER_MS
                         is_first, connected_ms, self._awaits_mirror = False, self._last_message_ms, True
                     self._note_times(message, peer_clock)
+                    read_ms = max(read_ms, _next_read_ms(message, peer_clock, self._last_message_ms))
                     self._check_mirror(message.mirrored)
                     self._awaits_mirror = self._awaits_mirror and not self._is_mirror_shown(message, connected_ms)
                     if message.complete and not complete:

@@ -95,7 +95,7 @@ async def test_after_a_gap_the_udp_ports_are_reserved_before_an_address_is_serve
     renewals_by_then = {}
     box.dataplane.serve_address = lambda number, _: renewals_by_then.update({number: list(sharing.renewals)})
     await box.turn()
-    assert renewals_by_then[1] == [({TWO.name}, 60)]
+    assert renewals_by_then[1] == [({ONE.name, TWO.name}, 60)]
 
 
 async def test_an_address_is_no_longer_served_when_it_is_released() -> None:

@@ -1,31 +1,26 @@
 """Test when a load balancer has to reserve the ports of its UDP flows again."""
 
-import pytest
-
+from gale.core.floating.flow_sharing import NEVER_MS
 from gale.core.floating.port_shares import ReplicationGaps
 
 ADDRESS = "203.0.113.10"
 
 
-@pytest.mark.parametrize(("lag_ms", "expected"), [(200, {}), (60_000, {ADDRESS: 61_000})])
-@pytest.mark.parametrize("successor", ["me", "third", ""])
-def test_a_gap_counts_once_when_the_address_changes_hands(lag_ms: int, expected: dict, successor: str) -> None:
-    gaps = ReplicationGaps("me")
-    assert not gaps.update({ADDRESS: "other"}, {"other": 0}, 0)
-    assert not gaps.update({ADDRESS: "other"}, {"other": lag_ms, "third": 0}, 100_000)
-    assert gaps.update({ADDRESS: successor}, {"third": 0}, 101_000) == expected
-    assert not gaps.update({ADDRESS: "other"}, {}, 102_000)
+def gaps_by_second(lags_ms: list[int]) -> dict[int, int]:
+    gaps = ReplicationGaps()
+    results = (gaps.update({ADDRESS: lag_ms}, 1_000 * second) for second, lag_ms in enumerate(lags_ms))
+    return {second: result[ADDRESS] for second, result in enumerate(results) if result}
 
 
-def test_the_same_holders_stream_closes_a_gap() -> None:
-    gaps = ReplicationGaps("me")
-    for now_ms, lags_ms in ((0, {}), (500_000, {}), (501_000, {"other": 100})):
-        assert not gaps.update({ADDRESS: "other"}, lags_ms, now_ms)
-    assert not gaps.update({ADDRESS: "me"}, {}, 502_000)
+def test_an_ordinary_failover_needs_no_renewal() -> None:
+    assert not gaps_by_second([250] * 20 + [1_250, 2_250, 3_250] + [0] * 20)
 
 
-def test_a_holder_that_was_paused_has_missed_flows() -> None:
-    gaps = ReplicationGaps("me")
-    assert not gaps.update({ADDRESS: "me"}, {}, 0)
-    assert not gaps.update({ADDRESS: "me"}, {}, 900_000)
-    assert gaps.update({ADDRESS: ""}, {}, 930_000) == {ADDRESS: 30_000}
+def test_a_lasting_gap_is_covered_without_interruption() -> None:
+    assert gaps_by_second([0] + [NEVER_MS] * 14 + [100] * 20) == {6: 6_000, 12: 6_000}
+
+
+def test_a_pause_of_the_daemon_is_a_gap_even_if_the_next_holders_stream_is_current() -> None:
+    gaps = ReplicationGaps()
+    assert not gaps.update({ADDRESS: 0}, 0)
+    assert gaps.update({ADDRESS: 0}, 30_000) == {ADDRESS: 30_000}
