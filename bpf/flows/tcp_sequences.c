@@ -39,6 +39,15 @@ static __always_inline __u32 end_of_segment(const struct packet *packet, const s
     return bpf_ntohl(tcp->seq) + packet->length - packet->transport_offset - 4 * tcp->doff + tcp->syn + tcp->fin;
 }
 
+/* Start to load the entry that expect_synack() will write, so that its cache miss overlaps with others. */
+static __always_inline void prefetch_sequences(const struct new_flow *new_flow) {
+    __u32 index = return_index(new_flow->base, new_flow->path.source_port);
+    const volatile struct sequences *tcp_state = sequences.lookup(&index);
+
+    if (tcp_state)
+        (void)tcp_state->awaited;
+}
+
 /* Store the numbers that the node may acknowledge in its answer to a new flow's SYN: with its data, or without. */
 static __always_inline void expect_synack(const struct packet *packet, const struct new_flow *new_flow) {
     const struct tcphdr *tcp = packet->transport;

@@ -118,7 +118,7 @@ static __always_inline enum verdict send_first(struct xdp_md *ctx, struct packet
     counts->begun++;
     if (packet->protocol == IPPROTO_TCP) {
         sample_syn(counts, packet);
-        if (WITH_FLOATING)
+        if (WITH_FLOATING && listener->floating)
             expect_synack(packet, new_flow);
     }
     packet->node = new_flow->path.number;
@@ -159,6 +159,8 @@ static __always_inline enum step open_plain(struct xdp_md *ctx, struct plain_arg
      * search in `flows`, and let the two overlap.
      */
     (void)*(volatile __u64 *)&path->word;
+    if (WITH_FLOATING && packet.protocol == IPPROTO_TCP && listener->floating)
+        prefetch_sequences(new_flow);
     if (search_set(args->index, 0, &packet.source, packet.source_port, packet.listener) != NO_INDEX ||
         !can_reach_over(node, version) || !fits(&packet, node, version))
         return GO_ON;

@@ -180,6 +180,7 @@ def test_a_syn_over_an_ended_copy_opens_a_flow_with_the_own_source(pair: tuple[R
 def test_datagrams_through_another_load_balancer_keep_a_flow_alive(pair: tuple[Routed, Routed]) -> None:
     first, second = pair
     establish(first, UDP4, source(0, UDP4))
+    first.sharing.set_cluster(range(SPORT, SPORT + 100), False)
     second.sharing.set_cluster(range(2_000, 2_100), False)
     second.table("holders").update(2, 0x020000000909)
     for _ in range(4):

@@ -10,6 +10,7 @@ from scapy.layers.l2 import Ether
 
 from gale.core.floating.port_shares import udp_port_share
 from gale.dataplane.flows.migration import TableMigration
+from gale.dataplane.listeners import STAMP_LAG_S
 from gale.linux.bpf.test_run import run_program
 from gale.types import FlowChoice
 from tests.packet.floating import SOURCE, TCP4, SyncingBalancer, adopt, flow_admin, move
@@ -85,8 +86,8 @@ def test_a_flow_in_one_direction_outlasts_its_timeout_and_a_move(pair: Pair, sen
     for balancer in pair:
         balancer.set_idle_timeout(timeout_s)
     port = send(first)
-    for _ in range(12):
-        wait(pair, (timeout_s or 180) / 8)
+    for _ in range(12):  # The kernel's clock hardly moves, so only a whole period is sure to bring a confirmation.
+        wait(pair, (timeout_s + STAMP_LAG_S if timeout_s else 180) / 8)
         assert send(first) == port if sender == "client" else reply(first, port) == CLIENT
         adopt(second, first.exported())
     second.set_slots(NODE_B)
