@@ -4,9 +4,10 @@
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from itertools import chain
 from typing import Any
 
 from e2e.chaos.cluster import LEARNING_S
@@ -125,32 +126,37 @@ def server_harms(unidentified: Iterable[End]) -> Iterator[Harm]:
             yield Harm(Kind.WRONG_BYTES, server=server)
 
 
-def leaked_flows(
-    flows: Iterable[Entry], connections: Iterable[Connection], unidentified: Iterable[End]
-) -> Iterator[Harm]:
-    """Find the TCP flows that gale counts as open, although both ends have closed their connection.
+def _ports_in_use(connections: Iterable[Connection], unidentified: Iterable[End] = ()) -> set[tuple[str, int, int]]:
+    """Return the node, the source port and the server's port of each connection that a server still has.
 
-    A server that still waits for its request has not closed, even if another served its client. `server_harms` has it.
+    Such a connection is a harm of its own, unless it was lost in a gap. Its retransmissions then cause probes, which
+    keep the port's former client in TIME-WAIT, and so keep that client's flow open. The lab's servers never give up.
     """
-    waiting = {(end.machine, end.remote[1], end.local[1]) for end in unidentified if end.outcome == OPEN}
+    ends = chain(unidentified, *(connection.servers for connection in connections))
+    return {_port_at_server(end) for end in ends if end.outcome == OPEN}
+
+
+def _port_at_server(end: End) -> tuple[str, int, int]:
+    return end.machine, end.remote[1], end.local[1]
+
+
+def leaked_flows(
+    flows: Iterable[Entry], connections: Collection[Connection], unidentified: Iterable[End]
+) -> Iterator[Harm]:
+    """Find the TCP flows that gale counts as open, although their client has closed and their server has no use for the
+    port.
+    """
+    in_use = _ports_in_use(connections, unidentified)
     latest = {connection.key: connection for connection in connections}
-    still_open = {
-        (end.machine, end.remote[1], end.local[1]): connection.number
-        for connection in latest.values()
-        for end in connection.servers
-        if end.outcome == OPEN
-    }
     for flow in flows:
         connection = latest.get(entry_key(flow))
         is_open = flow["protocol"] == "tcp" and flow["state"] != "ended"
-        at_server = flow["node"], flow["source_port"], flow["destination_port"]
-        if is_open and at_server not in waiting and (connection is None or connection.ended != NEVER):
+        is_in_use = (flow["node"], flow["source_port"], flow["destination_port"]) in in_use
+        if is_open and not is_in_use and (connection is None or connection.ended != NEVER):
             detail = (
                 f"{flow['load_balancer']} has {flow['client']} port {flow['client_port']} as {flow['state']}, to"
                 f" {flow['node']} from port {flow['source_port']}, quiet for {flow['quiet_s']:.1f} s"
             )
-            if at_server in still_open:
-                detail += f"; the server still has connection {still_open[at_server]} at that port"
             yield Harm(Kind.LEAKED_FLOW, connection, detail=detail)
 
 
@@ -161,11 +167,12 @@ def wrong_log_records(
     records = defaultdict(list)
     for record in log:
         records[entry_key(record)].append(record)
-    uses = Counter(connection.key for connection in connections)
+    uses, in_use = Counter(connection.key for connection in connections), _ports_in_use(connections)
     for connection in connections:
         went_well = all(end.outcome == OK for end in (connection.client, *connection.servers))
         if connection.service.log and went_well and uses[connection.key] == 1:
-            own = records[connection.key]
+            may_be_open = not in_use.isdisjoint(map(_port_at_server, connection.servers))
+            own = [record for record in records[connection.key] if not may_be_open or record["ended_by"] != "open"]
             has_moved = bool(timeline.between(connection.client.opened, connection.ended, MOVED))
             if problem := _log_problem(own, connection.client, has_bgp or has_moved):
                 fields = ("load_balancer", "start", "duration_ms", "bytes_in", "bytes_out", "ended_by", "resumed")
