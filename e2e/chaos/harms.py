@@ -4,16 +4,16 @@
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from enum import StrEnum
-from itertools import chain
 from typing import Any
 
 from e2e.chaos.cluster import LEARNING_S
 from e2e.chaos.datagrams import ONLY_SERVER_SENDS
 from e2e.chaos.faults import (
     BACK,
+    CUT_PRIVATE,
     CUT_PUBLIC,
     FAILURES,
     GAP_BEGINS,
@@ -31,6 +31,12 @@ from e2e.chaos.records import MOVED, NEVER, NODE_DIED, OK, OPEN, WRONG_BYTES, Co
 
 Entry = Mapping[str, Any]
 """An Entry is a flow or a record of the connection log, as the API lists it."""
+PortsInUse = Set[tuple[str, int, int]]
+"""These are the node, the source port and the server's port of each connection that a node's kernel still has.
+
+One that was lost in a gap keeps retransmitting, because the lab's servers never give up. The resulting probes keep the
+port's former client in TIME-WAIT, and so keep that client's flow open.
+"""
 NO_RECORD = "it has no record"
 TOO_FEW_BYTES = "its record has too few bytes"
 UNREPLICATED = "it opened while replication was being lost, and then its load balancer failed"
@@ -41,7 +47,7 @@ UDP_YOUNG_S = 2.0  # A UDP flow is replicated once it has lasted for about a sec
 NOTICED_WITHIN_S = 0.2  # The test's own event loop may record something this much later than it happened.
 SYN_TIMEOUT_S = 1.0
 FAILOVER_S = 4.0  # The address moves within this time, even if two load balancers die.
-SILENT_LINK_S = 8.0  # It moves within this time after the holder's public link has gone silent.
+SILENT_LINK_S = 10.0  # It moves within this time if probes have to show that one of the holder's links is silent.
 
 
 class Kind(StrEnum):
@@ -126,27 +132,8 @@ def server_harms(unidentified: Iterable[End]) -> Iterator[Harm]:
             yield Harm(Kind.WRONG_BYTES, server=server)
 
 
-def _ports_in_use(connections: Iterable[Connection], unidentified: Iterable[End] = ()) -> set[tuple[str, int, int]]:
-    """Return the node, the source port and the server's port of each connection that a server still has.
-
-    Such a connection is a harm of its own, unless it was lost in a gap. Its retransmissions then cause probes, which
-    keep the port's former client in TIME-WAIT, and so keep that client's flow open. The lab's servers never give up.
-    """
-    ends = chain(unidentified, *(connection.servers for connection in connections))
-    return {_port_at_server(end) for end in ends if end.outcome == OPEN}
-
-
-def _port_at_server(end: End) -> tuple[str, int, int]:
-    return end.machine, end.remote[1], end.local[1]
-
-
-def leaked_flows(
-    flows: Iterable[Entry], connections: Collection[Connection], unidentified: Iterable[End]
-) -> Iterator[Harm]:
-    """Find the TCP flows that gale counts as open, although their client has closed and their server has no use for the
-    port.
-    """
-    in_use = _ports_in_use(connections, unidentified)
+def leaked_flows(flows: Iterable[Entry], connections: Iterable[Connection], in_use: PortsInUse) -> Iterator[Harm]:
+    """Find the TCP flows that gale counts as open, although their client has closed and their port is not in use."""
     latest = {connection.key: connection for connection in connections}
     for flow in flows:
         connection = latest.get(entry_key(flow))
@@ -161,17 +148,21 @@ def leaked_flows(
 
 
 def wrong_log_records(
-    log: Iterable[Entry], connections: Sequence[Connection], timeline: Timeline, has_bgp: bool
+    log: Iterable[Entry],
+    connections: Sequence[Connection],
+    timeline: Timeline,
+    has_bgp: bool,
+    in_use: PortsInUse = frozenset(),
 ) -> Iterator[Harm]:
     """Compare the connection log with the connections that went well, if no other one had the same ports."""
     records = defaultdict(list)
     for record in log:
         records[entry_key(record)].append(record)
-    uses, in_use = Counter(connection.key for connection in connections), _ports_in_use(connections)
+    uses = Counter(connection.key for connection in connections)
     for connection in connections:
         went_well = all(end.outcome == OK for end in (connection.client, *connection.servers))
         if connection.service.log and went_well and uses[connection.key] == 1:
-            may_be_open = not in_use.isdisjoint(map(_port_at_server, connection.servers))
+            may_be_open = any((end.machine, end.remote[1], end.local[1]) in in_use for end in connection.servers)
             own = [record for record in records[connection.key] if not may_be_open or record["ended_by"] != "open"]
             has_moved = bool(timeline.between(connection.client.opened, connection.ended, MOVED))
             if problem := _log_problem(own, connection.client, has_bgp or has_moved):
@@ -246,7 +237,7 @@ def _excuse_for_udp(kind: Kind, connection: Connection, timeline: Timeline) -> s
         return UNREPLICATED
     for move in timeline.between(began - NOTICED_WITHIN_S, NEVER, MOVED):
         failures = timeline.between(move.at - FAILOVER_S, move.at, *FAILURES)
-        failures += timeline.between(move.at - SILENT_LINK_S, move.at, CUT_PUBLIC)
+        failures += timeline.between(move.at - SILENT_LINK_S, move.at, CUT_PUBLIC, CUT_PRIVATE)
         if began >= min((e.at for e in failures if e.subject == move.previous), default=move.at) - UDP_YOUNG_S:
             return "the UDP flow was too young to be replicated"
     if kind is Kind.REOPENED and _was_rerouted_young(connection.servers, timeline):

@@ -63,6 +63,7 @@ async def serving(cluster: Cluster, folder: Path) -> AsyncIterator[Workload]:
     """Build the cluster, and yield its workload once every service answers. Remove everything afterwards."""
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     workload = Workload(cluster.lab.prefix, cluster.targets, cluster.sources)
+    workload.may_share_udp_ports = lambda: not cluster.outdated
     observers = []
     try:
         await asyncio.to_thread(cluster.build)
@@ -216,6 +217,16 @@ async def _entries(cluster: Cluster, method: str, request: Message, key: str) ->
     return [{**entry, "load_balancer": part["address"]} for part in parts for entry in part[key]]
 
 
+async def _ports_in_use(cluster: Cluster) -> harms.PortsInUse:
+    """Ask the nodes' kernels for their TCP connections, without those in TIME-WAIT."""
+    ports = set()
+    for node in cluster.nodes:
+        for line in (await asyncio.to_thread(cluster.run, node, ["ss", "-Htn"])).splitlines():
+            own, source = (int(address.rpartition(":")[2]) for address in line.split()[3:5])
+            ports.add((node, source, own))
+    return ports
+
+
 async def _find_leaks(injector: Injector, within_s: float) -> list[Harm]:
     """Return the flows that outlive their connections.
 
@@ -228,7 +239,7 @@ async def _find_leaks(injector: Injector, within_s: float) -> list[Harm]:
         flows = []
         for state in ("opening", "established"):
             flows += await _entries(cluster, "GetFlows", pb.GetFlowsRequest(choice=pb.FlowChoice(state=state)), "flows")
-        leaks[:] = harms.leaked_flows(flows, workload.connections.values(), workload.unidentified.values())
+        leaks[:] = harms.leaked_flows(flows, workload.connections.values(), await _ports_in_use(cluster))
         return any(not harms.excuse(leak, cluster.timeline) for leak in leaks)
 
     async def refusal(floating: str, name: str) -> GaleError | None:
@@ -258,7 +269,9 @@ async def _find_wrong_log_records(cluster: Cluster, connections: Sequence[Connec
         for source in (source for sources in cluster.sources.values() for source in sources):
             request = pb.GetFlowHistoryRequest(choice=pb.FlowChoice(client=source))  # One answer has only 10,000.
             log += await _entries(cluster, "GetFlowHistory", request, "connections")
-        found = harms.wrong_log_records(log, connections, cluster.timeline, cluster.setup.bgp)
+        found = harms.wrong_log_records(
+            log, connections, cluster.timeline, cluster.setup.bgp, await _ports_in_use(cluster)
+        )
         wrong[:] = [
             harm for harm in found if harm.connection and harm.connection.client.opened >= cluster.timeline.start
         ]

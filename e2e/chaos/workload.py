@@ -41,6 +41,7 @@ TOTAL_RETRANSMISSIONS = struct.Struct("=100xI")  # This reads tcpi_total_retrans
 OPEN_ENDS_MAX = 8_000  # Beyond this, new connections wait, so that a long outage cannot use up the descriptors.
 BURST_MAX = 10  # The open connections get their turn after this many new ones, even if more are due.
 SHARED_PORTS = range(23_000, 32_000)
+UNIQUE_UDP_PORTS = range(32_000, 60_000)
 PORTS_AT_ONCE = 2
 
 
@@ -69,6 +70,8 @@ class Workload:
         self._tasks: dict[asyncio.Task[None], End | None] = {}
         self._listeners = 0
         self._shared_uses: Counter[Address] = Counter()
+        # Versions before 0.7.0 mix up the UDP flows of clients with the same port when an address moves.
+        self.may_share_udp_ports = lambda: True
         self._errors: list[BaseException] = []
         self.connections: dict[int, Connection] = {}
         self.unidentified: dict[int, End] = {}
@@ -93,7 +96,8 @@ class Workload:
         client = End(service, "client", time.time(), remote=remote)
         connection = Connection(len(self.connections), kind, tuple(plan), client)
         self.connections[connection.number] = connection
-        source = self._shared_source(remote, version) if shares_port else (random.choice(self._sources[version]), 0)
+        port = UNIQUE_UDP_PORTS[connection.number % len(UNIQUE_UDP_PORTS)] if service.protocol == "udp" else 0
+        source = self._shared_source(remote, version) if shares_port else (random.choice(self._sources[version]), port)
         self._spawn(self._run_client(connection, source), client)
         return connection
 
@@ -117,7 +121,9 @@ class Workload:
             kind = random.choice(list(plans) if service.protocol == "tcp" else datagrams.UDP_KINDS)
             plan = plans[kind](random) if service.protocol == "tcp" else []
             # If the server closed first, gale would keep the port from other clients for a minute.
-            shares_port = service.protocol == "udp" or first_to_close(len(self.connections)) == "client"
+            shares_port = first_to_close(len(self.connections)) == "client"
+            if service.protocol == "udp":
+                shares_port = self.may_share_udp_ports()
             self.open(service, kind, plan, random.choice(list(self._targets)), random, shares_port)
             due = max(due + 1 / rate, time.monotonic() - 0.1)  # After a stall, it does not catch up in a burst.
             if (pause_s := due - time.monotonic()) > 0 or len(self.connections) % BURST_MAX == 0:
