@@ -32,7 +32,7 @@ from e2e.chaos.records import MOVED, NEVER, NODE_DIED, OK, OPEN, WRONG_BYTES, Co
 Entry = Mapping[str, Any]
 """An Entry is a flow or a record of the connection log, as the API lists it."""
 PortsInUse = Set[tuple[str, int, int]]
-"""These are the node, the source port and the server's port of each connection that a node's kernel still has.
+"""These are the node, the source port and the server's port of later connections that a node's kernel still has.
 
 One that was lost in a gap keeps retransmitting, because the lab's servers never give up. The resulting probes keep the
 port's former client in TIME-WAIT, and so keep that client's flow open.
@@ -132,6 +132,10 @@ def server_harms(unidentified: Iterable[End]) -> Iterator[Harm]:
             yield Harm(Kind.WRONG_BYTES, server=server)
 
 
+def port_at_server(end: End) -> tuple[str, int, int]:
+    return end.machine, end.remote[1], end.local[1]
+
+
 def leaked_flows(flows: Iterable[Entry], connections: Iterable[Connection], in_use: PortsInUse) -> Iterator[Harm]:
     """Find the TCP flows that gale counts as open, although their client has closed and their port is not in use."""
     latest = {connection.key: connection for connection in connections}
@@ -162,7 +166,7 @@ def wrong_log_records(
     for connection in connections:
         went_well = all(end.outcome == OK for end in (connection.client, *connection.servers))
         if connection.service.log and went_well and uses[connection.key] == 1:
-            may_be_open = any((end.machine, end.remote[1], end.local[1]) in in_use for end in connection.servers)
+            may_be_open = not in_use.isdisjoint(map(port_at_server, connection.servers))
             own = [record for record in records[connection.key] if not may_be_open or record["ended_by"] != "open"]
             has_moved = bool(timeline.between(connection.client.opened, connection.ended, MOVED))
             if problem := _log_problem(own, connection.client, has_bgp or has_moved):

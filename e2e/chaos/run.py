@@ -3,6 +3,7 @@
 import asyncio
 import resource
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -18,7 +19,7 @@ from e2e.chaos.cluster import Cluster, until
 from e2e.chaos.faults import FAULTS, Injector, is_possible
 from e2e.chaos.harms import Entry, Harm, Kind
 from e2e.chaos.observers import find_foreign_packets, find_intruding_packets
-from e2e.chaos.records import LAST_OPENED, NEVER, OK, Connection
+from e2e.chaos.records import LAST_OPENED, NEVER, OK
 from e2e.chaos.report import Result
 from e2e.chaos.workload import ANSWER, PLANS, REQUEST, Plans, Workload
 from gale.dataplane.flows.inherited import CLOSED_WITHIN_S
@@ -175,7 +176,7 @@ async def examine(injector: Injector, settle_s: float) -> Result:
     result = await judge_connections(injector, settle_s)
     result.resets = await _entries(cluster, "GetFlowResets", pb.GetFlowResetsRequest(), "resets")
     result.add(await _find_leaks(injector, settle_s))
-    result.add(await _find_wrong_log_records(cluster, list(injector.workload.connections.values())))
+    result.add(await _find_wrong_log_records(cluster, injector.workload))
     try:
         await until(cluster.complaints, settle_s)
     except LabError as error:
@@ -217,14 +218,21 @@ async def _entries(cluster: Cluster, method: str, request: Message, key: str) ->
     return [{**entry, "load_balancer": part["address"]} for part in parts for entry in part[key]]
 
 
-async def _ports_in_use(cluster: Cluster) -> harms.PortsInUse:
-    """Ask the nodes' kernels for their TCP connections, without those in TIME-WAIT."""
+async def _ports_in_use(cluster: Cluster, workload: Workload) -> harms.PortsInUse:
+    """Return the ports that have passed from one connection to another, which a node's kernel still has.
+
+    A server that never got a request counts as such another one. `ss` leaves out the connections in TIME-WAIT.
+    """
+    ends = chain(*(connection.servers for connection in workload.connections.values()))
+    uses = Counter(map(harms.port_at_server, ends))
+    reused = {port for port, number in uses.items() if number > 1}
+    reused.update(map(harms.port_at_server, workload.unidentified.values()))
     ports = set()
     for node in cluster.nodes:
         for line in (await asyncio.to_thread(cluster.run, node, ["ss", "-Htn"])).splitlines():
             own, source = (int(address.rpartition(":")[2]) for address in line.split()[3:5])
             ports.add((node, source, own))
-    return ports
+    return ports & reused
 
 
 async def _find_leaks(injector: Injector, within_s: float) -> list[Harm]:
@@ -239,7 +247,7 @@ async def _find_leaks(injector: Injector, within_s: float) -> list[Harm]:
         flows = []
         for state in ("opening", "established"):
             flows += await _entries(cluster, "GetFlows", pb.GetFlowsRequest(choice=pb.FlowChoice(state=state)), "flows")
-        leaks[:] = harms.leaked_flows(flows, workload.connections.values(), await _ports_in_use(cluster))
+        leaks[:] = harms.leaked_flows(flows, workload.connections.values(), await _ports_in_use(cluster, workload))
         return any(not harms.excuse(leak, cluster.timeline) for leak in leaks)
 
     async def refusal(floating: str, name: str) -> GaleError | None:
@@ -260,9 +268,10 @@ async def _find_leaks(injector: Injector, within_s: float) -> list[Harm]:
     return leaks
 
 
-async def _find_wrong_log_records(cluster: Cluster, connections: Sequence[Connection]) -> list[Harm]:
+async def _find_wrong_log_records(cluster: Cluster, workload: Workload) -> list[Harm]:
     """Return the wrong records, once the load balancers have had the time to write the last ones."""
     wrong: list[Harm] = []
+    connections = list(workload.connections.values())
 
     async def wrong_records() -> list[Harm]:
         log = []
@@ -270,7 +279,7 @@ async def _find_wrong_log_records(cluster: Cluster, connections: Sequence[Connec
             request = pb.GetFlowHistoryRequest(choice=pb.FlowChoice(client=source))  # One answer has only 10,000.
             log += await _entries(cluster, "GetFlowHistory", request, "connections")
         found = harms.wrong_log_records(
-            log, connections, cluster.timeline, cluster.setup.bgp, await _ports_in_use(cluster)
+            log, connections, cluster.timeline, cluster.setup.bgp, await _ports_in_use(cluster, workload)
         )
         wrong[:] = [
             harm for harm in found if harm.connection and harm.connection.client.opened >= cluster.timeline.start
