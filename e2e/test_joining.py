@@ -128,7 +128,7 @@ def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, 
     assert "was revoked" in node.ctl(f"node join {third.ip} --token {node_token}", code=1)
 
     # The key that the removed machine knows is replaced, and no handshake or connection notices.
-    second.ctl("service set web --syn-cookies always --timeout 120")
+    second.ctl("service change web syn_cookies=always --timeout 120")
     with lab.traffic([f"{address}:80"], rate=20) as traffic, clients.flows(lab, f"{address}:80", 5) as kept:
         until(lambda: None if "signing key changed" in third.log.read_text() else "a new key", within_s=150, pause_s=1)
         clients.wait_for_round(kept, time.monotonic())
