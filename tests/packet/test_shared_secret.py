@@ -58,7 +58,7 @@ def test_open_flows_survive_a_start_with_the_shared_secret(net: Network) -> None
         before = ports(first)
         second = restarted(net, first, SHARED)
         assert start_of(second).secrets == Secrets.shared(SECRET) != start_of(first).secrets
-        assert start_of(second).program.adopted == set(REUSED_MAPS) - {"flows", "returns", "splices"}
+        assert start_of(second).program.adopted == set(REUSED_MAPS) - {"flows", "returns", "sequences", "splices"}
         for connections in connection_sets:
             connections.assert_alive()
         assert ports(second) == before

@@ -280,7 +280,7 @@ def test_tables_of_another_size_are_migrated(net: Network, stack: ExitStack) -> 
     connection_sets = [OpenConnections(net, stack), *(OpenConnections(net, stack, udp=False) for _ in range(50))]
     for flows in (IPV4.flows << 4, IPV4.flows >> 2):
         dataplane = restarted(net, dataplane, replace(IPV4, flows=flows))
-        assert start_of(dataplane).program.adopted == set(REUSED_MAPS) - {"flows", "returns"}
+        assert start_of(dataplane).program.adopted == set(REUSED_MAPS) - {"flows", "returns", "sequences"}
         for connections in connection_sets:
             connections.assert_alive()
         assert_new_connections_work(net)
