@@ -59,9 +59,9 @@ static __always_inline bool is_udp_copy(const struct return_path *path, __u64 wo
            (cluster->share_changed && word_age(word, now) > now - cluster->share_changed);
 }
 
-/* Return true if a UDP flow has been idle for its whole lifetime. Without one, 0 - 1 is too long for that. */
+/* Return true if a UDP flow has been idle for its whole lifetime. A flow without a lifetime never has. */
 static __always_inline bool is_past_lifetime(const struct return_path *path, __u64 word, __u32 now) {
-    return word_age(word, now) > lifetime_of(path) - 1;
+    return word_age(word, now) > lifetime_of(path) - 1; /* 0 wraps around to the largest age. */
 }
 
 /* Return true if a flow's packet is the first in a new period. The port keeps the flows' periods out of step. */

@@ -141,7 +141,7 @@ struct import {
     struct new_flow copy; /* describe_import() fills in the path, the time and the generation. */
     __u32 mirrored;       /* This is 1 if the flow comes from flow_mirror.c. */
     __u32 rival_listener; /* This is the result of listener_of_client(). */
-    __u64 delay;          /* A streamed flow has been on its way for this many jiffies longer than expected. */
+    __u64 delay;          /* A streamed flow has been in transit for this many jiffies longer than expected. */
 };
 
 /* These are the Ethernet, IP and UDP headers of a message. */

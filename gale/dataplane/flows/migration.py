@@ -7,7 +7,6 @@ programs have opened are never overwritten.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from socket import IPPROTO_UDP
 from typing import Any
 
 from gale.dataplane.address import is_ipv6
@@ -17,6 +16,7 @@ from gale.dataplane.flows.splices import SpliceCopier
 from gale.dataplane.flows.table import is_port_reusable
 from gale.dataplane.programs.builds import REHASH_ENTRIES, REHASH_FLAG
 from gale.dataplane.programs.program import FLOW_WAYS, Program, Secrets, load_source
+from gale.dataplane.settings import PROTOCOLS
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.c_types import fields
@@ -332,7 +332,8 @@ def _key(entry: Any) -> FlowKey:
 def _reserves_port(path: Any) -> bool:
     """Return whether a return path is a killed UDP flow that other load balancers may still have copies of."""
     state, flag = flags_of(path.word), flags()
-    return bool(state & (flag["used"] | flag["ended"]) == flag["ended"] and path.protocol == IPPROTO_UDP and path.isn)
+    is_killed = state & (flag["used"] | flag["ended"]) == flag["ended"]
+    return bool(is_killed and path.protocol == PROTOCOLS["udp"] and path.isn)  # In UDP, `isn` holds the lifetime.
 
 
 def _priority(word: int) -> int:
