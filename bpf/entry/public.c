@@ -139,6 +139,10 @@ static __always_inline enum verdict public_verdict(struct xdp_md *ctx, struct pa
         CALL(remember_fragment, meta);
     if (!meta->ttl)
         return TTL_EXPIRED;
+#if WITH_FLOATING && !WITH_ROUTED
+    if (listener->mode == L4 && (verdict = CALL_ON(leave_to_holder, ctx, meta)) != UNDECIDED)
+        return verdict;
+#endif
     /* After a change of mode, either listener may be the one that splices. */
     if (SPLICING && meta->flow_protocol == IPPROTO_TCP && (opens_in_l4 || listener->mode == L4)) {
         verdict = CALL_ON(splice_from_client, ctx, meta);

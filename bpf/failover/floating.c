@@ -7,12 +7,12 @@
  *    programs send the replies and the kernel never does, so a gale-lb that hangs gives up its addresses without having
  *    to act. The last gale-lb to stop leaves a lease that lasts until another load balancer announces the address
  *    (UNTIL_REPLACED).
- * 2. Every load balancer translates the packets of flows that it knows, whether or not it holds the address. It uses
- *    the floating SNAT address, so nodes reply to the holder.
- * 3. l4 packets without a flow are the holder's job. Other load balancers forward them to the holder's MAC address,
- *    which they learn from its announcements, unless the packets already came from a load balancer. For LEASE_GRACE
- *    after a lease has ended, and while no other machine has announced the address, the last holder keeps opening
- *    flows. So a leader election delays no client.
+ * 2. TCP segments, and l4 packets without a flow, are the holder's job. Other load balancers forward them to the
+ *    holder's MAC address, which they learn from its announcements, unless the packets already came from a load
+ *    balancer. For LEASE_GRACE after a lease has ended, and while no other machine has announced the address, the last
+ *    holder keeps opening flows. So a leader election delays no client.
+ * 3. Every load balancer translates the remaining packets of flows that it knows, whether or not it holds the address.
+ *    It uses the floating SNAT address, so nodes reply to the holder.
  * 4. The new holder normally has every flow already (replication.h). For AWAIT_PERIOD after an address has arrived,
  *    packets without a flow are dropped all the same, instead of being reset. The former holder may still be sending
  *    flows, if it runs an older version or its kernel's messages are blocked.
@@ -325,6 +325,17 @@ static __always_inline bool is_served_here(__u16 listener, __u32 source) {
     return number == NOT_FLOATING || may_open(number, bpf_ktime_get_ns());
 }
 
+/*
+ * Return true for a TCP listener whose address another load balancer has announced. That one has to see the clients'
+ * segments, because it may need their numbers before it delivers the nodes' replies (tcp_proof.c).
+ */
+static __always_inline bool has_tcp_holder_elsewhere(const struct listener *listener) {
+    __u32 number = listener->floating;
+    const __u64 *holder = WITH_ROUTED ? NULL : holders.lookup(&number);
+
+    return unlikely(holder && *holder) && listener->protocol == IPPROTO_TCP && !may_open(number, bpf_ktime_get_ns());
+}
+
 /* Return true if a floating address has arrived here within this many jiffies. */
 static __always_inline bool has_arrived_within(__u32 number, __u64 jiffies) {
     const struct lease *lease = lease_of(number);
@@ -375,7 +386,7 @@ static __always_inline bool is_outdated(const struct packet *packet, const struc
            !may_open(floating_of(NULL, match->source), bpf_ktime_get_ns());
 }
 #else
-/* Forward an l4 packet that has no flow to the load balancer that holds its address. */
+/* Forward an l4 packet to the load balancer that holds its address. */
 static __always_inline enum verdict send_to_holder(struct packet *packet, __u64 holder, const int version) {
     if (!UPLINK->mac)
         return NOT_HELD;
@@ -432,6 +443,10 @@ static __always_inline enum verdict unmatched_reply_verdict(const union address 
 }
 
 static __always_inline bool is_for_own_share(const union address *source, __be16 source_port) {
+    return false;
+}
+
+static __always_inline bool has_tcp_holder_elsewhere(const struct listener *listener) {
     return false;
 }
 

@@ -392,6 +392,8 @@ static __always_inline enum step spliced_fast(struct xdp_md *ctx, struct packet 
 /* Forward an l4 packet on the fast path. Return GO_ON to leave it to the full path. */
 static __always_inline enum step nat_fast(struct xdp_md *ctx, struct packet *packet, const struct listener *listener,
                                           const int version) {
+    if (has_tcp_holder_elsewhere(listener))
+        return GO_ON;
     if (unlikely(listener->splicing & READS_NAMES) && SPLICING)
         return dispatcher_fast(ctx, packet, version);
 

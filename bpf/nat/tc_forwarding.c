@@ -146,6 +146,8 @@ long match_in_tc(struct call call) {
     const struct listener *listener = listener_at(meta->listener);
     const struct node *node = node_of(&match);
 
+    if (has_tcp_holder_elsewhere(listener))
+        return 0;
     if (needs_full_path_at_ends(listener, match.word) &&
         (!(match.word & ESTABLISHED) ||
          (meta->protocol == IPPROTO_TCP && (meta->tcp_flags & (TCP_FIN | TCP_RST | TCP_ACK)) != TCP_ACK)))

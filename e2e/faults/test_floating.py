@@ -289,6 +289,24 @@ def test_a_router_sends_packets_to_another_load_balancer(lab: Lab, results: Resu
     check(results, [load], "a router sends packets to another load balancer", f"{count} connections", 0.3)
 
 
+@pytest.mark.thorough("moves a floating address")
+def test_a_router_ignores_the_announcement_of_a_move(lab: Lab, results: Results, count: int) -> None:
+    """The new holder's copies have outdated sequence numbers, so it has to see the clients' segments."""
+    name, (at,) = wait_for_holder(lab), lab.topology.endpoints
+    address, target = at.partition(":")[0], lab.topology.instance(helpers.others(lab, name)[0])
+    link = json.loads(lab.run(name, ["ip", "-json", "link", "show", "public"]).stdout)[0]
+    neighbour = ["ip", "neighbour", "replace", address, "dev", "public"]
+    lab.run("router-0", [*neighbour, "lladdr", link["address"], "nud", "permanent"])
+    try:
+        with under_flows(lab, count) as load:
+            time.sleep(1.0)  # Each connection goes on after it has been replicated.
+            Ctl.of(lab, name).run("address move", address, str(target.private))
+            time.sleep(SETTLES_S)
+    finally:
+        lab.run("router-0", [*neighbour, "nud", "stale"])
+    check(results, [load], "a router ignores the announcement of a move", f"{count} connections", 2.0)
+
+
 @pytest.mark.release
 def test_two_of_three_die(lab: Lab, faults: HostFaults, results: Results, count: int) -> None:
     """The survivor has no majority. It takes over the address once it has found that no machine answers for it."""

@@ -290,6 +290,22 @@ def test_every_load_balancer_finds_the_same_port() -> None:
     assert len(set(ports_by_client[0].values())) == 3
 
 
+@pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+def test_a_former_holder_passes_tcp_segments_on_and_translates_datagrams(
+    balancer: Floating, builder: FrameBuilder
+) -> None:
+    """The new holder may need a client's sequence numbers, even if a router has ignored its announcement."""
+    assert balancer.public(builder.from_client("S")).verdict == "opened"
+    balancer.lease(ends_in_s=-0.1)
+    packet = builder.from_client("A")
+    assert balancer.public(packet).verdict == "forwarded", "nobody else has the address yet"
+    for frame in announcements(mac(OTHER_MAC), builder.address(VIP)):
+        balancer.public(frame)
+    assert balancer.public(packet).verdict == ("to_holder" if builder.tcp else "forwarded")
+    packet.src = OTHER_MAC
+    assert balancer.public(packet).verdict == "forwarded", "it must not go back and forth"
+
+
 @both_versions
 @pytest.mark.parametrize("flags", ["S", "A"])
 def test_packets_without_a_flow_go_to_the_holder(balancer: Floating, builder: FrameBuilder, flags: str) -> None:

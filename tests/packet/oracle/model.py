@@ -347,12 +347,14 @@ class Model:
     def _is_left_to_holder(self, flow: Flow, opens: bool, got: Result) -> bool:
         """Return whether a load balancer that does not hold the flow's address leaves the packet to the holder.
 
-        It must do so at a SYN, and it may do so once the flow has ended.
+        It must do so at a SYN and whenever it knows the holder, and it may do so once the flow has ended.
         """
         address = self.world.floating.on_link(flow.listener.address, public=True)
         if address is None or address.held or flow.listener.protocol != TCP:
             return False
-        return opens or (flow.ended_s is not None and got[0] in ("to_holder", "not_held", "ttl_expired"))
+        if opens or (address.state is LeaseState.ELSEWHERE and not self.world.floating.routed):
+            return True
+        return flow.ended_s is not None and got[0] in ("to_holder", "not_held", "ttl_expired")
 
     def _has_lost_source(self, flow: Flow, got: Result) -> bool:
         """Return whether a flow has to open again, because routers still send it here while its source has gone.
