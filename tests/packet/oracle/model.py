@@ -320,7 +320,7 @@ class Model:
         flow = self.flows.by_key.get((packet.source, packet.source_port, listener))
         if flow and (back := return_route(frame, packet)) not in flow.return_routes:
             flow.return_routes.append(back)
-        if flow and (self._is_left_to_holder(flow, opens, got) or (opens and self._has_lost_source(flow, got))):
+        if flow and (self._is_left_to_holder(flow, packet, opens, got) or (opens and self._has_lost_source(flow, got))):
             flow = None
         if flow is None or (self.flows.may_have_expired(flow, ran) and got[0] != "forwarded"):
             begun = self._without_flow(frame, packet, listener, got, ran, opens) or ("no_flow", frame)
@@ -344,15 +344,16 @@ class Model:
         """Return the hop to a node, and the source and destination addresses that the node sees."""
         return (node.hop4, source, node.address) if len(source) == 4 else (node.hop6, source, node.address6)
 
-    def _is_left_to_holder(self, flow: Flow, opens: bool, got: Result) -> bool:
+    def _is_left_to_holder(self, flow: Flow, packet: Packet, opens: bool, got: Result) -> bool:
         """Return whether a load balancer that does not hold the flow's address leaves the packet to the holder.
 
-        It must do so at a SYN and whenever it knows the holder, and it may do so once the flow has ended.
+        It must do so at a SYN, and for any segment without that flag if it knows the holder. It may do so once the
+        flow has ended.
         """
         address = self.world.floating.on_link(flow.listener.address, public=True)
         if address is None or address.held or flow.listener.protocol != TCP:
             return False
-        if opens or (address.state is LeaseState.ELSEWHERE and not self.world.floating.routed):
+        if opens or (address.state is LeaseState.ELSEWHERE and not packet.flags & SYN):
             return True
         return flow.ended_s is not None and got[0] in ("to_holder", "not_held", "ttl_expired")
 
