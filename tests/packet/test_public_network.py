@@ -79,6 +79,8 @@ def running(settings: DataplaneSettings) -> Iterator[Machine]:
             manager.attach()
             eventually(lambda: reachable(manager.inspection))
             manager.serve_address(0, FOR_EVER_MS)
+        # The client answers IPv6 probes from its link-local address, which is tentative at first.
+        eventually(lambda: net.ip(net.client, "-6", "address", "show", "scope", "link", "-tentative"))
         yield Machine(net, manager, stack.enter_context(closing(PublicNetwork(manager))))
 
 
@@ -243,8 +245,6 @@ def test_an_interface_without_addresses_can_probe_within_its_budget(bpf: None, m
         now_ms = in_ms(2_000)  # The first announcements no longer count then, and the budget is not renewed meanwhile.
         monkeypatch.setattr("gale.dataplane.floating.announcer._now_ms", lambda: now_ms)
         assert [machine.probe(CLIENT) for _ in range(5)] == [True, True, True, True, None]
-        # The client answers this probe from its link-local address, which is tentative at first.
-        eventually(lambda: machine.net.ip(machine.net.client, "-6", "address", "show", "scope", "link", "-tentative"))
         assert machine.probe(CLIENT6) is True
         assert machine.probe(CLIENT, FLOATING, by_ping=True) is True
         assert machine.probe(CLIENT, by_ping=True) is None
