@@ -29,8 +29,8 @@ STOPS_WITHIN_S = 60.0
 
 # The arguments are the other system's root and the folders that it shares with this one.
 _OTHER_SYSTEM = """
-mkdir -p root upper/root work/root
-mount -t overlay -o "lowerdir=$1,upperdir=$PWD/upper/root,workdir=$PWD/work/root" overlay root
+mkdir -p root upper/root scratch/root
+mount -t overlay -o "lowerdir=$1,upperdir=$PWD/upper/root,workdir=$PWD/scratch/root" overlay root
 shift
 for path in /dev /proc /sys; do mount --rbind "$path" "root$path"; done
 for path in "$@" "$PWD"; do mkdir -p "root$path"; mount --bind "$path" "root$path"; done
@@ -43,8 +43,8 @@ cd "$folder"
 # The storage folders are bind mounts, because an engine's overlays cannot lie on another overlay.
 _MOUNTS = """
 for path in /etc /opt /var/lib; do
-    mkdir -p "upper$path" "work$path"
-    mount -t overlay -o "lowerdir=$path,upperdir=$PWD/upper$path,workdir=$PWD/work$path" overlay "$path"
+    mkdir -p "upper$path" "scratch$path"
+    mount -t overlay -o "lowerdir=$path,upperdir=$PWD/upper$path,workdir=$PWD/scratch$path" overlay "$path"
 done
 for name in docker containers; do
     mkdir -p "$name" "/var/lib/$name"
