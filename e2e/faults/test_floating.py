@@ -4,6 +4,7 @@ import json
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 
 import pytest
@@ -50,6 +51,19 @@ def check(results: Results, loads: Sequence[FailoverLoad], what: str, how: str, 
         f"{broken} of {opened} broke, longest wait {longest_s:.2f} s; {twice} of {requests} answered twice",
         not broken and results.in_time(longest_s <= bound_s) and not twice and answered,
     )
+
+
+@contextmanager
+def router_sending_to(lab: Lab, name: str) -> Iterator[None]:
+    """Make the router send the floating address's packets to this load balancer, whatever is announced."""
+    (at,) = lab.topology.endpoints
+    link = json.loads(lab.run(name, ["ip", "-json", "link", "show", "public"]).stdout)[0]
+    neighbour = ["ip", "neighbour", "replace", at.partition(":")[0], "dev", "public"]
+    lab.run("router-0", [*neighbour, "lladdr", link["address"], "nud", "permanent"])
+    try:
+        yield
+    finally:
+        lab.run("router-0", [*neighbour, "nud", "stale"])
 
 
 @pytest.fixture
@@ -278,14 +292,9 @@ def test_the_holder_is_cut_off_from_the_others(lab: Lab, faults: HostFaults, res
 @pytest.mark.release
 def test_a_router_sends_packets_to_another_load_balancer(lab: Lab, results: Results, count: int) -> None:
     """The other load balancer knows the existing flows, and passes new ones on to the holder."""
-    name, (at,) = wait_for_holder(lab), lab.topology.endpoints
-    other = helpers.others(lab, name)[0]
-    link = json.loads(lab.run(other, ["ip", "-json", "link", "show", "public"]).stdout)[0]
-    neighbour = ["ip", "neighbour", "replace", at.partition(":")[0], "dev", "public"]
-    with under_flows(lab, count) as load:
-        lab.run("router-0", [*neighbour, "lladdr", link["address"], "nud", "permanent"])
+    other = helpers.others(lab, wait_for_holder(lab))[0]
+    with under_flows(lab, count) as load, router_sending_to(lab, other):
         time.sleep(SETTLES_S)
-        lab.run("router-0", [*neighbour, "nud", "stale"])
     check(results, [load], "a router sends packets to another load balancer", f"{count} connections", 0.3)
 
 
@@ -294,16 +303,10 @@ def test_a_router_ignores_the_announcement_of_a_move(lab: Lab, results: Results,
     """The new holder's copies have outdated sequence numbers, so it has to see the clients' segments."""
     name, (at,) = wait_for_holder(lab), lab.topology.endpoints
     address, target = at.partition(":")[0], lab.topology.instance(helpers.others(lab, name)[0])
-    link = json.loads(lab.run(name, ["ip", "-json", "link", "show", "public"]).stdout)[0]
-    neighbour = ["ip", "neighbour", "replace", address, "dev", "public"]
-    lab.run("router-0", [*neighbour, "lladdr", link["address"], "nud", "permanent"])
-    try:
-        with under_flows(lab, count) as load:
-            time.sleep(1.0)  # Each connection goes on after it has been replicated.
-            Ctl.of(lab, name).run("address move", address, str(target.private))
-            time.sleep(SETTLES_S)
-    finally:
-        lab.run("router-0", [*neighbour, "nud", "stale"])
+    with router_sending_to(lab, name), under_flows(lab, count) as load:
+        time.sleep(1.0)  # Each connection goes on after it has been replicated.
+        Ctl.of(lab, name).run("address move", address, str(target.private))
+        time.sleep(SETTLES_S)
     check(results, [load], "a router ignores the announcement of a move", f"{count} connections", 2.0)
 
 
