@@ -57,6 +57,9 @@ def lb_obstacles(config: LbConfig) -> Iterator[str]:
         wireguard = LoadBalancerWireGuard(config.wireguard, config.private_interface, config.state_directory)
         yield from filter(None, [wireguard.tunnel.refusal()])
     yield from _unreadable(config.tls, user)
+    local_check, on_move = config.local_check.check, config.address_command
+    yield from _unrunnable("local_check.command", [local_check.command] if local_check else [], user)
+    yield from _unrunnable("public_interface.address_command", [on_move.gained, on_move.lost], user)
     if user:
         yield from _state_obstacles(config.state_directory, user)
     from gale.lb.machine.findings import survey  # gale-node does not need these modules.
@@ -79,13 +82,16 @@ def node_obstacles(config: NodeConfig) -> Iterator[str]:
 
         yield from filter(None, [NodeWireGuard(config.wireguard).tunnel.refusal()])
     yield from _unreadable(config.tls, user)
-    if config.probe and config.probe.command:
-        program = config.probe.command[0]
-        if shutil.which(program) is None or (
-            user and not _has_permission(user, "-x", shutil.which(program) or program)
-        ):
+    yield from _unrunnable("health.command", [config.probe.command] if config.probe else [], user)
+
+
+def _unrunnable(key: str, commands: list[tuple[str, ...]], user: str | None) -> Iterator[str]:
+    """Yield a line for each program of these commands that is missing, or that the daemon's user may not run."""
+    for program in dict.fromkeys(command[0] for command in commands if command):
+        path = shutil.which(program)
+        if path is None or (user and not _has_permission(user, "-x", path)):
             why = f"user {user} cannot run it" if user else "cannot be run"
-            yield f"health.command: {program_of([program])}: {why}"
+            yield f"{key}: {program_of([program])}: {why}"
 
 
 def _missing_interfaces(config: LbConfig) -> list[str]:

@@ -12,8 +12,10 @@ from typing import Annotated, Any
 
 import msgspec
 
+from gale.config.address_command import AddressCommand, read_address_command
+from gale.config.health import Health, LocalProbe, read_health
 from gale.config.machine_keys import MachineKeys, OneKey, Reloadable, machine_keys
-from gale.config.own_keys import own_keys
+from gale.config.own_keys import ADDRESS_COMMAND, own_keys
 from gale.config.reading import (
     JOIN_PORT,
     Duration,
@@ -49,6 +51,7 @@ from gale.core.hooks import HOOKS
 from gale.core.host_port import host_of, split_host_port
 from gale.core.membership import MEMBERS_MAX
 from gale.core.services.endpoints import Endpoint
+from gale.core.services.keys import read_key, require
 from gale.core.services.listed_node import ListedNode
 from gale.core.services.service import OWN
 from gale.core.services.speaks_first import cookie_warning
@@ -102,6 +105,10 @@ class PublicInterface(Table, frozen=True):
     """
     hook: str = "auto"
     """gale [takes clients' packets](docs/NETWORKS.md#xdp-or-tc) in `"xdp"` or `"tc"`. `"auto"` chooses the cheaper one.
+    """
+    address_command: Reloadable[Any] = None
+    """gale-lb runs this command when this machine gains or loses a floating address. Write the program and its
+    arguments as a list, or a table such as `{ gained = [...], lost = [...] }` with one or both of these keys.
     """
 
     @property
@@ -239,6 +246,7 @@ class LbFile(Table, frozen=True):
     private_interface: PrivateInterface | None = None
     load_balancer_quorum: LoadBalancerQuorum | None = None
     node_health: NodeHealth = NodeHealth()
+    local_check: Reloadable[Health | None] = None
     forwarding: Forwarding = Forwarding()
     service: tuple[dict[str, Any], ...] = ()
     floating_address: tuple[dict[str, Any], ...] = ()
@@ -295,6 +303,8 @@ class LbConfig:
     pinned: frozenset[str] = frozenset()
     # If this is true, the log holds the list of load balancers, and `quorum` has only this one and its first contacts.
     managed: bool = False
+    local_check: LocalProbe = field(default_factory=LocalProbe)
+    address_command: AddressCommand = field(default_factory=AddressCommand)
     path: Path = field(default=Path(), compare=False)  # The configuration was read from this file.
 
     @property
@@ -388,6 +398,9 @@ def parse_lb(path: Path, text: str) -> LbConfig:
     )
     with as_config_error(path, LbFile):
         shared = shared_config(tables, reserved)
+        local_check = read_health("local_check", file.local_check or Health())
+        require(local_check.check or not file.local_check, "local_check", None, "say what to check, e.g. tcp = 443")
+        address_command = read_key(ADDRESS_COMMAND, read_address_command, public.address_command)
     if private.wireguard:
         for key, value, rule in (
             (
@@ -414,6 +427,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         "[private_interface.wireguard]": wireguard,
         "load_balancer_quorum.addresses": quorum,
         "state.directory": state_directory,
+        ADDRESS_COMMAND: address_command,
     }
     return LbConfig(
         path=path,
@@ -439,7 +453,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
             *filter(None, map(cookie_warning, shared.services)),
         ),
         own={
-            **own_keys(file),
+            **own_keys(file, local_check, address_command),
             "public_interface.arp_per_second": str(public.arp_per_second or ARP_PER_SECOND),
             "private_interface.net_interface_private": private_interface,
             "load_balancer_quorum.addresses": ", ".join(quorum) or "none: it is by itself",
@@ -451,6 +465,8 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         exported=int(export_header[1]) if (export_header := EXPORTED.match(text)) else 0,
         pinned=pinned_services(tables),
         managed=managed,
+        local_check=local_check,
+        address_command=address_command,
         wireguard=wireguard,
     )
 

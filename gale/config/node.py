@@ -7,10 +7,11 @@ key's entry in docs/reference/keys.md. A key needs a restart unless it is marked
 import socket
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated
 
 import msgspec
 
+from gale.config.health import Health, read_health
 from gale.config.machine_keys import MachineKeys, OneKey, Reloadable, machine_keys
 from gale.config.reading import (
     JOIN_PORT,
@@ -28,11 +29,11 @@ from gale.config.reading import (
     read_toml,
     refuse_unless,
 )
-from gale.config.services import as_config_error, written
+from gale.config.services import as_config_error
 from gale.config.wireguard import NodeWireGuardConfig, NodeWireGuardTable, read_node_wireguard
 from gale.core.names import is_name
-from gale.core.services.check import Check, check_time
-from gale.core.services.keys import from_table, keys_of, node_address6, read_key, require
+from gale.core.services.check import Check
+from gale.core.services.keys import node_address6, read_key
 
 
 class LoadBalancerEntry(Table, frozen=True):
@@ -90,23 +91,6 @@ class NodeEntry(Table, frozen=True):
     """This command prints the node's weight, as a number or as a percentage of `node.weight`. gale-node runs it every
     five seconds, and ignores changes of less than a tenth. If it fails, the last weight stays.
     """
-
-
-if TYPE_CHECKING:
-    CheckKeys = Table
-else:
-    CheckKeys = msgspec.defstruct(
-        "CheckKeys", [(key, Any, None) for key in keys_of(Check)], bases=(Table,), frozen=True
-    )
-
-
-class Health(CheckKeys, frozen=True):
-    """This is the table [health], which says how gale-node checks the local server. Its keys are those of Check."""
-
-    interval: Any = "1s"
-    """This is the pause between two probes."""
-    timeout: Any = "1s"
-    """A probe has failed after this time."""
 
 
 class NodeWeb(Table, frozen=True):
@@ -197,9 +181,7 @@ def load_node(path: Path) -> NodeConfig:
         "lists one twice",
     )
     with as_config_error(path):
-        check = read_key("health", _check, file.health)
-        interval_ms = read_key("health.interval", check_time, file.health.interval)
-        timeout_ms = read_key("health.timeout", check_time, file.health.timeout)
+        probe = read_health("health", file.health)
         address6 = "" if file.node.address6 is None else read_key("node.address6", node_address6, file.node.address6)
     name = file.node.name or socket.gethostname()
     refuse_unless(
@@ -227,9 +209,9 @@ def load_node(path: Path) -> NodeConfig:
         services=file.node.services,
         address=address,
         address6=address6,
-        probe=check,
-        probe_interval_s=interval_ms / 1_000,
-        probe_timeout_s=timeout_ms / 1_000,
+        probe=probe.check,
+        probe_interval_s=probe.interval_s,
+        probe_timeout_s=probe.timeout_s,
         tls=file.tls,
         web_address=file.web.address,
         web_port=file.web.port,
@@ -239,17 +221,3 @@ def load_node(path: Path) -> NodeConfig:
         backup=file.node.backup,
         weight_command=file.node.weight_command,
     )
-
-
-def _check(health: Health) -> Check | None:
-    """Return the check that [health] describes, or None if it describes none."""
-    times = ("timeout", "interval")  # These have defaults here, even without a check.
-    keys = {key: value for key, value in written(health, Check).items() if key not in times and value != []}
-    if not keys:
-        return None
-    if "udp" in keys:  # The rules for UDP depend on the interval.
-        keys["interval"] = health.interval
-    check = from_table(Check, keys)
-    require(not check.ping, "ping", True, "a machine always answers its own pings: use tcp, tls, http or command")
-    require(not check.needs_port, "", None, 'name the port, e.g. tcp = 8080, or port = 8080 with http = "/healthz"')
-    return check

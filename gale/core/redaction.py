@@ -11,7 +11,7 @@ REDACTED = "***"
 
 _LOGIN = re.compile(r"(?<=//)(?:[^/]*|[^/]*:\S*)@|^[^/\s]+:[^/\s]+@")
 _QUERY = re.compile(r"([?#]).+")
-_COMMAND_KEYS = ("command", "weight_command", "check", "health")
+_COMMAND_KEYS = ("command", "weight_command", "check", "health", "local_check")
 _SECRET_KEYS = ("key", "private_key", "password", "send", "send_hex")
 # Releases before 0.5.0 have written checks into events and into the history in these forms.
 _RECORDED_COMMAND = re.compile(r"((?:check|->) command [^\s=]++)(?! \*\*\*| #[0-9a-f]{12}).*?( #[0-9a-f]{12}|$)")
@@ -44,6 +44,8 @@ def redact_value(key: str, value: object) -> object:
     """
     path = re.findall(r"\w+", key)
     name = next((part for part in reversed(path) if not part.isdecimal()), "")
+    if "address_command" in path:
+        name = "command"
     if isinstance(value, dict) and "command" not in name and name != "http":
         return {inner: redact_value(f"{key}.{inner}", item) for inner, item in value.items()}
     if (

@@ -20,13 +20,13 @@ from gale.errors import HostError
 from gale.hangup import on_hangup
 from gale.log import Refusals
 from gale.net.identities import Role
+from gale.net.prober import Prober
 from gale.net.renewal import NOT_RENEWED, keep_renewed
 from gale.net.tls import Credentials, credentials
 from gale.node.drain import wait_until_drained
 from gale.node.load_balancers import LoadBalancerList, state_directory
 from gale.node.prepare.preparer import PreparationLoop, Preparer
 from gale.node.prepare.undo_log import UndoFile
-from gale.node.prober import Prober
 from gale.node.renewal import renew_if_due
 from gale.node.session import GOODBYE_S, LoadBalancerSession
 from gale.node.status_line import status_line

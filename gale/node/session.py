@@ -14,12 +14,12 @@ from gale.core.backoff import backoff_s
 from gale.core.node_counters import CheckCounters
 from gale.core.state import Phase
 from gale.errors import ErrorKind, RemoteError
+from gale.net.prober import Prober
 from gale.net.tls import Credentials
 from gale.node.drain import POLL_S, first_of
 from gale.node.load_balancers import LoadBalancerList
 from gale.node.prepare.preparer import PreparationLoop
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
-from gale.node.prober import Prober
 from gale.node.wireguard import NodeWireGuard
 from gale.rpc.client import NodeLink, Server, node_link
 from gale.rpc.v1 import node_pb2 as pb

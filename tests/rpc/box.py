@@ -25,9 +25,9 @@ from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
 from gale.lb.operations import Operations
+from gale.net.prober import Prober
 from gale.node.prepare.preparer import PreparationLoop, Preparer
 from gale.node.prepare.undo_log import UndoFile
-from gale.node.prober import Prober
 from gale.node.session import LoadBalancerSession
 from gale.rpc.client import Server
 from gale.rpc.flow_client import fetch_replication

@@ -19,9 +19,9 @@ from gale.dataplane.settings import Listener
 from gale.errors import HostError, NoAnswerError, RemoteError
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.controller import Controller
+from gale.net.prober import Prober
 from gale.net.rate_limit import NODE_LIMITS
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
-from gale.node.prober import Prober
 from gale.node.session import relevant_config
 from gale.rpc.auth import peer_address
 from gale.rpc.client import Server, fetch_cluster_status, node_link

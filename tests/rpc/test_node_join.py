@@ -15,11 +15,11 @@ from gale.config import load_node
 from gale.errors import HostError
 from gale.net.certificates import issue, make_ca
 from gale.net.identities import Role
+from gale.net.prober import Prober
 from gale.net.tls import credentials
 from gale.node.load_balancers import LoadBalancerList
 from gale.node.prepare.preparer import PreparationLoop, Preparer
 from gale.node.prepare.undo_log import UndoFile
-from gale.node.prober import Prober
 from gale.node.session import LoadBalancerSession
 from gale.node.status_line import has_joined, status_line
 from gale.rpc.client import Server

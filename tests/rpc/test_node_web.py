@@ -10,10 +10,10 @@ from gale.core.services.check import Check
 from gale.core.state import Phase
 from gale.errors import HostError
 from gale.log import Refusals
+from gale.net.prober import Prober
 from gale.node.agent import local_address, snapshot
 from gale.node.prepare.preparer import PreparationLoop, Preparer
 from gale.node.prepare.undo_log import UndoFile
-from gale.node.prober import Prober
 from gale.node.session import LoadBalancerSession
 from gale.rpc.client import Server
 from gale.web.node_metrics import NodeSite

@@ -98,6 +98,8 @@ LB_VALUES = {
     "public_interface.net_interface_public": ["eth0", "eth2"],
     "public_interface.arp_per_second": 20,
     "public_interface.hook": "tc",
+    "public_interface.address_command": ["/other"],
+    "local_check.tcp": 443,
     "private_interface.net_interface_private": "eth2",
     "private_interface.node_port": 1_001,
     "private_interface.api_port": 1_002,
@@ -140,7 +142,13 @@ NODE_VALUES = {
     **OTHER_TLS,
     **OTHER_WEB,
 }
-LB_RELOADS = ("load_balancer_quorum.enforce_single_configuration", "api.trust_local_users", "connection_log.")
+LB_RELOADS = (
+    "load_balancer_quorum.enforce_single_configuration",
+    "api.trust_local_users",
+    "connection_log.",
+    "local_check.",
+    "public_interface.address_command",
+)
 NODE_RELOADS = ("node.weight", "node.services", "node.drain_timeout", "node.backup", "health.", "tls.")
 
 
@@ -151,8 +159,9 @@ def declared(kind: type, prefix: str = "") -> Iterator[str]:
 
 
 def test_every_key_of_a_machine_has_a_value_to_be_tested_with() -> None:
-    assert {key for key in declared(LbFile) if not is_shared(key)} == LB_VALUES.keys()
-    of_a_check = {f"health.{key}" for key in keys_of(Check)}  # [health] is compared as a whole.
+    # These tables are compared as a whole.
+    of_a_check = {f"{table}.{key}" for table in ("health", "local_check") for key in keys_of(Check)}
+    assert {key for key in declared(LbFile) if not is_shared(key)} - of_a_check == LB_VALUES.keys() - of_a_check
     assert set(declared(NodeFile)) - of_a_check == NODE_VALUES.keys() - of_a_check
 
 

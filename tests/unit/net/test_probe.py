@@ -14,7 +14,7 @@ import uvloop
 from gale.core.services.check import Check
 from gale.core.services.keys import InvalidKeyError, from_table, to_table
 from gale.net.probe import Result, _verifying_context, probe
-from gale.node.prober import Prober
+from gale.net.prober import Prober
 from tests.support.timeouts import WAIT_S
 
 

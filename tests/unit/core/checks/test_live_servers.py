@@ -6,7 +6,7 @@ from gale.core.checks.causes import ALIVE, cause_of, shows_life
 from gale.core.state import NodeInfo
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
-from gale.node.prober import Prober
+from gale.net.prober import Prober
 from tests.unit.check_rig import FAIL_OPEN, PASSING, REFUSED, SILENT, WEB, A, B, Rig
 from tests.unit.check_rig import rig_fixture as rig_fixture
 

@@ -1,4 +1,4 @@
-"""Probes the service on this machine at intervals, as configured under [health] in node.toml."""
+"""Probes a program on this machine at intervals, for [health] in node.toml and [local_check] in lb.toml."""
 
 import asyncio
 import time
