@@ -34,7 +34,7 @@ class EndpointPlanner:
     """An EndpointPlanner hands out addresses and ports to services, so that no two of them overlap.
 
     `public` is the interface for clients. A service without an address is served on the `floating` addresses, or on
-    those of `public` if there are none.
+    those of `public` if there are none. These include the `vips` that keepalived puts there, also on a standby.
     """
 
     def __init__(
@@ -49,7 +49,8 @@ class EndpointPlanner:
         self._machine = machine
         self._public = public
         self._notes = notes
-        self._own = tuple(floating or machine.addresses.get(public, ())) or ("",)
+        arriving = [vip.address for vip in vips if vip.interface in ("", public) and ":" not in vip.address]
+        self._own = tuple(dict.fromkeys(floating or (*machine.addresses.get(public, ()), *arriving))) or ("",)
         self._interfaces = {**machine.interface_with, **{vip.address: vip.interface for vip in vips if vip.interface}}
         self._others = [address for address in machine.interface_with if address not in self._own]
         self._others += [vip.address for vip in vips if vip.address not in (*self._own, *self._others)]

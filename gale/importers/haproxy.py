@@ -81,6 +81,7 @@ class _Proxies:
         self._name_rules: dict[int, NameRules] = {}
         # This has the first line number of each section whose lines have all been converted or noted.
         self._done: set[int] = set()
+        self._http_defaults: set[int] = set()  # An imported section with mode http inherits from these.
 
     def services_of(self, section: Section) -> Iterator[ForeignService]:
         """Yield the services for a frontend or listen section, or note why it cannot become one."""
@@ -403,8 +404,13 @@ class _Proxies:
         self._ledger.keep(section.head.number)
         settings = self._settings.get(section.head.number)
         by_name = settings and reads_names(settings.access)
+        if settings and settings.http:
+            self._http_defaults.update(settings.inherited)
+        is_http = settings.http if settings else section.head.number in self._http_defaults
         for line in section.lines:
-            if settings and not settings.http and is_for_http(line.words):
+            # An inherited rule that decides about requests counts in any mode, as in Settings.with_lines.
+            decides = not settings and (needs_haproxy(line.words) or has_counterpart(line.words))
+            if is_for_http(line.words) and not is_http and not decides:
                 self._ledger.note(line.number, line.text, "HAProxy ignores it in mode tcp", Effect.NOTHING)
             elif has_counterpart(line.words) or (by_name and line.words[:2] == ("tcp-request", "inspect-delay")):
                 self._ledger.keep(line.number)

@@ -37,6 +37,7 @@ class Settings:
     server_options: Mapping[str, str] = field(default_factory=dict)
     access: tuple[Line, ...] = ()  # These are the ACLs, and the rules that accept, reject or choose a backend.
     inspect_delay: Line | None = None
+    inherited: tuple[int, ...] = ()  # These are the first lines of the `defaults` sections that it builds on.
     obstacle: Line | None = None  # This is the first line that keeps the proxy from being imported.
 
     @property
@@ -178,5 +179,6 @@ def defaults_of(ledger: Ledger, all_sections: Iterable[Section]) -> Mapping[int,
             ledger.note(section.head.number, section.head.text, "the files have no such defaults", Effect.DIFFERS)
         if section.kind == "defaults":
             last = by_name[section.name] = (named or Settings()).with_lines(ledger, section.lines, is_defaults=True)
+            last.inherited += (section.head.number,)
         defaults[section.head.number] = named or last
     return defaults

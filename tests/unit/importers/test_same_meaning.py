@@ -327,7 +327,7 @@ def test_a_vrrp_address_on_another_interface_is_reported_where_it_is_served() ->
     vrrp = "".join(f"vrrp_instance {n} {{\ninterface em{n}\nvirtual_ipaddress {{ 192.0.2.{n} }}\n}}\n" for n in (1, 2))
     for second, advice in (
         ("192.0.2.2:81", "add em2 to net_interface_public"),
-        (":81", "none at 192.0.2.1, 192.0.2.2"),
+        (":81", "none at 192.0.2.2"),
     ):
         haproxy = imported("haproxy", f"listen a\nbind 192.0.2.1:80\nbind {second}\n{SERVER}")
         result = plan([haproxy, imported("keepalived", vrrp)], ELSEWHERE)
