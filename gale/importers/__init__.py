@@ -2,7 +2,8 @@
 
 The conversion has three steps. First, a reader for each format (haproxy.py, keepalived.py, ipvsadm.py) turns a file
 into the common model of model.py. Second, plan.py maps that model to gale's services, nodes and floating addresses,
-using what is known about this machine. Third, lb_toml.py writes the result.
+and keepalived's scripts to a local check and an address command, using what is known about this machine. Third,
+lb_toml.py writes the result.
 
 No line is dropped silently. Each one is either converted, or gets a note that says what differs and what to do instead.
 The notes are the advice that the operator reads.

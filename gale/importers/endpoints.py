@@ -1,14 +1,12 @@
-"""Decides which addresses and ports gale serves, and which VRRP addresses become floating addresses."""
+"""Decides which addresses and ports gale serves."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
 
-from gale.core.changes.validation import FLOATING_MAX
 from gale.core.services.endpoints import LISTENERS_MAX
 from gale.core.services.keys import service_address
-from gale.core.services.service import FloatingAddress
 from gale.importers.machine import Machine
 from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, PlanNotes, VrrpAddress
 
@@ -146,47 +144,3 @@ def _distinct(endpoints: Sequence[BoundAddress], own: Sequence[str]) -> list[Bou
         for (address, *span), endpoint in first.items()
         if not (address and address in own and ("", *span) in first)
     ]
-
-
-def floating_addresses(
-    vips: Sequence[VrrpAddress], services: Sequence[ForeignService], sources: Sequence[str], notes: PlanNotes
-) -> Iterator[FloatingAddress]:
-    """Yield the VRRP addresses that gale can take over, and add a note for each address.
-
-    In mode l4, each floating address uses up one of `sources`.
-    """
-    modes: dict[str, set[str]] = defaultdict(set)
-    for service in services:
-        for endpoint in service.endpoints:
-            modes[endpoint.address].add(service.keys.mode)
-    unused = list(sources)
-    moved: set[str] = set()
-    public = next((vip.interface for vip in vips if modes[vip.address] or modes[""]), "")
-    for vip in vips:
-        served = modes[vip.address] | modes[""]
-        if vip.address in moved:
-            advice = "it is listed twice"
-        elif not served or not _is_for_clients(vip.address):
-            advice = "gale has no service there: keep keepalived for it"
-        elif vip.interface != public:
-            advice = f"gale moves addresses on {public} only: keep keepalived for it"
-        elif len(moved) == FLOATING_MAX:
-            advice = f"gale moves {FLOATING_MAX} addresses at most"
-        elif "l4" in served and ":" in vip.address:
-            advice = "keep keepalived for it, or write [[floating_address]] with an IPv6 source"
-        elif "l4" in served and not unused:
-            advice = "keep keepalived for it, or import with --source to let gale move it"
-        else:
-            moved.add(vip.address)
-            yield FloatingAddress((vip.address,), (unused.pop(0),) if "l4" in served else ())
-            advice = (
-                "gale moves it: stop keepalived, and make a cluster of the load balancers, as docs/MIGRATING.md says"
-            )
-        notes.add(vip.file, vip.line, vip.address, advice, Effect.DIFFERS)
-
-
-def _is_for_clients(address: str) -> bool:
-    try:
-        return bool(service_address(address))
-    except ValueError:
-        return False

@@ -7,7 +7,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from gale.importers.haproxy_access import AccessReader, NotByAddressError, Situation
-from gale.importers.haproxy_addresses import BEHIND, bind_options, endpoints
+from gale.importers.haproxy_addresses import BEHIND, bind_options, endpoints, listened
 from gale.importers.haproxy_advice import difference, global_advice, has_counterpart, is_for_http, needs_haproxy
 from gale.importers.haproxy_files import JoinedFiles
 from gale.importers.haproxy_lines import Line, Section, note_unset, sections
@@ -39,7 +39,8 @@ def read_haproxy(files: JoinedFiles, environment: Mapping[str, str], included: R
     frontends = [section for section in all_sections if section.kind in ("frontend", "listen")]
     services = tuple(files.service(service) for section in frontends for service in proxies.services_of(section))
     proxies.report_other_sections()
-    return Imported(services, notes=tuple(note for joined in ledger.close() for note in files.notes(joined)))
+    notes = tuple(note for joined in ledger.close() for note in files.notes(joined))
+    return Imported(services, (), notes, proxy_ports=tuple(proxies.ports), status_ports=tuple(proxies.status_ports))
 
 
 class _Route(NamedTuple):
@@ -77,6 +78,8 @@ class _Proxies:
                 for file in (files.index(section.head.number), None):
                     self._backends.setdefault((file, section.name), section)
         self._global_lines = [line for section in all_sections if section.kind == "global" for line in section.lines]
+        self.ports: list[BoundAddress] = []
+        self.status_ports: list[BoundAddress] = []
         self._pools: dict[int, Pool] = {}
         self._name_rules: dict[int, NameRules] = {}
         # This has the first line number of each section whose lines have all been converted or noted.
@@ -88,6 +91,9 @@ class _Proxies:
         settings = self._settings[section.head.number]
         words = {word for line in section.lines for word in line.words[:3]}
         forwards = settings.default_backend or words & {"use_backend", *SERVER_KEYWORDS}
+        is_status = not forwards and words & {"prometheus-exporter", "monitor-uri", "stats"}
+        for line in () if settings.disabled else _binds(section):
+            (self.status_ports if is_status else self.ports).extend(listened(line))
         if settings.disabled:
             self._skip(section, "it is disabled", Effect.NOTHING)
         elif not forwards and words & {"prometheus-exporter", "monitor-uri"}:

@@ -78,6 +78,16 @@ def endpoints(ledger: Ledger, line: Line) -> Iterator[BoundAddress]:
             yield BoundAddress(line.number, "" if host in ("", "*", "0.0.0.0") else host, *span, interface=interface)
 
 
+def listened(line: Line) -> Iterator[BoundAddress]:
+    """Yield the TCP addresses and ports of a `bind` line, whether or not gale can serve them."""
+    options = bind_options(line)
+    for address in "".join(line.words[1:2]).split(","):
+        family, host, port = _parts(address)
+        if (span := ports(port)) and family not in _NOT_IP and "quic" not in family and "v6only" not in options:
+            host = "" if host in ("*", "0.0.0.0", "::") else host
+            yield BoundAddress(line.number, host, *span, interface=options.get("interface", ""))
+
+
 def servers(ledger: Ledger, line: Line, settings: Settings, options: Mapping[str, str]) -> Iterator[ForeignServer]:
     """Yield the server of a `server`, `server-template` or `dispatch` line, or note why gale cannot use it."""
     words = line.words

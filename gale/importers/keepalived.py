@@ -1,7 +1,7 @@
-"""Reads keepalived.conf: virtual servers with their real servers, and the addresses that VRRP moves."""
+"""Reads keepalived.conf: virtual servers with their real servers. keepalived_vrrp.py reads the rest."""
 
 from collections.abc import Container, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
 
 from gale.core.services.endpoints import LISTENERS_MAX
@@ -12,7 +12,8 @@ from gale.importers.checks import MAY_FIND_PRIMARY
 from gale.importers.keepalived_advice import keepalived_advice
 from gale.importers.keepalived_blocks import Block, BlockReader, ReadIncluded
 from gale.importers.keepalived_checks import DEFAULTS, check_of, inherit, is_checked_elsewhere
-from gale.importers.model import UNKNOWN, BoundAddress, Effect, ForeignServer, ForeignService, Imported, VrrpAddress
+from gale.importers.keepalived_vrrp import VrrpReader
+from gale.importers.model import UNKNOWN, BoundAddress, Effect, ForeignServer, ForeignService, Imported
 
 MODES = {"NAT": "l4", "TUN": "l3", "DR": "l2"}
 _PROTOCOLS = ("tcp", "udp", "sctp")
@@ -30,18 +31,21 @@ def read_keepalived(file: str, text: str, included: ReadIncluded, config_id: str
     reader.read(file, text)
     configuration = _Configuration(reader.top)
     services = tuple(configuration.services())
-    vips = tuple(configuration.vips())
+    vrrp = VrrpReader(reader.top)
     for block in reader.top:
         _report_unhandled(block)
-    return Imported(services, vips, tuple(note for ledger in reader.ledgers for note in ledger.close()))
+    notes = tuple(note for ledger in reader.ledgers for note in ledger.close())
+    bound = (*(endpoint for service in services for endpoint in service.endpoints), *configuration.left_out)
+    return Imported(services, tuple(vrrp.vips), notes, tuple(vrrp.trackers), tuple(vrrp.notifiers), bound)
 
 
 @dataclass(slots=True)
 class _Configuration:
-    """_Configuration extracts services and VRRP addresses from the top-level blocks of a file."""
+    """_Configuration extracts the services from the top-level blocks of a file."""
 
     top: list[Block]
     capacity: int = LISTENERS_MAX  # This many more addresses can be imported.
+    left_out: list[BoundAddress] = field(default_factory=list)  # These are the virtual servers without a service.
 
     def services(self) -> Iterator[ForeignService]:
         """Yield a service for each `virtual_server` that has an address that gale can serve."""
@@ -53,6 +57,7 @@ class _Configuration:
             protocol = _protocol(block)
             if protocol == "sctp":
                 block.note(scheduling.NO_SCTP, Effect.LOST)
+                self._leave_out(block, what)
                 continue
             if what != "group":
                 endpoints = tuple(self._endpoints(block, block.words[1:], protocol))
@@ -72,29 +77,15 @@ class _Configuration:
             else:
                 block.note("it has no address of its own that gale can serve", Effect.LOST)
 
-    def vips(self) -> Iterator[VrrpAddress]:
-        """Yield the virtual addresses of all VRRP instances."""
-        for block in self._all("vrrp_instance"):
-            interface = block.word("interface")
-            block.keep()
-            for address_list in block.all("virtual_ipaddress", "virtual_ipaddress_excluded"):
-                address_list.keep()
-                for entry in address_list.inner:
-                    address = entry.keyword.partition("/")[0]
-                    words = entry.words
-                    if is_ip(address):
-                        entry.keep()
-                        own = words[words.index("dev") + 1] if "dev" in words[:-1] else interface
-                        yield VrrpAddress(entry.ledger.file, entry.line, str(ip_address(address)), own)
-                    else:
-                        entry.note("it is not an IP address", Effect.LOST)
-
     def _idle_timeouts(self) -> Iterator[tuple[str, int]]:
         """Yield the protocols and times of a line such as `lvs_timeouts tcp 7200 tcpfin 120 udp 300`."""
         for line in (line for block in self._all("global_defs") for line in block.all("lvs_timeouts")):
             line.note("it becomes idle_timeout, which only services in mode l4 have", Effect.DIFFERS)
             for protocol, seconds in zip(line.words[1::2], line.words[2::2], strict=False):
                 yield protocol, min(number(seconds, 0) * 1_000, IDLE_TIMEOUT_MAX_MS)
+
+    def _leave_out(self, block: Block, address: str) -> None:
+        self.left_out.append(BoundAddress(block.line, str(ip_address(address)) if is_ip(address) else "", 0, 0))
 
     def _all(self, keyword: str) -> Iterator[Block]:
         return (block for block in self.top if block.keyword == keyword)
@@ -104,6 +95,8 @@ class _Configuration:
         address, port = (*words, "", "")[:2]
         span = ports(port)
         first, count = _range(address)
+        if count < 1 or span is None or count > self.capacity:
+            self._leave_out(block, address)
         if address == "fwmark":
             block.note(scheduling.FIREWALL_MARKS, Effect.LOST)
         elif count < 1 or span is None:
@@ -242,6 +235,9 @@ def _server(block: Block, settings: Mapping[str, str], inhibits: bool, weight: i
 
 def _report_unhandled(block: Block) -> None:
     """Add a note with advice for every block that has been neither converted nor noted."""
+    for line in block.inner if block.keyword == "global_defs" else ():
+        if keepalived_advice(line.keyword):  # The note for the whole block would say that it is not needed.
+            _report_unhandled(line)
     if not block.handled:
         effect, advice = keepalived_advice(block.keyword) or (Effect.DIFFERS, UNKNOWN)
         block.note(advice, effect)

@@ -12,6 +12,9 @@ _DEFINITION = re.compile(r"\s*\$([A-Za-z_]\w*)=(.*)", re.DOTALL)
 _USE = re.compile(r"\$\{(\w+)\}|\$([A-Za-z_]\w*)(?!\S)")
 _CONDITION = re.compile(r"\s*@(\^?)(\S+)\s+(.*)", re.DOTALL)
 _INCLUDE = re.compile(r"\s*include[rmwba]?\s+(\S.*)")
+_QUOTED = r""""(?P<quoted>(?:\\.|[^"])*+)"?|'(?P<single>[^']*)'?"""
+_TOKEN = re.compile(rf"""{_QUOTED}|[{{}}]|(?P<word>[^\s{{}}"']+)""")
+_QUOTED_OR_COMMENT = re.compile(rf"{_QUOTED}|[#!]")
 _DEPTH_MAX = 16
 _FILES_MAX = 10_000
 _SUBSTITUTIONS_MAX = 200_000
@@ -30,6 +33,7 @@ class Block:
     ledger: Ledger
     line: int
     words: tuple[str, ...]
+    raw: str = ""  # This is the statement as it is written, with its quotes and backslashes.
     inner: list["Block"] = field(default_factory=list)
     handled: bool = False  # This is set once the block is converted or noted. Several blocks can share one line.
 
@@ -105,7 +109,7 @@ class BlockReader:
                 if include := _INCLUDE.fullmatch(line):
                     self._include(file, include[1].strip().strip("\"'"), ledger, number, depth)
                 else:
-                    self._take(ledger, number, _tokens(line))
+                    self._take(ledger, number, line)
 
     def _include(self, file: str, pattern: str, ledger: Ledger, number: int, depth: int) -> None:
         before = len(self.ledgers)
@@ -151,29 +155,30 @@ class BlockReader:
         else:
             yield line
 
-    def _take(self, ledger: Ledger, number: int, tokens: list[str | None]) -> None:
-        """Add the tokens of one line to the tree of blocks. `_tokens` explains how braces are represented."""
-        words: list[str] = []
+    def _take(self, ledger: Ledger, number: int, line: str) -> None:
+        """Add the statements and braces of one line to the tree of blocks."""
+        tokens: list[re.Match[str]] = []
 
         def end() -> None:
-            if words:
-                self._last = Block(ledger, number, tuple(words))
+            if tokens:
+                words = tuple(token["quoted"] or token["single"] or token["word"] or " " for token in tokens)
+                self._last = Block(ledger, number, words, line[tokens[0].start() : tokens[-1].end()])
                 (self._open[-1].inner if self._open else self.top).append(self._last)
-                words.clear()
+                tokens.clear()
 
-        for token in tokens:
-            if token is None:
+        for token in _TOKEN.finditer(line):
+            if token[0] == "{":
                 end()
                 if len(self._open) == _DEPTH_MAX:
                     raise ConfigError(f"{ledger.file}: line {number}: blocks are nested more than {_DEPTH_MAX} deep")
                 if self._last is not None:
                     self._open.append(self._last)
-            elif token == "":
+            elif token[0] == "}":
                 end()
                 if self._open:
                     self._last = self._open.pop()
             else:
-                words.append(token)
+                tokens.append(token)
         end()
 
 
@@ -196,21 +201,4 @@ def _joined(text: str) -> Iterator[tuple[int, str]]:
 def _without_comment(line: str) -> str:
     if "#" not in line and "!" not in line:
         return line
-    quote = ""
-    for position, character in enumerate(line):
-        if character in "\"'" and quote in ("", character):
-            quote = "" if quote else character
-        elif character in "#!" and not quote:
-            return line[:position]
-    return line
-
-
-def _tokens(line: str) -> list[str | None]:
-    """Split a line into words. An opening brace becomes None, and a closing brace becomes an empty string."""
-    tokens: list[str | None] = []
-    for quoted, single, brace, word in re.findall(r'"([^"]*)"?|\'([^\']*)\'?|([{}])|([^\s{}"\']+)', line):
-        if brace:
-            tokens.append(None if brace == "{" else "")
-        else:
-            tokens.append(quoted or single or word or " ")
-    return tokens
+    return next((line[: token.start()] for token in _QUOTED_OR_COMMENT.finditer(line) if token[0] in "#!"), line)

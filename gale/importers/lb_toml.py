@@ -19,6 +19,7 @@ def lb_toml(plan: ImportPlan) -> str:
     services = [_in_large_units(table_of(service)) for service in plan.services]
     private = {"net_interface_private": plan.private_interface, **_other_ports(plan.services)}
     public = {"net_interface_public": plan.public_interface, "clients_port": False}
+    public["address_command"] = plan.address_command or None
     rest: dict[str, Any] = {
         "node": [{"name": name, "address": address} for name, address in plan.nodes.items() if name != address],
         "floating_address": list(map(table_of, plan.floating)),
@@ -28,6 +29,7 @@ def lb_toml(plan: ImportPlan) -> str:
     blocks = [
         to_toml({"private_interface": private}) if plan.opens_control_plane else "",
         to_toml({"public_interface": public}),
+        to_toml({"local_check": plan.local_check}) if plan.local_check else "",
         *(to_toml({"service": [table]}, plan.origins[table["name"]]) for table in services),
         to_toml(rest),
     ]

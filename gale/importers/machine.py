@@ -4,9 +4,18 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from ipaddress import IPv4Network, IPv6Network, ip_address
+from typing import NamedTuple
 
 from gale.importers.addresses import is_ip
 from gale.importers.model import Imported
+
+
+class Program(NamedTuple):
+    """A Program is a script's text, which is empty for a binary, and what the user gale may do with the file."""
+
+    text: str
+    is_readable: bool = True
+    is_executable: bool = True
 
 
 @dataclass(frozen=True)
@@ -19,6 +28,9 @@ class Machine:
     routes: Sequence[tuple[IPv4Network | IPv6Network, str]] = ()
     loopback: str = ""  # Local programs can reach a wildcard socket at this address too.
     resolve6: Callable[[str], str | None] = lambda _: None  # This returns the IPv6 address of a host name.
+    program: Callable[[str], Program | None] = lambda _: None  # This reads the file at a path, if it can.
+    # This returns the systemd service of a process. It is empty if the process has none, and None if that is unknown.
+    unit_of: Callable[[str], str | None] = lambda _: None
 
     @cached_property
     def interface_with(self) -> Mapping[str, str]:

@@ -98,6 +98,38 @@ class VrrpAddress:
     line: int
     address: str
     interface: str = ""
+    group: str = ""  # keepalived moves the addresses of one instance or sync group together.
+    preempts: bool = False  # It returns to the machine with the highest priority.
+    has_routes: bool = False  # Routes or rules move with it.
+
+
+@dataclass(frozen=True, slots=True)
+class Tracker:
+    """A Tracker is a test of a local program that decides whether a machine should have some VRRP addresses."""
+
+    file: str
+    line: int
+    name: str
+    words: tuple[str, ...]
+    interval_ms: int
+    timeout_ms: int
+    rise: int
+    fall: int
+    weight: int = 0  # A failure costs this much priority, whatever the sign in the file. With 0, it costs the address.
+    reverse: bool = False  # A success counts as a failure, and the other way round.
+    vips: tuple[VrrpAddress, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Notifier:
+    """A Notifier is a command that keepalived runs when the instance or group of some addresses enters a state."""
+
+    file: str
+    line: int
+    name: str  # This is the keyword.
+    words: tuple[str, ...]
+    state: str  # This is MASTER, BACKUP, FAULT or STOP.
+    vips: tuple[VrrpAddress, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +139,12 @@ class Imported:
     services: tuple[ForeignService, ...] = ()
     vips: tuple[VrrpAddress, ...] = ()
     notes: tuple[Note, ...] = ()
+    trackers: tuple[Tracker, ...] = ()
+    notifiers: tuple[Notifier, ...] = ()
+    # The rest is everything that the old load balancer listens on, whether or not it has become a service.
+    virtual_servers: tuple[BoundAddress, ...] = ()  # An empty address means that it is unknown.
+    proxy_ports: tuple[BoundAddress, ...] = ()
+    status_ports: tuple[BoundAddress, ...] = ()  # These have only HAProxy's pages about itself.
 
 
 class PlanNotes(dict[Note, None]):
@@ -114,6 +152,10 @@ class PlanNotes(dict[Note, None]):
 
     def add(self, file: str, line: int, text: str, advice: str, effect: Effect = Effect.LOST) -> None:
         self[Note(file, (line,), text, advice, effect)] = None
+
+    def about(self, script: Tracker | Notifier, advice: str, effect: Effect) -> None:
+        """Add a note about a script. It does not show the arguments, which may be secret."""
+        self.add(script.file, script.line, script.name, advice, effect)
 
 
 @dataclass(slots=True)

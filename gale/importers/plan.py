@@ -11,8 +11,11 @@ from gale.core.services.ports import PORT_MAX, ranges
 from gale.core.services.server_names import SERVER_NAMES_MAX
 from gale.core.services.service import FloatingAddress, Service
 from gale.errors import ConfigError
+from gale.importers.address_command import address_command
 from gale.importers.addresses import is_ip
-from gale.importers.endpoints import EndpointPlanner, floating_addresses
+from gale.importers.endpoints import EndpointPlanner
+from gale.importers.floating import HaproxyPorts, floating_addresses
+from gale.importers.local_check import local_check
 from gale.importers.machine import Machine
 from gale.importers.members import MemberPlanner, as_name
 from gale.importers.model import (
@@ -47,6 +50,8 @@ class ImportPlan:
     private_interface: str
     private_address: str  # This is empty if gale-lb finds it by itself, or if it is unknown.
     notes: tuple[Note, ...]
+    local_check: dict[str, object]
+    address_command: dict[str, tuple[str, ...]]
 
     @property
     def opens_control_plane(self) -> bool:
@@ -77,11 +82,16 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
             notes.add(service.file, service.line, service.name, advice)
     services = [service for service, _ in usable]
     vips = [vip for file in files for vip in file.vips]
-    floating = tuple(floating_addresses(vips, services, sources, notes))
+    moved = floating_addresses(files, services, sources, notes)
+    floating = tuple(moved.values())
     endpoints = EndpointPlanner(machine, public, [address.name for address in floating], vips, services, notes)
     planner = _Planner(endpoints, members, notes)
     for service, servers in usable:
         planner.add(service, servers)
+    haproxy = HaproxyPorts(files, planner.services, machine)
+    check = local_check([tracker for file in files for tracker in file.trackers], moved, haproxy, machine, notes)
+    haproxy.note_staying(moved, bool(check), notes)
+    command = address_command([notifier for file in files for notifier in file.notifiers], [*moved], machine, notes)
 
     used = (member.node for service in planner.services for member in service.nodes)
     nodes = {node: members.addresses[node] for node in used if node in members.addresses}
@@ -102,7 +112,9 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
     own = next((address for address in machine.addresses.get(private, ()) if address not in shared), "")
     if private == public and own in machine.addresses.get(private, ())[:1]:
         own = ""  # A list of load balancers would open the control plane to the clients.
-    return ImportPlan(tuple(planner.services), planner.origins, nodes, floating, public, private, own, tuple(notes))
+    return ImportPlan(
+        tuple(planner.services), planner.origins, nodes, floating, public, private, own, tuple(notes), check, command
+    )
 
 
 def _resolved(service: ForeignService, machine: Machine, notes: PlanNotes) -> ForeignService:

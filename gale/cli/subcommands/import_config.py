@@ -16,6 +16,7 @@ from pathlib import Path
 import click
 
 from gale.cli.errors import debug_option, one_line_errors
+from gale.cli.subcommands.import_programs import program_at, unit_of
 from gale.config import load_lb
 from gale.config.text import decode, printable
 from gale.core.listing import join_some
@@ -74,7 +75,7 @@ def import_(
     The lb.toml goes to standard output. Standard error lists what is left out or behaves differently, with advice on
     what to do instead. docs/reference/import.md explains what is converted.
 
-    Exit code 1 means that the files have no service that gale can take over.
+    Exit code 1 means that the files have neither a service nor an address that gale can take over.
 
     \b
     Example:
@@ -85,25 +86,27 @@ def import_(
     imported = read([InputFile(name, text, kind or recognise(name, text)) for name, text in texts], context)
     addresses = {name: own for name, own in local_addresses().items() if name != "lo"}
     resolve6 = cache(partial(_address_of, family=socket.AF_INET6))
-    machine = Machine(cache(_address_of), addresses, [*_routes(), *_routes6()], "127.0.0.1", resolve6)
+    routes: list[tuple[IPv4Network | IPv6Network, str]] = [*_routes(), *_routes6()]
+    machine = Machine(cache(_address_of), addresses, routes, "127.0.0.1", resolve6, cache(program_at), cache(unit_of))
     planned = plan(imported, machine, [_source(address) for address in sources], interface or "")
     _print_notes(note for note in planned.notes if verbose or note.effect is not Effect.NOTHING)
     if not verbose:
         _print_unneeded(planned.notes)
-    if not planned.services:
-        hint = (
-            ": import them with the haproxy.cfg whose addresses they move"
-            if any(source.vips for source in imported)
-            else ""
-        )
-        click.echo(f"gale-ctl: the files have no service that gale can take over{hint}", err=True)
+    if not planned.services and not planned.floating:
+        click.echo("gale-ctl: the files have no service that gale can take over, and no address to move", err=True)
         sys.exit(1)
     text = lb_toml(planned)
     _require_valid(text)
-    click.echo(
-        'this machine\'s firewall will not protect these services: read "Before you switch" in docs/MIGRATING.md',
-        err=True,
-    )
+    if planned.local_check or planned.address_command:
+        click.echo(
+            "the cluster does not share [local_check] and address_command: put them into every load balancer's lb.toml",
+            err=True,
+        )
+    if planned.services:
+        click.echo(
+            'this machine\'s firewall will not protect these services: read "Before you switch" in docs/MIGRATING.md',
+            err=True,
+        )
     if planned.opens_control_plane:
         click.echo(
             f"warning: every machine that reaches this one on {planned.private_interface} can reconfigure gale at port"

@@ -145,8 +145,14 @@ def test_several_files_become_one(tmp_path: Path) -> None:
     require_accepted(outcome.stdout, tmp_path)
     require_accepted(run(str(haproxy), str(keepalived), "--source", "203.0.113.10").stdout, tmp_path)
     alone = run(str(keepalived))
-    assert alone.returncode == 1
-    assert "import them with the haproxy.cfg whose addresses they move" in alone.stderr
+    assert alone.returncode == 0, alone
+    assert tomllib.loads(alone.stdout).keys() == {"public_interface", "floating_address"}
+    require_accepted(alone.stdout, tmp_path)
+
+
+def test_files_with_nothing_to_take_over_give_exit_code_1() -> None:
+    outcome = run("-", stdin=b"listen a\n bind :443 ssl crt /a\n server a 10.0.0.1\n")
+    assert (outcome.returncode, outcome.stdout) == (1, "")
 
 
 def test_keepalived_includes_files_beside_it(tmp_path: Path) -> None:

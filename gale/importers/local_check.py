@@ -1,0 +1,201 @@
+"""Turns the scripts and processes that keepalived tracks into the table [local_check]."""
+
+import re
+import shlex
+from collections.abc import Collection, Iterator, Sequence
+from math import ceil
+from typing import NamedTuple
+
+from gale.core.services.check import ADDRESS
+from gale.core.services.keys import duration_text
+from gale.importers import scripts
+from gale.importers.addresses import ports
+from gale.importers.checks import IN_A_ROW_MAX, TIME_MIN_MS
+from gale.importers.floating import HaproxyPorts
+from gale.importers.machine import Machine
+from gale.importers.model import Effect, PlanNotes, Tracker, VrrpAddress
+from gale.importers.scripts import Words
+
+_TIME_MAX_MS = 3_600_000
+_LOCAL = r"(?:localhost|127\.0\.0\.1)"
+_PROCESS = re.compile(
+    r"(?:(?:killall|pkill)(?: -[qxe])* -(?:s )?0(?: -[qxe])*|pgrep(?: -[xf])?|pidof(?: -[sqx])?|ps -C)"
+    r" (?:/\S+/)?(\w[\w.-]*)"
+)
+_PORT = re.compile(rf"< ?/dev/tcp/{_LOCAL}/([0-9]+)")
+_NO_EFFECT = re.compile(r"( [12&]?> ?(/dev/null|&[12]))*(( && exit 0)? \|\| exit 1)?$")
+_STOPS_KEEPALIVED = re.compile(r"\b(stop|killall|pkill)( +-\S+)* +keepalived\b|\bkeepalived +stop\b")
+_JOINED = (
+    "gale has one check, which runs these in turn and reacts as late as the slowest of them; while one fails on every"
+    " machine, the others move nothing"
+)
+_BY_HAND = "write [local_check] yourself, such as tcp = 443"
+
+
+class _Probe(NamedTuple):
+    """A _Probe is the test of one tracker. `port` is set if a TCP connection can replace the command."""
+
+    tracker: Tracker
+    words: Words
+    port: int = 0
+
+
+def local_check(
+    trackers: Sequence[Tracker],
+    moved: Collection[VrrpAddress],
+    haproxy: HaproxyPorts,
+    machine: Machine,
+    notes: PlanNotes,
+) -> dict[str, object]:
+    """Return the keys of [local_check] for the addresses that gale moves, or none. Every tracker gets a note."""
+    probes = []
+    needed = {(tracker.file, tracker.line) for tracker in trackers if any(vip in moved for vip in tracker.vips)}
+    for tracker in trackers:
+        words = _simplified(tracker.words)
+        is_moved = any(vip in moved for vip in tracker.vips)
+        if not is_moved and (tracker.file, tracker.line) in needed:
+            continue  # Another instance tracks it too, and that one decides about its notes.
+        if _watches_replaced(tracker, words, haproxy, machine):
+            advice = "gale watches itself" if is_moved else "let keepalived track gale-lb (docs/HIGH-AVAILABILITY.md)"
+            notes.about(tracker, f"it watches the HAProxy that gale replaces: {advice}", Effect.DIFFERS)
+        elif not is_moved:
+            notes.about(tracker, "gale moves no address that depends on it: it stays with keepalived", Effect.DIFFERS)
+        elif probe := _probe(tracker, words, haproxy, machine, notes):
+            probes.append(probe)
+    for probe in probes:
+        for advice in _differences(probe, probes, moved):
+            notes.about(probe.tracker, advice, Effect.DIFFERS)
+    return _keys(probes, notes) if probes else {}
+
+
+def _simplified(words: Words) -> Words:
+    """Remove endings such as `|| exit 1`. They change nothing in a shell, and keepalived 2 would pass them on."""
+    ending = _NO_EFFECT.search(" ".join(word.replace(" ", "_") for word in words))
+    return words[: len(words) - len(ending[0].split())] if ending else words
+
+
+def _inner_text(words: Words) -> str:
+    """Return a command as one line, without the program's directory and without `timeout` or `sh -c` around it."""
+    if scripts.program_name(words) in ("sh", "bash") and words[1:2] == ("-c",) and len(words) == 3:
+        words = _simplified(tuple(words[2].split())) or words
+    if scripts.program_name(words) == "timeout":
+        words = words[2:] or words
+    return " ".join((re.sub(r"^/\S*/", "", words[0]), *words[1:]))
+
+
+def _watches_replaced(tracker: Tracker, words: Words, haproxy: HaproxyPorts, machine: Machine) -> bool:
+    """Return whether a tracker only tests an HAProxy that has no port left at the tracker's addresses."""
+    if not haproxy.is_replaced_at(tracker.vips):
+        return False
+    if process := _PROCESS.fullmatch(_inner_text(words)):
+        return process[1] == "haproxy"
+    source = scripts.source_of(words, machine)
+    if asked := re.findall(rf"{_LOCAL}[:/ ]([0-9]{{1,5}})\b", source):
+        return all(haproxy.listens_on(int(port)) for port in asked)
+    return "haproxy" in f"{tracker.name} {source}".lower()
+
+
+def _probe(tracker: Tracker, words: Words, haproxy: HaproxyPorts, machine: Machine, notes: PlanNotes) -> _Probe | None:
+    """Return a test that works under gale-lb.service, or note why there is none."""
+    text = _inner_text(words)
+    if (local := _PORT.fullmatch(text)) and (span := ports(local[1])):
+        return _connection(tracker, span[0])
+    if process := _PROCESS.fullmatch(text):
+        return _process_probe(tracker, process[1], haproxy, machine, notes)
+    if scripts.has_shell_syntax(words) or words[0].startswith("<"):
+        refusal = f"{scripts.NO_SHELL}: put the command into a script, and import again"
+    elif obstacle := scripts.obstacle(words, machine):
+        refusal = f"{obstacle}, and import again, or {_BY_HAND}"
+    elif tool := scripts.process_lookup(words, machine):
+        refusal = f"it uses {tool}, which finds no other user's process under gale-lb.service: {_BY_HAND}"
+    elif _STOPS_KEEPALIVED.search(source := scripts.source_of(words, machine)):
+        refusal = "it reports a failure by stopping keepalived: let it exit with code 1 instead, and import again"
+    else:
+        for advice in (scripts.SANDBOX, *scripts.warnings(words, machine)):
+            notes.about(tracker, advice, Effect.DIFFERS)
+        if haproxy.is_replaced_at(tracker.vips) and re.search(_LOCAL, source):
+            advice = "it asks 127.0.0.1, where gale serves nothing: delete [local_check] if HAProxy answered there"
+            notes.about(tracker, advice, Effect.DIFFERS)
+        return _Probe(tracker, scripts.runnable(words, machine))
+    notes.about(tracker, refusal, Effect.LOST)
+    return None
+
+
+def _connection(tracker: Tracker, port: int) -> _Probe:
+    return _Probe(tracker, ("bash", "-c", f"</dev/tcp/127.0.0.1/{port}"), port)
+
+
+def _process_probe(
+    tracker: Tracker, name: str, haproxy: HaproxyPorts, machine: Machine, notes: PlanNotes
+) -> _Probe | None:
+    """Replace the search for a process, which always fails under the unit's ProtectProc=invisible."""
+    hidden = "gale-lb.service hides other users' processes"
+    staying = [bound for vip in tracker.vips for bound in haproxy.staying_at(vip.address)] if name == "haproxy" else []
+    if port := next((bound.first_port for bound in staying if not bound.address and not bound.interface), 0):
+        notes.about(tracker, f"{hidden}, so the check connects to HAProxy's port {port}", Effect.DIFFERS)
+        return _connection(tracker, port)
+    unit = machine.unit_of(name)
+    if unit == "":
+        notes.about(tracker, f"{hidden}, and {name} is no service of systemd here: {_BY_HAND}", Effect.LOST)
+        return None
+    if unit:
+        notes.about(tracker, f"{hidden}, so the check asks systemd whether {unit} is active", Effect.DIFFERS)
+        return _Probe(tracker, ("systemctl", "is-active", "--quiet", unit))
+    advice = (
+        f"{hidden}, so the check also asks systemd for {name}.service, which the import has not seen running: if"
+        f" {name} runs in another service or in a container, {_BY_HAND}"
+    )
+    notes.about(tracker, advice, Effect.DIFFERS)
+    pgrep = shlex.join(("pgrep", "-x", name[:15]))  # The kernel keeps this much of a process's name.
+    return _Probe(tracker, scripts.in_shell(f"{pgrep} || systemctl is-active --quiet {name}.service"))
+
+
+def _differences(probe: _Probe, probes: Sequence[_Probe], moved: Collection[VrrpAddress]) -> Iterator[str]:
+    """Yield how gale's reaction to a failure differs from keepalived's."""
+    tracker = probe.tracker
+    if not tracker.weight:
+        yield "if it fails on every machine, keepalived gives the address up, but gale keeps it on one of them"
+    elif all(vip.preempts for vip in tracker.vips):
+        yield (
+            f"keepalived moved the address only if the weight of {tracker.weight} outweighed the difference between the"
+            " machines' priorities, but gale moves it whenever the check fails here and passes elsewhere"
+        )
+    else:
+        yield "with nopreempt, a weight never made keepalived move the address, but gale moves it when the check fails"
+    covered = {vip for other in probes if other.words == probe.words for vip in other.tracker.vips}
+    if not covered.issuperset(moved):
+        yield "gale has one check for all floating addresses, so a failure also moves those that did not track it"
+
+
+def _keys(probes: Sequence[_Probe], notes: PlanNotes) -> dict[str, object]:
+    """Join the probes into one check, which passes if all of them do."""
+    distinct = list({(probe.words, probe.tracker.reverse): probe for probe in probes}.values())
+    trackers = [probe.tracker for probe in distinct]
+    for tracker in trackers if len(trackers) > 1 else ():
+        notes.about(tracker, _JOINED, Effect.DIFFERS)
+    first = distinct[0]
+    keys: dict[str, object]
+    if len(distinct) > 1 or first.tracker.reverse or any(ADDRESS in word for word in first.words):
+        tests = ("! " * probe.tracker.reverse + scripts.shell_text(probe.words) for probe in distinct)
+        keys = {"command": scripts.in_shell(" && ".join(tests))}
+    else:
+        keys = {"tcp": first.port} if first.port else {"command": first.words}
+    return keys | _timing(trackers, notes)
+
+
+def _timing(trackers: Sequence[Tracker], notes: PlanNotes) -> dict[str, object]:
+    """Return the keys for the shortest interval, with as many results in a row as the slowest tracker waits for."""
+    shortest_ms = min(tracker.interval_ms for tracker in trackers)
+    rise_ms = max(tracker.interval_ms * (tracker.fall if tracker.reverse else tracker.rise) for tracker in trackers)
+    fall_ms = max(tracker.interval_ms * (tracker.rise if tracker.reverse else tracker.fall) for tracker in trackers)
+    wanted = (
+        shortest_ms,
+        sum(tracker.timeout_ms for tracker in trackers),
+        ceil(rise_ms / shortest_ms),
+        ceil(fall_ms / shortest_ms),
+    )
+    interval_ms, timeout_ms = (min(max(time_ms, TIME_MIN_MS), _TIME_MAX_MS) for time_ms in wanted[:2])
+    rise, fall = (min(count, IN_A_ROW_MAX) for count in wanted[2:])
+    for tracker in trackers if (interval_ms, timeout_ms, rise, fall) != wanted else ():
+        notes.about(tracker, "its timing is beyond gale's limits, and gets the nearest values", Effect.DIFFERS)
+    return {"interval": duration_text(interval_ms), "timeout": duration_text(timeout_ms), "rise": rise, "fall": fall}
