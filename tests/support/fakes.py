@@ -281,7 +281,7 @@ class MemoryLeases:
 
     def __init__(self) -> None:
         self.ends_ms: dict[int, int] = {}
-        self.extended = lambda: None
+        self.extended = self.link_report_changed = lambda: None
         self.ineligible_reason = "it starts"
         self.supports_leader = True
         self.next: Assign | None = None

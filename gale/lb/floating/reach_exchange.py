@@ -41,6 +41,11 @@ class ReachExchange:
         else:
             self.close()
 
+    def send_change(self, own: Reach) -> None:
+        """Send a Reach between two rounds, over the private network. An extra beacon would count as a round."""
+        peers = sorted(self._controller.state.load_balancers.keys() - {self._controller.address})
+        self._controller.consensus.leases.report_link(peers, self._beacons.has_contact, _encode(own))
+
     @property
     def has_contact(self) -> bool | None:
         """Return whether a peer answers on the public network, or None if none is known to send beacons."""
