@@ -87,4 +87,4 @@ def _value(hint: Any, descriptor: Any) -> tuple[_Convert, _Convert]:
     if descriptor is not None:
         write, read = _converters(hint, descriptor)
         return write, lambda message: hint(**read(message))
-    return str if issubclass(hint, Enum) else hint, hint
+    return str if issubclass(hint, Enum) and not issubclass(hint, int) else hint, hint

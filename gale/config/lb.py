@@ -107,8 +107,9 @@ class PublicInterface(Table, frozen=True):
     """gale [takes clients' packets](docs/NETWORKS.md#xdp-or-tc) in `"xdp"` or `"tc"`. `"auto"` chooses the cheaper one.
     """
     address_command: Reloadable[Any] = None
-    """gale-lb runs this command when this machine gains or loses a floating address. Write the program and its
-    arguments as a list, or a table such as `{ gained = [...], lost = [...] }` with one or both of these keys.
+    """gale-lb runs this [command](docs/reference/failover.md#address-commands) when this machine gains or loses a
+    floating address. Write the program and its arguments as a list, or a table such as
+    `{ gained = [...], lost = [...] }` with one or both of these keys.
     """
 
     @property

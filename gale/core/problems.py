@@ -48,6 +48,12 @@ LOST_OWN_ADDRESS = ProblemKind(
 )
 
 PROBLEM_KINDS: Mapping[str, ProblemKind] = {
+    "address command": ProblemKind(
+        "A call of public_interface.address_command has failed or is slow, so clients may be sent to another machine.",
+        "gale repeats a failed call. To see its output, run the command as the user gale.",
+        "docs/reference/failover.md#address-commands",
+        is_local=True,
+    ),
     "address conflict": ProblemKind(
         "Another machine claims a floating address.",
         "Remove the address from that machine.",
@@ -171,6 +177,12 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "Repair what the message names on that load balancer.",
         "docs/reference/failover.md#choosing-a-holder",
         is_harmless=True,
+    ),
+    "local program": ProblemKind(
+        "The program that [local_check] watches on this machine fails its check, or the check cannot run.",
+        "Start or repair that program, or correct [local_check] in that machine's lb.toml.",
+        "docs/reference/failover.md#local-checks",
+        is_local=True,
     ),
     "machine": ProblemKind(
         "The nodes are behind another interface and none answers, or the kernel refuses to create the hairpin.",

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 import structlog
@@ -19,9 +19,19 @@ FAILS = 2  # Unless the check sets `fall`, this many probes must fail in a row, 
 
 
 class Prober:
-    """A Prober tracks the health of the local service. Without a probe, it counts as healthy while gale-node runs."""
+    """A Prober tracks the health of the local service. Without a probe, it counts as healthy while gale-node runs.
 
-    def __init__(self, check: Check | None, interval_s: float, timeout_s: float) -> None:
+    With `on_result`, it only probes, and leaves the judgement to that function.
+    """
+
+    def __init__(
+        self,
+        check: Check | None,
+        interval_s: float,
+        timeout_s: float,
+        on_result: Callable[[Result], None] | None = None,
+    ) -> None:
+        self._on_result = on_result or self._record
         self._probe_now = asyncio.Event()
         self._proxy_ports: Mapping[str, int] = {}
         self.set_probe(check, interval_s, timeout_s)
@@ -50,9 +60,7 @@ class Prober:
         """Probe until cancelled. Each change of health sets the event `changed`, and replaces it with a new one."""
         while True:
             self._probe_now.clear()
-            result = await self._result(self._probe) if self._probe else Result()
-            failure = None if result.drain else result.problem
-            self.record_result(failure or None, result.drain)
+            self._on_result(await self._result(self._probe) if self._probe else Result())
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._probe_now.wait(), self._interval_s if self._probe else None)
 
@@ -61,6 +69,9 @@ class Prober:
         result = await probe(check, self._timeout_s, proxy_version=check.header_version(self._proxy_ports))
         self.counted["failed" if result.problem else "passed"].add(time.monotonic() - started_s)
         return result
+
+    def _record(self, result: Result) -> None:
+        self.record_result(None if result.drain else result.problem or None, result.drain)
 
     def record_result(self, failure: str | None, drain: bool = False) -> None:
         """Count the result of one probe, and change the service's health once enough results agree."""
@@ -73,7 +84,7 @@ class Prober:
         is_unchanged = (failure is None, drain) == (self.serving, self.drains) and self.reason != UNSEEN
         # The load balancers keep the connections of a full server, so they must learn when it fails in another way.
         self._lifeless = self._lifeless + 1 if failure and not shows_life(failure) else 0
-        is_unchanged &= not (shows_life(self.reason) and self._lifeless >= self._fall)
+        is_unchanged &= not (shows_life(self.reason) and self._lifeless >= self.fall)
         if is_unchanged or self._needs_more_results():
             return
         self.serving = failure is None
@@ -87,12 +98,12 @@ class Prober:
         self.changed = asyncio.Event()
 
     @property
-    def _fall(self) -> int:
+    def fall(self) -> int:
         return (self._probe.fall if self._probe else 0) or FAILS
 
     def _needs_more_results(self) -> bool:
         """Return whether the latest results contradict the service's health, but are too few to change it."""
         if self.serving:
-            return 0 < self._failed < self._fall
+            return 0 < self._failed < self.fall
         rise = self._probe.rise if self._probe else 0
         return 0 < self._passed < rise

@@ -1,21 +1,41 @@
-"""Runs the external commands that check a node's health or compute its weight."""
+"""Runs external commands: those that check health or compute a weight, and the one that follows a floating address."""
 
 import asyncio
+import fcntl
 import os
 import signal
+from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 
 from gale.core.redaction import program_of
 
 KILLED_WITHIN_S = 0.5
+_FOR_THE_DAEMON = ("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC")  # systemd logs each notification from a child.
 
 
 async def first_line(command: tuple[str, ...], timeout_s: float) -> str:
     """Run a command, and return the first line that it prints. Raises ValueError with the reason if it fails."""
+    return await _run_within(command, timeout_s, run_command(command, asyncio.subprocess.PIPE))
+
+
+async def run_action(command: tuple[str, ...], timeout_s: float, variables: Mapping[str, str]) -> None:
+    """Run a command that changes something, with further environment variables. Raises ValueError if it fails.
+
+    It does not outlive this process, even after SIGKILL, so it cannot overlap with a command of the next start.
+    """
+    theirs, ours = os.pipe()
+    try:
+        await _run_within(command, timeout_s, run_command(command, variables=variables, tether=theirs))
+    finally:
+        os.close(theirs)
+        os.close(ours)
+
+
+async def _run_within(command: tuple[str, ...], timeout_s: float, run: Awaitable[tuple[int, bytes]]) -> str:
     program = program_of(command)
     try:
         async with asyncio.timeout(timeout_s):
-            code, line = await run_command(command, asyncio.subprocess.PIPE)
+            code, line = await run
     except TimeoutError:
         raise ValueError(f"{program} has not ended within {timeout_s:.3g} s") from None
     except OSError as error:
@@ -27,20 +47,33 @@ async def first_line(command: tuple[str, ...], timeout_s: float) -> str:
     return line.decode(errors="replace")
 
 
-async def run_command(command: tuple[str, ...], output: int = asyncio.subprocess.DEVNULL) -> tuple[int, bytes]:
+async def run_command(
+    command: tuple[str, ...],
+    output: int = asyncio.subprocess.DEVNULL,
+    variables: Mapping[str, str] | None = None,
+    tether: int | None = None,
+) -> tuple[int, bytes]:
     """Run a command, and return its exit code and the first line of its output.
 
     The command gets a process group of its own, and whatever remains of that group is killed afterwards. It does
-    not keep the raised priority that gale-lb has under systemd.
+    not keep the raised priority that gale-lb has under systemd. `tether` is the reading end of a pipe, which the
+    command inherits. The kernel kills the group when the other end is closed.
     """
+    environment = {name: value for name, value in os.environ.items() if name not in _FOR_THE_DAEMON}
     process = await asyncio.create_subprocess_exec(
         *command,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=output,
         stderr=asyncio.subprocess.DEVNULL,
         start_new_session=True,
+        env={**environment, **(variables or {})},
+        pass_fds=() if tether is None else (tether,),
     )
     with suppress(OSError):  # It may have ended already.
+        if tether is not None:
+            fcntl.fcntl(tether, fcntl.F_SETOWN, -process.pid)
+            fcntl.fcntl(tether, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(tether, fcntl.F_SETFL, os.O_ASYNC)
         os.setpriority(os.PRIO_PGRP, process.pid, max(0, os.getpriority(os.PRIO_PROCESS, 0)))
     try:
         line = await process.stdout.readline() if process.stdout else b""

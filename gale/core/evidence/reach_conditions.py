@@ -76,6 +76,16 @@ def failed_here_condition(state: ClusterState, own: Reach, peers: Sequence[Reach
     )
 
 
+def trial_condition(state: ClusterState, own: Reach, unconfirmed: Container[str]) -> Condition:
+    """Return the problem that an address is back where it has failed, and that nothing shows it to work this time."""
+    names = (state.shared.floating[failure.number].name for failure in own.failures if not failure.of_source)
+    on_trial = [name for name in names if name in unconfirmed]
+    message = f"the floating address {join_some(on_trial, NAMED_MAX)} did not work here, and is being tried again"
+    return PUBLIC_ADDRESS.because(
+        message if on_trial else "", "no probe or client has confirmed it yet", subject="trial"
+    )
+
+
 def servers_condition(own: Reach, peers: Sequence[Reach]) -> Condition:
     """Return the problem that some servers answer only other load balancers. The tracker reports if none answers."""
     misses_some = Shortfalls.of(own, peers).servers and own.any_server.most

@@ -5,16 +5,21 @@ choose a holder without a quorum (own_standing.py). The best candidate holds the
 
 Only a holder can find out whether the address itself works on its machine. It remembers a failure after the address has
 left. If the address fails everywhere, the machine where it failed first ranks best, so the useless moves are undone.
+
+A failed [local_check] counts only while the address could go to a load balancer whose check passes. Otherwise the
+ranking is as without the check, so a program that is dead everywhere does not affect gale's own services.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
+from gale.core.floating.local_program import Program
 from gale.core.floating.reach import Failure, Reach
 
 FLOWS_LAG_MAX_MS = 1_000
 """A load balancer lacks flows if its copies lag further behind than this."""
+PROGRAM_FAILS = "its local check fails"
 
 
 class Impairment(IntEnum):
@@ -25,12 +30,13 @@ class Impairment(IntEnum):
     NO_CONTACT = 2
     DRAINED = 3
     FAILED_LONG_AGO = 4
-    # From here on, clients are not expected to be served.
-    ADDRESS_FAILS = 5
-    SOURCE_FAILS = 6
-    CUT_OFF = 7
-    INELIGIBLE = 8
-    EXCLUDED = 9  # Only this one rules a candidate out.
+    # From here on, some or all clients are not expected to be served.
+    PROGRAM_FAILS = 5
+    ADDRESS_FAILS = 6
+    SOURCE_FAILS = 7
+    CUT_OFF = 8
+    INELIGIBLE = 9
+    EXCLUDED = 10  # Only this one rules a candidate out.
 
 
 class Candidate(NamedTuple):
@@ -60,7 +66,12 @@ class Standing(NamedTuple):
 
     @property
     def cannot_serve(self) -> bool:
-        return self.impairment >= Impairment.ADDRESS_FAILS
+        return self.impairment >= Impairment.PROGRAM_FAILS
+
+    @property
+    def refuses_move(self) -> bool:
+        """Return whether an operator's move to this candidate would be undone at once."""
+        return self.impairment in (Impairment.PROGRAM_FAILS, Impairment.CUT_OFF)
 
     def beats(self, other: "Standing") -> bool:
         """Return whether this candidate is so much better that the address should move from the other one."""
@@ -79,6 +90,7 @@ def rank(candidates: Sequence[Candidate]) -> list[Standing]:
             candidate.flows_lag_ms > least_lag_ms + FLOWS_LAG_MAX_MS,
             candidate.has_just_returned,
             not candidate.is_target,
+            0 if candidate.reach.program.is_steady else candidate.reach.program,
             candidate.other_addresses,
             not candidate.is_preferred,
             not candidate.is_holder,
@@ -86,7 +98,21 @@ def rank(candidates: Sequence[Candidate]) -> list[Standing]:
         )
 
     reaches = [candidate.reach for candidate in candidates]
-    return sorted((judge(candidate, reaches) for candidate in candidates), key=order)
+    return sorted(_with_programs([judge(candidate, reaches) for candidate in candidates]), key=order)
+
+
+def _with_programs(standings: Sequence[Standing]) -> Iterator[Standing]:
+    """Add the results of the local checks to the standings."""
+    works_somewhere = any(
+        standing.candidate.reach.program.passes and standing.impairment <= Impairment.DRAINED for standing in standings
+    )
+    for standing in standings:
+        if standing.candidate.reach.program is not Program.FAILS or standing.cannot_serve:
+            yield standing
+        elif works_somewhere:
+            yield Standing(standing.candidate, Impairment.PROGRAM_FAILS, PROGRAM_FAILS)
+        else:
+            yield standing if standing.impairment else standing._replace(reason=PROGRAM_FAILS)
 
 
 class Shortfalls(NamedTuple):
@@ -109,7 +135,7 @@ class Shortfalls(NamedTuple):
 
 
 def judge(candidate: Candidate, reaches: Sequence[Reach]) -> Standing:
-    """Find the worst impairment of a candidate. `reaches` has the reports of all candidates."""
+    """Find a candidate's worst impairment, apart from its local check. `reaches` has all candidates' reports."""
     lacks, failure = Shortfalls.of(candidate.reach, reaches), candidate.failure
     recent = failure if failure and not failure.is_old else None
     findings = (

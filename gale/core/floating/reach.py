@@ -9,6 +9,8 @@ from collections import deque
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from gale.core.floating.local_program import Program
+
 PROBE_ROUND_MS = 1_000
 ROUNDS = 4
 """A finding must last for so many rounds before it moves an address."""
@@ -75,6 +77,10 @@ class Reach:
     witness: str = ""  # This neighbour answers it, so the others should try that one too.
     witness_is_router: bool = False
     takes_over: bool = False  # It would take addresses without a quorum.
+    program: Program = Program.UNKNOWN  # what its [local_check] finds
+    # With an `address_command`, this has a stamp for each address, in the order of the configuration. It changes when a
+    # call ends while the address is not held there (address_calls.py).
+    calls: tuple[int, ...] = ()
 
     def failure_of(self, number: int) -> Failure | None:
         return next((failure for failure in self.failures if failure.number == number), None)

@@ -52,6 +52,8 @@ def judge(cluster: ClusterFacts, unreached: Sequence[str] = (), others: Sequence
         text = f"NOT SERVING {len(down):,} of {all_services} ({join_some(down, 3)}), with {count}."
     elif impact is not Impact.NONE:
         text = f"Some clients may not be served, because of {count}."
+    elif cluster.addresses and not cluster.services:
+        text = f"Running with {count}. There is no service, so floating addresses lead to their holders' own programs."
     elif not cluster.services:
         text = f"Running with {count}, but without a service: add one with gale-ctl service set."
     elif unreached:

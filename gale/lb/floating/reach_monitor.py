@@ -5,7 +5,7 @@ core/evidence/ chooses the probes and judges their results, and core/floating/ra
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
 from gale.core.checks.tally import CheckTarget
@@ -14,7 +14,8 @@ from gale.core.evidence.address_check import Results, Side, Target, servers_to_p
 from gale.core.evidence.own_reach import OwnReach
 from gale.core.evidence.server_reach import count_servers
 from gale.core.floating.link_check import ROUND_MS
-from gale.core.floating.reach import PROBE_ROUND_MS, Witness
+from gale.core.floating.local_program import Program
+from gale.core.floating.reach import PROBE_ROUND_MS, Reach, Witness
 from gale.dataplane.floating.beacon_socket import BeaconSocket
 from gale.dataplane.floating.public_network import PublicNetwork
 from gale.lb.checks.prober import Probe
@@ -53,6 +54,10 @@ class ReachMonitor(Feature):
         self._servers: dict[Side, list[CheckTarget]] = {}
         self._servers_generation = -1
         self._local_error = ""
+        self._published = Reach()  # This has the fields that other features supply.
+        self.arriving: Collection[str] = ()
+        """These addresses are not probed, because the network is still being told to send them here."""
+        controller.consensus.leases.link_report_changed = self._follow_peers
         self.add_job(lambda: self._probe_round() if self._is_needed else None, PROBE_ROUND_MS)
         self._reports = self.add_job(self._report, REST_MAX_MS)
 
@@ -74,7 +79,7 @@ class ReachMonitor(Feature):
         if self._uses_public_link:
             peers = self._exchange.peers().values()
             witnesses = own.witnesses.to_probe(network.routers(), network.askers(), peers, network.load_balancers())
-        sides = own.addresses.due(state, self._floating.leases().keys() & state.floating.keys())
+        sides = own.addresses.due(state, (self._floating.leases().keys() & state.floating.keys()) - {*self.arriving})
         probes: dict[tuple[Target, str], asyncio.Task[bool | None]] = {}
         targets, errors = {}, list[str]()
         async with asyncio.TaskGroup() as group:
@@ -131,6 +136,7 @@ class ReachMonitor(Feature):
             self._reports.start()
             self._reports.request(until_multiple_s(ROUND_MS / 1_000, now_ms / 1_000))
         own, interface = self._own.report(state, self._floating.would_take_over, now_ms), self._interface()
+        own = self._with_published(own)
         self._exchange.send(own, interface if self._uses_public_link else "")
         by_name = self._exchange.peers()
         peers, witnesses = list(by_name.values()), self._own.witnesses
@@ -140,15 +146,40 @@ class ReachMonitor(Feature):
         controller.conditions.report(  # Only the controller's conditions can make this load balancer ineligible.
             reach_conditions.link_condition(state, interface, own, peers, expected, self._exchange.had_contact)
         )
+        addresses = self._own.addresses
+        unconfirmed = {name for name in self._floating.leases() if not addresses.evidence(name, now_ms)}
+        unconfirmed -= {side.name for side, check in addresses.sides.items() if check.is_suspect}  # Those say more.
         for condition in (
             reach_conditions.failed_here_condition(state, own, peers, self._floating.leases()),
+            reach_conditions.trial_condition(state, own, unconfirmed),
             reach_conditions.servers_condition(own, peers),
             *reach_conditions.address_conditions(state, self._own.addresses.sides, peers),
             reach_conditions.untested_condition(self._local_error),
         ):
             self._conditions.report(condition)
-        if controller.leads and known.by_name != before:
+        if known.by_name != before:
             controller.hurry()
+
+    def publish(self, program: Program | None = None, calls: tuple[int, ...] | None = None) -> None:
+        """Set fields of the own Reach. A change is sent at once, because clients may be waiting for its effect."""
+        before, known, me = self._published, self._floating.reaches, self._controller.address
+        program, calls = before.program if program is None else program, before.calls if calls is None else calls
+        if (program, calls) == (before.program, before.calls):
+            return
+        self._published = Reach(program=program, calls=calls)
+        if me in known.by_name:
+            known.by_name = {**known.by_name, me: self._with_published(known.by_name[me])}
+            self._exchange.send_change(known.by_name[me])
+            self._controller.hurry()
+
+    def _with_published(self, own: Reach) -> Reach:
+        return replace(own, program=self._published.program, calls=self._published.calls)
+
+    def _follow_peers(self) -> None:
+        known, me = self._floating.reaches, self._controller.address
+        if me in known.by_name:
+            known.by_name = {**self._exchange.peers(), me: known.by_name[me]}
+            self._controller.hurry()
 
     def status(self, status: LocalStatus) -> LocalStatus:
         held = self._floating.leases() if self._uses_public_link else ()

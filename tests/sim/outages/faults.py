@@ -31,11 +31,13 @@ class Kind(Enum):
     NO_FIRST_SERVER = "does not reach the first server", "fewer servers|has failed"
     OWN_ADDRESS_FILTERED = "reaches the servers only from the floating source", "no server|no healthy member"
     SOURCE_FILTERED = "reaches the servers only from its own address", "floating source"
+    PROGRAM_DEAD = "loses the program that its local check watches", "local check"
     # These hit the whole site.
     SERVER_DEAD = "the first server dies", "has failed"
     SERVERS_DEAD = "all servers die", "no server|no healthy member"
     SERVER_FIREWALL = "the first server blocks the floating source", "firewall"
     SERVERS_FIREWALL = "all servers block the floating source", "floating source"
+    PROGRAMS_DEAD = "the local program dies on every load balancer", "local check"
     ROUTER_DEAD = "the router dies", "public interface"
     ROUTER_IGNORES = "the router ignores probes from the floating address, but forwards clients", "floating address"
     ADDRESS_UNUSABLE = "no load balancer may use the public floating address", "but not the floating address"
@@ -96,6 +98,9 @@ class Paths:
 
     def runs(self, role: str) -> bool:
         return not self.has(role, Kind.POWER, Kind.STOPPED, Kind.FROZEN)
+
+    def has_program(self, role: str) -> bool:
+        return not self.has(role, Kind.PROGRAM_DEAD, Kind.PROGRAMS_DEAD)
 
     def private_peers(self, *roles: str) -> bool:
         return not any(self.has(role, Kind.POWER, Kind.PRIVATE_LINK, Kind.NO_PRIVATE_PEERS) for role in roles)

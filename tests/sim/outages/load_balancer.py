@@ -8,17 +8,20 @@ from typing import TYPE_CHECKING
 
 import gale
 from gale.codec.log import LogCodec
+from gale.config.health import LocalProbe
 from gale.core.changes.validation import Reserved
 from gale.core.checks.data_paths import OwnSources
 from gale.core.checks.tally import CheckTarget
 from gale.core.commands import Announce
 from gale.core.handshake import Hello
+from gale.core.services.check import Check
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.checks.prober import Prober
 from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.floating.local_check import LocalCheck
 from gale.lb.floating.reach_monitor import ReachMonitor
 from gale.log import Refusals
 from gale.net.probe import Result
@@ -35,6 +38,7 @@ if TYPE_CHECKING:
 ADDRESS, SOURCE, ROUTER = "203.0.113.50", "10.0.0.50", "203.0.113.1"
 GRACE_S = 2.0  # This is LEASE_GRACE in bpf/failover/floating.c.
 ROUND_TRIP_S = 0.001
+LOCAL_CHECK = LocalProbe(Check(tcp=443))
 
 
 class Kernel(MemoryDataplane):
@@ -159,6 +163,11 @@ class LoadBalancer:
         await asyncio.sleep(timeout_s)
         return Result(f"no answer within {timeout_s:.3g} s", error_number=errno.ETIMEDOUT)
 
+    def probe_program(self) -> Result:
+        if self.site.paths.has(self.role, Kind.LOCAL_ERROR):
+            return Result("Too many open files", error_number=errno.EMFILE)
+        return Result("" if self.site.paths.has_program(self.role) else "Connection refused")
+
     async def _run(self) -> None:
         site = self.site
         if site.log:
@@ -177,7 +186,8 @@ class LoadBalancer:
         probe = Prober(controller, sources).probe
         checks = NodeChecks(controller, sources, probe)
         monitor = ReachMonitor(controller, floating, self.public, lambda: self.public, lambda: "eth0", probe)
-        controller.features += [Configurator(controller, Reserved()), floating, checks, monitor]
+        local_check = LocalCheck(controller, floating, monitor, lambda: LOCAL_CHECK)
+        controller.features += [Configurator(controller, Reserved()), floating, checks, local_check, monitor]
         await self.consensus.start(changed=controller.wake, status_changed=controller.hurry)
         await asyncio.gather(controller.run(), checks.run())
 

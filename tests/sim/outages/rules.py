@@ -2,6 +2,7 @@
 
     undisturbed  A fault that leaves the holder's own paths working takes no server from its clients, even briefly.
     recovery     If any load balancer could serve clients, they are served within 15 seconds of the last fault.
+    program      If one of those has its local program, the address is with such a one by then.
     stable       After those 15 seconds, the address stays where it is.
     removal      A dead server leaves within `checks_timeout`, and a server that has left for a fault does not return.
     status       If clients are not served, the status says so and names a broken part. Otherwise it claims no outage.
@@ -67,6 +68,7 @@ class Referee:
         site, paths, began_s = self._site, self._site.paths, self._site.world.now_s
         possible = set().union(*map(paths.usable_servers, site.lbs))
         protected = possible if paths.usable_servers(site.holders[-1][1]) == possible else set()
+        has_program = [role for role in site.lbs if paths.has_program(role) and paths.usable_servers(role)]
         if self._usable is not None:
             protected = protected & self._usable
         for _ in range(round(seconds / SAMPLE_S)):
@@ -79,6 +81,8 @@ class Referee:
                 self._break("undisturbed", f"clients lose {', '.join(sorted(lost))}")
             if after_s > RECOVERY_S and possible and not self._usable:
                 self._break("recovery", "clients are not served")
+            if after_s > RECOVERY_S and self._usable and has_program and site.forwarder().role not in has_program:
+                self._break("program", "clients reach a dead program")
             if possible and site.holders[-1][0] > began_s + RECOVERY_S:
                 self._break("stable", f"the address goes to the {site.holders[-1][1]}")
             if self._usable:
@@ -105,6 +109,9 @@ class Referee:
         elif self._usable:
             if verdicts[site.forwarder().role].impact is Impact.NOT_SERVED:
                 self._break("status", "the holder claims an outage while clients are served")
+            is_dead = not site.paths.has_program(site.forwarder().role)
+            if is_dead and any(verdict.impact is Impact.NONE for verdict in verdicts.values()):
+                self._break("status", "it sees no harm while clients reach a dead program")
         elif any(verdict.impact is Impact.NONE for verdict in verdicts.values()):
             self._break("status", "it sees no harm while clients get nothing")
         elif texts and not any(

@@ -66,6 +66,9 @@ class Site:
             lb = asyncio.get_running_loop().lb
             return await lb.probe_server(CheckTarget(address, check, source.address), timeout_s)
 
+        async def probe_program(check, timeout_s, proxy_version):
+            return asyncio.get_running_loop().lb.probe_program()
+
         patches = {
             "pysyncobj.syncobj.monotonicTime": monotonic_s,
             "pysyncobj.syncobj.PIPE_NOTIFIER_ENABLED": False,
@@ -73,6 +76,7 @@ class Site:
             "gale.core.apply.SLOTS": 7,
             "gale.runner.SLICE_S": math.inf,  # The real clock must not decide anything.
             "gale.lb.checks.prober.probe": probe,
+            "gale.net.prober.probe": probe_program,
             **({"gale.lb.controller.STEP_S": 2 * TICK_S, "tests.sim.loop.TURN_S": 0.0005} if self.log else {}),
         }
         random.seed(self.rng.random())

@@ -4,10 +4,13 @@ from unittest import mock
 
 import pytest
 
+from gale.core.commands import MoveAddress
 from gale.core.evidence.address_check import RETRY_MS
 from gale.core.floating.assignment import SETTLED_MS
 from gale.core.floating.ranking import Shortfalls
+from gale.core.status.verdict import Impact
 from tests.sim.outages.faults import HOLDER, SERVERS, STANDBY, Fault, Kind, Paths, all_cases
+from tests.sim.outages.load_balancer import ADDRESS
 from tests.sim.outages.rules import RECOVERY_S, play
 from tests.sim.outages.site import Site
 
@@ -28,6 +31,9 @@ REPORTED = (
     "2-listed-busy:holder.local_error+server_dead",
     "3-listed-rare:holder.public_link+server_dead",
     "3-agents-rare:holder.power+standby.address_filtered",
+    "3-listed-busy:holder.program_dead+standby.program_dead",
+    "2-listed-busy:holder.no_private_peers+holder.program_dead",
+    "3-listed-busy:holder.source_filtered+programs_dead",
 )
 thorough = pytest.mark.thorough("more simulated sites")
 
@@ -73,6 +79,7 @@ def test_every_fault_on_the_real_raft(batch):
             "recovery",
         ),
         ("floating.reach.Reach.failure_of", lambda *_: None, "2-agents-rare:holder.source_filtered", "recovery"),
+        ("floating.ranking._with_programs", iter, "2-listed-busy:holder.program_dead", "program"),
         ("evidence.address_check.SideCheck.is_suspect", False, "2-agents-rare:address_unusable", "status"),
     ],
 )
@@ -169,3 +176,41 @@ def test_the_return_of_the_quorum_leaves_the_address_where_it_is(cut, holders, s
             assert site.usable_servers()
         assert [role for _, role in site.holders] == holders
         assert all(lb.loop.ask(lb.consensus.status).quorum for lb in site.lbs.values())
+
+
+@thorough
+@pytest.mark.parametrize("size", [2, 3])
+def test_an_address_stays_when_the_local_programs_die_everywhere_at_once(size):
+    for seed in range(3):
+        site = Site(CASES[f"{size}-listed-busy:programs_dead"], seed=seed)
+        with site.running():
+            site.inject(*site.case.faults)
+            site.wait(5)
+            assert [role for _, role in site.holders] == [HOLDER]
+
+
+@pytest.mark.release
+def test_an_address_returns_to_a_preferred_load_balancer_only_when_its_program_has_stopped_flapping():
+    site = Site(CASES["2-listed-busy:holder.program_dead"])
+    with site.running():
+        for _ in range(8):
+            site.inject(*site.case.faults)
+            site.wait(5)
+            site.repair()
+            site.wait(10)
+        assert [role for _, role in site.holders] == [HOLDER, STANDBY]
+        site.wait(SETTLED_MS / 1_000)
+        assert [role for _, role in site.holders] == [HOLDER, STANDBY, HOLDER]
+
+
+@thorough
+def test_the_status_is_in_doubt_while_an_address_is_tried_again_where_it_has_failed():
+    site = Site(CASES["2-agents-rare:holder.address_filtered"])
+    with site.running():
+        site.inject(*site.case.faults)
+        site.wait(RECOVERY_S)
+        first = site.lbs[HOLDER]
+        first.loop.create_task(first.consensus.propose(MoveAddress(time_ms=0, address=ADDRESS, to=first.address)))
+        site.wait(1.2)
+        assert not site.usable_servers()
+        assert {verdict.impact for verdict in site.verdicts().values()} == {Impact.IN_DOUBT}

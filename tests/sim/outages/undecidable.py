@@ -19,6 +19,10 @@ def _running(case: Case, paths: Paths) -> list[str]:
     return [role for role in ROLES[: case.size] if paths.runs(role)]
 
 
+def _only_holder_lost_program(case: Case, paths: Paths) -> bool:
+    return not paths.has_program(HOLDER) and any(map(paths.has_program, ROLES[1 : case.size]))
+
+
 def no_probes(case: Case, paths: Paths) -> bool:
     """The load balancer whose probes would show the second fault cannot send any. Nothing changes."""
     if paths.has(HOLDER, Kind.NO_LOOPBACK):
@@ -56,10 +60,13 @@ def mutual_silence(case: Case, paths: Paths) -> bool:
 def untested_standby(case: Case, paths: Paths) -> bool:
     """The holder seems impaired, and a standby's fault is too new to be known, or shows only when it holds the address.
 
-    The address goes there for some seconds, and that move is undone.
+    The address goes there for some seconds, and that move is undone. It stays only with a standby that misses one
+    server, if the holder's local program is dead.
     """
-    seems_impaired = paths.has(HOLDER, Kind.NO_FIRST_SERVER) or (
-        paths.has(HOLDER, Kind.ROUTER_IGNORES) and not case.busy
+    seems_impaired = (
+        paths.has(HOLDER, Kind.NO_FIRST_SERVER)
+        or _only_holder_lost_program(case, paths)
+        or (paths.has(HOLDER, Kind.ROUTER_IGNORES) and not case.busy)
     )
     loses_lease = case.size == 3 and paths.has(HOLDER, Kind.NO_PRIVATE_PEERS)
     standbys = ROLES[1 : case.size]
@@ -85,7 +92,16 @@ def late_disproof(case: Case, paths: Paths) -> bool:
     return case.size == 3 and paths.has(HOLDER, Kind.ROUTER_IGNORES) and not case.busy
 
 
+def no_evidence_for_program(case: Case, paths: Paths) -> bool:
+    """The holder's program is dead, but a local check cannot run, or the address fails its probes everywhere."""
+    checking = ROLES[: 2 if case.size == 2 else 1]
+    is_blind = any(paths.has(role, Kind.LOCAL_ERROR) for role in checking)
+    is_misled = paths.has(HOLDER, Kind.ROUTER_IGNORES) and not case.busy
+    return _only_holder_lost_program(case, paths) and (is_blind or is_misled)
+
+
 DOUBTS = (
+    Doubt(("program",), no_evidence_for_program),
     Doubt(("stable",), late_disproof),
     Doubt(("undisturbed",), needless_move_without_quorum),
     Doubt(("recovery",), no_probes),

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from gale.codec.fields import from_message, to_message
-from gale.config import node
+from gale.config.health import Health, read_health
 from gale.core.services.check import Check
 from gale.core.services.keys import InvalidKeyError, first_version, from_table, to_table
 from gale.core.services.service import check_text
@@ -35,7 +35,7 @@ def test_a_check_survives_the_log_and_an_export_and_shows_no_secret(keys: dict[s
 
 @pytest.mark.parametrize("keys", [{"tcp": 6379, "protocol": "redis", "password": "a"}, {"udp": 53}, CHECKS[2]])
 def test_gale_node_takes_the_same_keys(keys: dict[str, object]) -> None:
-    assert keys.items() <= to_table(node._check(msgspec.convert(keys, node.Health))).items()
+    assert keys.items() <= to_table(read_health("health", msgspec.convert(keys, Health)).check).items()
 
 
 def test_another_password_is_another_check() -> None:

@@ -1,0 +1,163 @@
+"""Runs `public_interface.address_command` when this machine gains or loses a floating address.
+
+core/floating/address_calls.py decides which calls are due. They run beside the control loop, so no lease waits for one.
+"""
+
+import asyncio
+import math
+import random
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import structlog
+
+from gale.config.address_command import AddressCommand
+from gale.core.conditions import Condition
+from gale.core.floating.address_calls import GAINED, LOST, TIMEOUT_S, AddressCalls, Call, Possession, variables_of
+from gale.core.shared_config import FloatingAddress
+from gale.core.state import Floating
+from gale.lb.controller import Controller
+from gale.lb.feature import Feature
+from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.floating.reach_monitor import ReachMonitor
+from gale.net.subprocesses import run_action
+
+log = structlog.get_logger()
+
+ADDRESS_COMMAND = Condition("address command")
+STOP_S = 4.0  # A planned stop waits this long for its calls. The unit's TimeoutStopSec must leave room for that.
+RUNNING_MAX = 16
+START_GAP_MS = 20  # Starting a process blocks the event loop, which must get its turn between two starts.
+
+
+@dataclass(slots=True)
+class _Followed:
+    address: FloatingAddress
+    possession: Possession
+    calls: AddressCalls = field(default_factory=AddressCalls)
+
+
+class AddressCommands(Feature):
+    """AddressCommands follows the leases of FloatingAddresses, so it must be stepped after that feature."""
+
+    name = "address command"
+
+    def __init__(
+        self,
+        controller: Controller,
+        floating: FloatingAddresses,
+        monitor: ReachMonitor,
+        config: Callable[[], AddressCommand],
+    ) -> None:
+        super().__init__(controller.clock)
+        self._controller = controller
+        self._floating = floating
+        self._monitor = monitor
+        self._config = config
+        self._followed: dict[str, _Followed] = {}
+        self._tasks = set[asyncio.Task[None]]()
+        self._next_start_ms = 0
+        self._is_leaving = False
+        self.add_job(self._follow, 0, early=True)  # A start without a quorum has to report its lost addresses too.
+
+    def _follow(self) -> None:
+        command, controller, now_ms = self._config(), self._controller, self._clock.monotonic_ms()
+        is_configured = command != AddressCommand()
+        if not (is_configured or self._followed):
+            return
+        addresses = (
+            controller.me.shared.floating if controller.reconciler.floating is None else controller.reconciler.floating
+        )
+        present = {address.name: address for address in addresses if is_configured}
+        for name, address in present.items():
+            if name not in self._followed:
+                self._followed[name] = _Followed(address, Possession(now_ms))
+            self._followed[name].address = address
+        held = self._floating.leases()
+        for name, followed in list(self._followed.items()):
+            if event := self._event(followed, name in held, now_ms) if name in present else LOST:
+                words = command.gained if event == GAINED else command.lost
+                followed.calls.want(Call(event, words, variables_of(event, followed.address)), now_ms)
+            if name not in present and followed.calls.is_settled:
+                del self._followed[name]
+        self._exchange_stamps(present, now_ms)
+        self._start_next(now_ms)
+        self._monitor.arriving = [name for name, followed in self._followed.items() if followed.calls.is_arriving]
+        problems = [
+            ADDRESS_COMMAND.because(
+                f"the command for the {call.event} address {name} has not succeeded", why, subject=name
+            )
+            for name, followed in self._followed.items()
+            if (call := followed.calls.wanted) and (why := followed.calls.problem(now_ms))
+        ]
+        self._conditions.report_all(ADDRESS_COMMAND, problems)
+
+    def _event(self, followed: _Followed, answers: bool, now_ms: int) -> str:
+        """Return whether an address counts as gained or lost, or an empty string while that is not known."""
+        consensus = self._controller.consensus
+        if self._is_leaving and not (answers and self._floating.leaves_to_kernel(followed.address)):
+            return LOST
+        assigned = consensus.state.floating.get(followed.address.name, Floating())
+        is_elsewhere = consensus.ready and assigned.holder not in ("", self._controller.address)
+        followed.possession.update(now_ms, answers, assigned.index, is_elsewhere, consensus.status().quorum)
+        return followed.possession.event
+
+    def _exchange_stamps(self, present: Mapping[str, FloatingAddress], now_ms: int) -> None:
+        me, quorum = self._controller.address, self._controller.consensus.status().quorum
+        peers = {peer: reach.calls for peer, reach in self._floating.reaches.by_name.items() if peer != me}
+        for number, name in enumerate(present):
+            stamps = {peer: calls[number] for peer, calls in peers.items() if number < len(calls)}
+            self._followed[name].calls.follow_peers(stamps, quorum, now_ms)
+        self._monitor.publish(calls=tuple(self._followed[name].calls.stamp for name in present))
+
+    def _start_next(self, now_ms: int) -> None:
+        """Start one call that is due. Clients wait for gained addresses, so those go first, and retries go last."""
+        due = [
+            (name, followed.calls) for name, followed in self._followed.items() if followed.calls.wait_ms(now_ms) == 0
+        ]
+        if due and now_ms >= self._next_start_ms and len(self._tasks) < RUNNING_MAX:
+            name, calls = min(due, key=lambda entry: (not entry[1].is_arriving, bool(entry[1].failure)))
+            self._next_start_ms = now_ms + START_GAP_MS
+            task = asyncio.get_running_loop().create_task(self._run(name, calls, calls.begin()))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    async def _run(self, name: str, calls: AddressCalls, call: Call) -> None:
+        failure = "it was interrupted"
+        try:
+            if call.words:
+                await run_action(call.words, TIMEOUT_S, call.variables)
+                log.info("the address command has succeeded", address=name, change=call.event)
+            failure = ""
+        except ValueError as error:
+            failure = str(error)
+        finally:
+            calls.end(failure, self._clock.monotonic_ms(), self._clock.wall_ms(), random.random())
+            self._controller.wake()
+
+    def idle_ms(self, now_ms: int) -> float:
+        waits_ms = (followed.calls.wait_ms(now_ms) for followed in self._followed.values())
+        return min((wait_ms for wait_ms in waits_ms if wait_ms is not None), default=math.inf)
+
+    async def leave(self) -> None:
+        """Report as lost the addresses that the kernel will not keep serving, and wait briefly for those calls."""
+        self._is_leaving = True
+        if not self._followed:
+            return
+        self._controller.wake()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(STOP_S):
+                await self._controller.stepped()
+                while any(
+                    f.calls.running or not (f.calls.is_settled or f.calls.failure) for f in self._followed.values()
+                ):
+                    await self._controller.stepped()
+                self._follow()  # This sends the last stamps.
+        if unfinished := [name for name, followed in self._followed.items() if not followed.calls.is_settled]:
+            log.warning("stopping although the address command has not succeeded", addresses=", ".join(unfinished))
+
+    def close(self) -> None:
+        super().close()
+        for task in self._tasks:
+            task.cancel()
