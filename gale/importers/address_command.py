@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from gale.core.floating.address_calls import TIMEOUT_S
 from gale.importers import scripts
 from gale.importers.machine import Machine
 from gale.importers.model import Effect, Notifier, PlanNotes, VrrpAddress
@@ -48,7 +49,14 @@ def _converted(notifiers: Sequence[Notifier], notes: PlanNotes) -> Iterator[Noti
 def _differences(notifier: Notifier, vips: Sequence[VrrpAddress], machine: Machine) -> Iterator[str]:
     words = notifier.words
     yield scripts.SANDBOX
-    yield "gale also runs it for the present state after each start, and repeats it until it exits with code 0"
+    yield (
+        f"gale also runs it for the present state after each start, ends it after {TIMEOUT_S:g} s, and repeats it until"
+        " it exits with code 0"
+    )
+    if notifier.state == "MASTER":
+        yield "gale repeats it on the holder after another machine has started, failed or lost the address"
+    else:
+        yield "a holder that is cut off from all other load balancers may not run it, even if its link is down"
     if notifier.name == "notify":
         yield "it gets only the states MASTER and BACKUP, never FAULT or STOP, and always the configured priority"
     elif notifier.state in _LOSSES[1:]:
@@ -58,7 +66,7 @@ def _differences(notifier: Notifier, vips: Sequence[VrrpAddress], machine: Machi
     if scripts.has_shell_syntax(words):
         yield f"{scripts.NO_SHELL}; gale uses no shell"
     if obstacle := scripts.obstacle(words, machine):
-        yield f"it will fail: {obstacle}"
+        yield f'it will fail: {obstacle} (docs/reference/failover.md, "Address commands")'
         return
     if tool := scripts.process_lookup(words, machine):
         yield f"it uses {tool}, which finds no other user's process under gale-lb.service"

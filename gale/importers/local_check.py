@@ -62,8 +62,11 @@ def local_check(
             notes.about(tracker, "gale moves no address that depends on it: it stays with keepalived", Effect.DIFFERS)
         elif probe := _probe(tracker, words, haproxy, machine, notes):
             probes.append(probe)
+    covered: dict[Words, set[VrrpAddress]] = {}
     for probe in probes:
-        for advice in _differences(probe, probes, moved):
+        covered.setdefault(probe.words, set()).update(probe.tracker.vips)
+    for probe in probes:
+        for advice in _differences(probe.tracker, covered[probe.words].issuperset(moved)):
             notes.about(probe.tracker, advice, Effect.DIFFERS)
     return _keys(probes, notes) if probes else {}
 
@@ -150,9 +153,8 @@ def _process_probe(
     return _Probe(tracker, scripts.in_shell(f"{pgrep} || systemctl is-active --quiet {name}.service"))
 
 
-def _differences(probe: _Probe, probes: Sequence[_Probe], moved: Collection[VrrpAddress]) -> Iterator[str]:
+def _differences(tracker: Tracker, is_for_all_addresses: bool) -> Iterator[str]:
     """Yield how gale's reaction to a failure differs from keepalived's."""
-    tracker = probe.tracker
     if not tracker.weight:
         yield "if it fails on every machine, keepalived gives the address up, but gale keeps it on one of them"
     elif all(vip.preempts for vip in tracker.vips):
@@ -162,8 +164,7 @@ def _differences(probe: _Probe, probes: Sequence[_Probe], moved: Collection[Vrrp
         )
     else:
         yield "with nopreempt, a weight never made keepalived move the address, but gale moves it when the check fails"
-    covered = {vip for other in probes if other.words == probe.words for vip in other.tracker.vips}
-    if not covered.issuperset(moved):
+    if not is_for_all_addresses:
         yield "gale has one check for all floating addresses, so a failure also moves those that did not track it"
 
 

@@ -14,7 +14,7 @@ SANDBOX = "gale-lb.service runs it as the user gale, who cannot write files, use
 NO_SHELL = "keepalived 2 passes words such as | and > to the program, whereas version 1 gave them to a shell"
 _HIDDEN = ("/home/", "/root/", "/tmp/", "/var/tmp/", "/run/user/")
 _SEES_PROCESSES = r"pgrep|pidof|ps|(?:kill|killall|pkill) +-(?:s *)?0|(?:ss|netstat) +-\w*p\w*|lsof|fuser"
-_SEES_ADDRESSES = r"ip(?: +-\S+)* +a(?:d|dd|ddr|ddress)?|ifconfig|hostname +-I"
+_SEES_ADDRESSES = r"ip(?: +-\S+)* +(?:a|ad|add|addr|address)|ifconfig|hostname +-I"
 _NEEDS_ROOT = (
     r"sudo|su|runuser|docker|podman|iptables|nft|mount|umount|reboot|shutdown|(?:kill|killall|pkill)(?! +-(?:s *)?0)"
     r"|(?:systemctl(?: +-\S+)*|service +\S+|/etc/init\.d/\S+) +(?:start|stop|restart|reload)"
@@ -55,7 +55,7 @@ def source_of(words: Words, machine: Machine) -> str:
 def obstacle(words: Words, machine: Machine) -> str:
     """Return why gale-lb cannot run a command at all, and what to do about it. The result is empty if it can."""
     if _uses(_NEEDS_ROOT, " ".join((program_name(words), *words[1:3])), at_start=True):
-        return "it needs root, and gale-lb.service runs it as the user gale"
+        return "it needs root, and gale-lb.service runs it as the user gale: make it work for that user"
     if hidden := next((word for word in _programs(words) if word.startswith(_HIDDEN)), ""):
         return f"gale-lb.service hides {PurePosixPath(hidden).parent}: move the script to /usr/local/bin"
     for path in _programs(words):

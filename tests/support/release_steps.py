@@ -85,6 +85,7 @@ STEPS = {
     **_tests("docs", _files("e2e", "demo docs")),
     **_tests("monitoring", "e2e/test_monitoring.py", "--monitoring", "chromium prometheus"),
     **_tests("parity", "e2e/parity", apt=f"{_NGINX} haproxy postgresql redis-server"),
+    **_tests("parity-keepalived", "e2e/parity/test_keepalived.py", apt="curl haproxy keepalived"),
     **_tests("chaos", "e2e/chaos", apt="bird2", parts=2),
     **_tests("chaos-replication", "e2e/chaos/test_seeds.py::test_missed_replication_misdirects_no_data", apt="bird2"),
     **_tests("chaos-standby", "e2e/chaos/test_standby_faults.py", parts=2),
@@ -122,7 +123,7 @@ STEPS = {
     **_kernel("cards-12", "cards", "DEBIAN=12"),
     **_kernel("cards-13", "cards", "DEBIAN=13"),
     # Most of these run once for each Debian release, so that two parts are one release each.
-    **_containers("units", "e2e/containers/test_units.py"),
+    **_containers("units", _files("e2e/containers", "imported_checks units")),
     **_containers("build", "e2e/containers/test_package.py::test_what_an_operator_expects_is_installed"),
     **_containers("package", "e2e/containers/test_package.py"),
     **_containers("guide", "e2e/containers/test_getting_started.py"),

@@ -25,13 +25,15 @@ from tests.support.ctl import Ctl, Finished
 from tests.unit.importing import imported
 
 PAGE = Path(__file__).parents[3] / "docs" / "MIGRATING.md"
-OUTPUT = re.compile(r"```text\n(?P<sample>.*?)```\n\n`gale-ctl import` prints:\n\n```toml\n(?P<toml>.*?)```", re.DOTALL)
+OUTPUT = re.compile(
+    r"```text\n(?P<sample>[^`]*)```\n\n`gale-ctl import` prints:\n\n```toml\n(?P<toml>.*?)```", re.DOTALL
+)
 FOLDER = Path(__file__).parents[1] / "samples" / "import"
 EXAMPLES = [
     *(match.groupdict() for match in OUTPUT.finditer(PAGE.read_text())),
     *({"sample": file.read_text(), "toml": file.with_suffix(".toml").read_text()} for file in FOLDER.glob("*.txt")),
 ]
-"""Each example has an input and the lb.toml that it becomes. The page shows one, and the folder has the others."""
+"""Each example has an input and the lb.toml that it becomes. The page shows two, and the folder has the others."""
 SAMPLES = {recognise("page", example["sample"]): example for example in EXAMPLES}
 MACHINE = Machine({}.get, {"eth0": ["192.168.1.2"]})
 
@@ -63,10 +65,10 @@ def test_there_is_a_sample_of_each_kind() -> None:
     assert set(SAMPLES) == set(KINDS)
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_each_sample_becomes_the_expected_file(kind: str, tmp_path: Path) -> None:
-    toml, _ = written(kind, SAMPLES[kind]["sample"])
-    assert toml == SAMPLES[kind]["toml"]
+@pytest.mark.parametrize("example", EXAMPLES)
+def test_each_sample_becomes_the_expected_file(example: dict[str, str], tmp_path: Path) -> None:
+    toml, _ = written(recognise("page", example["sample"]), example["sample"])
+    assert toml == example["toml"]
     require_accepted(toml, tmp_path)
 
 
@@ -214,19 +216,20 @@ BITS = ("", "{", "}", '"', "'", "\\", "$", ":", "0", "65536", "::", "127.0.0.1",
 """These strings replace words in a sample to damage it."""
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("example", EXAMPLES)
 @given(data=st.data())
 @settings(max_examples=40)
-def test_a_damaged_file_gives_a_valid_result_or_none(kind: str, data: st.DataObject) -> None:
-    words = re.split(r"( |\n)", SAMPLES[kind]["sample"])
+def test_a_damaged_file_gives_a_valid_result_or_none(example: dict[str, str], data: st.DataObject) -> None:
+    kind = recognise("page", example["sample"])
+    words = re.split(r"( |\n)", example["sample"])
     for _ in range(data.draw(st.integers(1, 5))):
         words[data.draw(st.integers(0, len(words) - 1))] = data.draw(st.sampled_from(BITS))
     result = plan([imported(kind, "".join(words))], MACHINE)
-    if result.services:
+    if result.services or result.floating:
         with NamedTemporaryFile("w", suffix=".toml") as file:
             file.write(lb_toml(result))
             file.flush()
-            assert load_lb(Path(file.name)).shared.services
+            assert len(load_lb(Path(file.name)).shared.services) == len(result.services)
 
 
 def test_every_effect_has_a_heading() -> None:

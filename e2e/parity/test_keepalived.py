@@ -1,0 +1,197 @@
+"""Runs keepalived, and gale with the import of the same file, through the same faults in front of a local program."""
+
+import json
+import shutil
+import sys
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from e2e.parity.pair import FIRST, INTERFACE, MACHINES, SECOND, GalePair, KeepalivedPair, Pair, keepalived_command
+from gale_lab import processes
+from gale_lab.cluster import Lab
+from gale_lab.faults import Faults
+from tests.support.keepalived_words import SPLIT
+from tests.support.labs import BARE, lab_prefix
+from tests.support.waiting import until
+
+LAB = replace(BARE, load_balancers=3, nodes=1)
+SETTLES_WITHIN_S = 20.0
+STAYS_FOR_S = 5.0  # This is longer than a check needs to fail, and than keepalived needs to take an address back.
+pytestmark = [
+    pytest.mark.release,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(
+        not all(map(shutil.which, ("curl", "haproxy", "keepalived"))), reason="apt-get install curl haproxy keepalived"
+    ),
+]
+
+
+class Outcome(NamedTuple):
+    """An Outcome is who answers a client after an event, and the notify scripts that each machine has run for it."""
+
+    answer: str
+    first: str
+    second: str
+
+
+class Event(NamedTuple):
+    """An Event begins with the address on the first machine, unless it `follows` the event before it."""
+
+    name: str
+    cause: Callable[[Pair], object]
+    keepalived: Outcome
+    gale: Outcome
+    follows: bool = False
+
+
+def kill_everywhere(pair: Pair) -> None:
+    pair.kill_program(SECOND)
+    time.sleep(STAYS_FOR_S)
+    pair.kill_program(FIRST)
+
+
+EVENTS = [
+    Event(
+        "the program dies on the holder",
+        lambda pair: pair.kill_program(FIRST),
+        Outcome(SECOND, "fault", "master"),
+        Outcome(SECOND, "backup", "master"),
+    ),
+    Event(
+        "it comes back",
+        lambda pair: pair.start_program(FIRST),
+        Outcome(FIRST, "backup master", "backup"),
+        Outcome(SECOND, "", ""),
+        follows=True,
+    ),
+    Event("it dies everywhere", kill_everywhere, Outcome("nobody", "fault", "fault"), Outcome("refused", "", "")),
+    Event(
+        "it comes back on the standby",
+        lambda pair: pair.start_program(SECOND),
+        Outcome(SECOND, "", "backup master"),
+        Outcome(SECOND, "backup", "master"),
+        follows=True,
+    ),
+    Event(
+        "the holder loses power",
+        lambda pair: pair.power_off(FIRST),
+        Outcome(SECOND, "", "master"),
+        Outcome(SECOND, "", "master"),
+    ),
+    Event(
+        "its cable is pulled",
+        lambda pair: pair.faults.unplug(FIRST, INTERFACE),
+        Outcome(SECOND, "fault", "master"),
+        Outcome(SECOND, "", "master"),  # It hears no better holder, so it does not give the address up.
+    ),
+    Event(
+        "its daemon is stopped",
+        lambda pair: pair.stop_daemon(FIRST),
+        Outcome(SECOND, "stop", "master"),
+        Outcome(SECOND, "backup", "master"),
+    ),
+    Event(
+        "the program dies on the last machine",
+        lambda pair: pair.kill_program(SECOND),
+        Outcome("nobody", "", "fault"),
+        Outcome("refused", "", ""),
+        follows=True,
+    ),
+]
+DIFFERENCES = (
+    "gale has one event for losing an address, whatever the cause, and runs notify_backup for it",
+    "a holder that is cut off from all other load balancers may not run it",
+    "gale repeats it on the holder",
+    "gale does not move it back to a machine that has recovered",
+    "if it fails on every machine, keepalived gives the address up, but gale keeps it",
+)
+"""These notes of the import announce all the differences between the two outcomes of the events."""
+
+
+@pytest.fixture
+def lab() -> Iterator[Lab]:
+    """Return a lab whose load balancers are empty machines."""
+    lab = Lab(lab_prefix("gale-vrrp"))
+    lab.down()
+    try:
+        lab.up(LAB)
+        lab.kill("lb-0")
+        Faults(lab).detach("lb-0")
+        yield lab
+    finally:
+        lab.down()
+
+
+def observe(pair: Pair) -> Outcome:
+    return Outcome(pair.answer(), *(" ".join(pair.calls(name, "own")) for name in MACHINES))
+
+
+def require_lasting(wrong: Callable[[], str | None]) -> None:
+    until(wrong, SETTLES_WITHIN_S, 0.2)
+    end_s = time.monotonic() + STAYS_FOR_S
+    while time.monotonic() < end_s:
+        assert not (complaint := wrong()), complaint
+        time.sleep(0.2)
+
+
+def restore(pair: Pair) -> None:
+    """Repair everything, and wait until the first machine has the address and the scripts have said so."""
+    pair.faults.repair()
+    for name in MACHINES:
+        pair.start_program(name)
+        pair.start_daemon(name)
+
+    def wrong() -> str | None:
+        seen = observe(pair)
+        if seen.answer == FIRST and seen.first.endswith("master") and not seen.second.endswith(("master", "fault")):
+            return None
+        pair.return_address()
+        return f"the address on {FIRST}, but there is {seen}"
+
+    require_lasting(wrong)
+
+
+@pytest.mark.parametrize("product", [KeepalivedPair, GalePair], ids=["keepalived", "gale"])
+def test_the_same_file_and_the_same_faults(lab: Lab, tmp_path: Path, product: type[Pair]) -> None:
+    pair = product(lab, tmp_path, dict(replace(LAB, floating=True).topology(lab.prefix).lbs[0].serves)[4])
+    if isinstance(pair, GalePair):
+        assert [note for note in DIFFERENCES if note not in pair.notes] == []
+    for event in EVENTS:
+        if not event.follows:
+            restore(pair)
+        pair.forget_calls()
+        event.cause(pair)
+        wanted = event.gale if product is GalePair else event.keepalived
+
+        def wrong(event: Event = event, wanted: Outcome = wanted) -> str | None:
+            return None if (seen := observe(pair)) == wanted else f"{event.name}: {wanted}, but there is {seen}"
+
+        require_lasting(wrong)
+        for name, priority in zip(MACHINES, (150, 100), strict=True):
+            general = [f"INSTANCE entry {state.upper()} {priority}" for state in pair.calls(name, "own")]
+            assert pair.calls(name, "general") == general, event.name
+
+
+def test_keepalived_splits_commands_as_the_import_does(lab: Lab, tmp_path: Path) -> None:
+    file, text = tmp_path / "keepalived.conf", "global_defs {\nscript_user root\n}\n"
+    for number, (written, _) in enumerate(SPLIT):
+        program = tmp_path / str(number)
+        program.write_text(
+            f"#!{sys.executable}\nimport json, os, sys\nwith open(sys.argv[0] + '.new', 'w') as file:\n"
+            "    json.dump(sys.argv[1:], file)\nos.rename(file.name, sys.argv[0] + '.json')\n"
+        )
+        program.chmod(0o755)
+        text += f"vrrp_script s{number} {{\ninterval 60\nscript {written.replace('PROGRAM', str(program))}\n}}\n"
+    tracked = "".join(f"s{number}\n" for number in range(len(SPLIT)))
+    text += f"vrrp_instance a {{\ninterface {INTERFACE}\nvirtual_router_id 1\ntrack_script {{\n{tracked}}}\n"
+    file.write_text(text + "virtual_ipaddress {\n192.0.2.1\n}\n}\n")
+    log = tmp_path / "log"
+    processes.spawn(lab.topology.instance(FIRST).namespace, keepalived_command(file, FIRST), log)
+    until(lambda: None if len(list(tmp_path.glob("*.json"))) == len(SPLIT) else log.read_text(), SETTLES_WITHIN_S)
+    got = [json.loads((tmp_path / f"{number}.json").read_text()) for number in range(len(SPLIT))]
+    assert got == [words for _, words in SPLIT]
