@@ -5,6 +5,9 @@
  * path for all others.
  */
 
+/* A packet for a floating address gets one of these verdicts if its flow may exist, but is not known here. */
+#define MISSING_FLOW (1ULL << FLOW_AWAITED | 1ULL << NOT_HELD)
+
 /* This is parse_packet() as a global function for TC. */
 enum verdict parse_private(struct call call) {
     struct __sk_buff *skb = call.ctx;
@@ -30,13 +33,22 @@ static __always_inline enum verdict parse_flow_tc(struct __sk_buff *skb, struct 
     return verdict == LATER_FRAGMENT ? CALL(recall_ports, meta) : verdict;
 }
 
+#if WITH_FLOATING
 /*
- * Return true for a container's packet to a service, on its path to the host's macvlan. If the service's address is
- * also the SNAT address, it looks like a reply whose flow is missing.
+ * Return true for a client's packet that only looks like a reply whose flow is missing, because its floating address is
+ * also the SNAT address. It is for a program on this machine, or a container sends it to a service over a macvlan.
  */
-static __always_inline bool is_client_on_macvlan(struct __sk_buff *skb, struct packet_meta *meta) {
-    return is_between_macvlans(FRAME(skb), FRAME_END(skb), PRIVATE_SIDE) && CALL(find_listener, meta) != NO_LISTENER;
+long only_looks_like_reply(struct call call) {
+    struct __sk_buff *skb = call.ctx;
+    struct packet_meta *meta = call.values;
+
+    if (!meta)
+        return false;
+    if (is_between_macvlans(FRAME(skb), FRAME_END(skb), PRIVATE_SIDE) && CALL(find_listener, meta) != NO_LISTENER)
+        return true;
+    return socket_state(skb, meta) != NO_SOCKET;
 }
+#endif
 
 /* Run the steps of the full path, and return the packet's verdict, or UNDECIDED if fragments have replaced it. */
 static __always_inline enum verdict private_verdict(struct __sk_buff *skb) {
@@ -80,8 +92,10 @@ static __always_inline enum verdict private_verdict(struct __sk_buff *skb) {
         log_from_node(skb, meta);
         verdict = CALL_ON(nat_send_reply, skb, meta);
     }
-    if (WITH_FLOATING && verdict == FLOW_AWAITED && is_client_on_macvlan(skb, meta))
+#if WITH_FLOATING
+    if (MISSING_FLOW >> verdict & 1 && CALL_ON(only_looks_like_reply, skb, meta))
         return NOT_A_REPLY;
+#endif
     if (verdict != TOO_BIG)
         return verdict;
     return !DRY_RUN && CALL_ON(fragment_reassembled, skb, meta) ? UNDECIDED : CALL_ON(send_too_big_tc, skb, meta);
@@ -205,7 +219,7 @@ long private_fast(struct __sk_buff *skb) {
         verdict = private_plain(skb, &packet, 6);
     if (likely(verdict == RETURNED))
         return finish_tc(RETURNED); /* The compiler reduces this to a counter and a constant. */
-    if (verdict == UNDECIDED || verdict == TOO_BIG || (WITH_FLOATING && verdict == FLOW_AWAITED))
+    if (verdict == UNDECIDED || verdict == TOO_BIG || (WITH_FLOATING && MISSING_FLOW >> verdict & 1))
         return NO_ACTION;
     if (verdict == NOT_A_REPLY && packet.protocol == IPPROTO_UDP && is_mirror_message(skb))
         return MIRROR_MESSAGE;

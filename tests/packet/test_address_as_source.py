@@ -1,5 +1,6 @@
 """Test a floating address that is also its own source, as `gale-ctl cluster init` sets it up with one interface."""
 
+import socket
 import struct
 import time
 from collections.abc import Iterator
@@ -64,6 +65,23 @@ def test_a_nodes_reply_is_not_taken_for_a_clients_packet(balancer: Balancer, bui
 
 def test_a_clients_segment_still_awaits_its_flow(balancer: Balancer) -> None:
     assert balancer.public(FrameBuilder().from_client("A")).verdict == "flow_awaited"
+
+
+@pytest.mark.parametrize("ends_in_s", [100, -1], ids=["just after a move", "while the lease has lapsed"])
+@pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+def test_clients_reach_a_local_program(balancer: Balancer, builder: FrameBuilder, ends_in_s: int) -> None:
+    """Their packets have no flow, like the replies that are dropped so that the kernel does not reset them."""
+    now = time.monotonic_ns()
+    balancer.table("leases").update(1, struct.pack("=2Q", now + ends_in_s * 10**9, now))
+    packet = builder.from_node("A", to=VIP, dport=8443)
+    packet[Ether].dst = PUBLIC_MAC
+    assert balancer.private(packet).verdict == ("flow_awaited" if ends_in_s > 0 else "not_held")
+    with socket.socket(socket.AF_INET6, socket.SOCK_STREAM if "TCP" in packet else socket.SOCK_DGRAM) as program:
+        program.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        program.bind(("::", 8443))
+        if "TCP" in packet:
+            program.listen()
+        balancer.private(packet).must_be("not_a_reply", packet)
 
 
 def test_arp_is_answered_once(balancer: Balancer) -> None:

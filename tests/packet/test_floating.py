@@ -445,10 +445,10 @@ def test_a_holder_whose_lease_has_just_lapsed_lets_connections_close(balancer: F
     assert balancer.public(TCP4.from_client("FA")).verdict == "forwarded"
 
 
-def test_the_lease_is_written_before_announcements_to_nodes_and_then_clients(
+def test_the_lease_is_written_before_announcements_to_clients_and_then_nodes(
     balancer: Floating, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In any other order, packets would arrive before they are served, or nodes would reply to the previous holder."""
+    """Otherwise packets would arrive before they are served, or clients would answer probes at the former holder."""
     balancer.lease(ends_in_s=-1)
     announced: list[tuple[str, str]] = []
 
@@ -462,7 +462,7 @@ def test_the_lease_is_written_before_announcements_to_nodes_and_then_clients(
     announced.clear()
     addresses.serve(0, FOR_EVER_MS)
     addresses.close()
-    assert announced == [(address, "address_answered") for address in (SOURCE, SOURCE6, VIP, SIX[VIP])]
+    assert announced == [(address, "address_answered") for address in (VIP, SIX[VIP], SOURCE, SOURCE6)]
 
 
 def test_frames_of_announcements() -> None:
