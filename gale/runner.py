@@ -1,6 +1,6 @@
 """Runs long work on the event loop in slices of a few milliseconds, so that other tasks can run in between.
 
-gale-lb has one event loop, which also renews the leases of floating addresses. A lease lasts about 400 ms, so nothing
+gale-lb has one event loop, which also renews the leases of floating addresses. A lease lasts 250 to 400 ms, so nothing
 may keep the loop for long. Long work is therefore written as `Steps` (gale/core/steps.py): a generator that yields
 after each small portion and knows nothing about time. This module decides when a slice is over. It can be used in
 three ways:

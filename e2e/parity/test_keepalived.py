@@ -87,7 +87,7 @@ EVENTS = [
         "its cable is pulled",
         lambda pair: pair.faults.unplug(FIRST, INTERFACE),
         Outcome(SECOND, "fault", "master"),
-        Outcome(SECOND, "", "master"),  # It hears no better holder, so it does not give the address up.
+        Outcome(SECOND, "backup", "master"),
     ),
     Event(
         "its daemon is stopped",
@@ -105,7 +105,6 @@ EVENTS = [
 ]
 DIFFERENCES = (
     "gale has one event for losing an address, whatever the cause, and runs notify_backup for it",
-    "a holder that is cut off from all other load balancers may not run it",
     "gale repeats it on the holder",
     "gale does not move it back to a machine that has recovered",
     "if it fails on every machine, keepalived gives the address up, but gale keeps it",

@@ -17,6 +17,8 @@ from gale.core.state import ClusterState, Floating, Node, NodeInfo, Phase
 from gale.core.state_builder import StateBuilder
 from gale.core.wireguard.nodes import apply_wireguard_command
 
+LEADER, HAND_OVER_REQUEST = "leader", "to be "
+"""The event of a request to hand over has this subject, and its field `after` begins with this text."""
 WEIGHT_MAX = 1_000
 BAN_MAX_MS = 366 * 24 * 3_600_000
 BAN_TOO_LONG = "a ban lasts a year at most, or until it is lifted"
@@ -107,8 +109,8 @@ def _record_hand_over(draft: StateBuilder, command: c.HandOver) -> str:
     """Record a request to transfer the leadership. Returns an error, or an empty string."""
     if command.to and command.to not in draft.load_balancers:
         return f"no load balancer is at {command.to}"
-    after = f"to be {command.to}" if command.to else "to be another one"
-    draft.record("leader", draft.leader or "none", after, _cause("an operator asks for it", command.audit))
+    after = f"{HAND_OVER_REQUEST}{command.to or 'another one'}"
+    draft.record(LEADER, draft.leader or "none", after, _cause("an operator asks for it", command.audit))
     return ""
 
 

@@ -211,7 +211,8 @@ class SetWeight:
 class HandOver:
     """HandOver asks the leader to transfer the leadership to `to`, or to any peer if that is empty.
 
-    It changes nothing in the state, and is logged only so that the events show who asked.
+    It only adds an event, which shows who asked, and keeps the next leader from undoing the request
+    (floating/leader_placement.py).
     """
 
     time_ms: int

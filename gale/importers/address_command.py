@@ -55,8 +55,6 @@ def _differences(notifier: Notifier, vips: Sequence[VrrpAddress], machine: Machi
     )
     if notifier.state == "MASTER":
         yield "gale repeats it on the holder after another machine has started, failed or lost the address"
-    else:
-        yield "a holder that is cut off from all other load balancers may not run it, even if its link is down"
     if notifier.name == "notify":
         yield "it gets only the states MASTER and BACKUP, never FAULT or STOP, and always the configured priority"
     elif notifier.state in _LOSSES[1:]:

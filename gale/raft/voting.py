@@ -9,9 +9,13 @@ votes, the library is shown no higher match indexes than may be committed, and a
 either list does not reply.
 
 If the log holds the list, the same means enforce a majority of each roster that counts (gale/core/roster.py).
+
+A replica whose kernel still answers gets more time before it is given up, as a leader and as a follower
+(gale/core/patience.py). Only elections wait for it. The status shows no quorum after the usual election timeout.
 """
 
 import math
+import random
 from collections.abc import Iterator, Set
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -21,7 +25,9 @@ import structlog
 from pysyncobj import SyncObj
 from pysyncobj.node import Node
 
+from gale.core.floating.leader_placement import better_leaders
 from gale.core.membership import agreed, decides, majority_index
+from gale.core.patience import Silence
 from gale.core.roster import Roster
 from gale.core.state import ClusterState
 from gale.raft import transport
@@ -32,6 +38,12 @@ log = structlog.get_logger()
 
 ELECTION_MIN_S = 0.3
 ELECTION_MAX_S = 0.6
+STARVED_LEADER_MS = 1_500
+"""A silent leader is never waited for longer than this, because the holders need a lease before their grace ends."""
+AWAIT_S = 0.05, 0.3
+"""A follower that still waits for its leader looks again after a random time in this range, to avoid split votes."""
+HOLDER_DELAY_MS = 300
+"""A holder of floating addresses campaigns this much later, so that another load balancer wins if it can."""
 LEADER_CONTACT_S = 0.25
 """A leader that was in contact within this time counts as working. Its heartbeats come five times as often."""
 LISTEN_S, LISTEN_MAX_S = 1.0, 10.0
@@ -77,6 +89,7 @@ class Voter(SyncObj):
         self._may_campaign = False
         self._votes: tuple[int, set[str]] = (0, set())  # the last term in which it got votes, and their senders
         self._leader_contact: tuple[Node, float] | None = None  # the leader, and the time of its last message
+        self._lacks_replies = False  # It still leads, but a majority has not replied within an election timeout.
 
     @property
     def transport(self) -> transport.PeerTransport:
@@ -128,7 +141,7 @@ class Voter(SyncObj):
     def leader(self) -> str | None:
         """Return the address of the leader, which is this replica or was recently in contact with it, or None."""
         if self._isLeader():
-            return str(self.selfNode.id)
+            return None if self._lacks_replies else str(self.selfNode.id)
         if self._leader_contact and self._has_leader_contact(ELECTION_MAX_S):
             return str(self._leader_contact[0].id)
         return None
@@ -160,10 +173,43 @@ class Voter(SyncObj):
             return all(2 * len(peers & set(voters)) > len(voters) for voters in self._voter_lists())
         return agreed(peers, self.state.members, self._members)
 
+    @property
+    def wait(self) -> Silence:
+        return self.transport.liveness.wait
+
+    def silence(self, peer: str) -> Silence:
+        return self.transport.liveness.silence(peer, library_s())
+
+    def _watch_peers(self) -> None:
+        """Watch the leader, or all peers if this replica follows none."""
+        contact = None if self.leads else self._leader_contact
+        self.transport.watch([str(contact[0].id)] if contact else self.transport.peers)
+
     def _step_down_without_majority(self) -> None:
-        timeout_s = self._getConf().leaderFallbackTimeout  # type: ignore[attr-defined]
-        if self.leads and (self.lacks_roster or not self.has_majority(self.replied_within(timeout_s))):
+        self._lacks_replies = self.leads and not self.has_majority(self.replied_within(ELECTION_MAX_S))
+        if self.leads and (self.lacks_roster or (self._lacks_replies and not self.has_majority(self._awaited_peers()))):
             self.step_down()
+
+    def _awaited_peers(self) -> frozenset[str]:
+        """Return the followers that have replied recently, or may still do so."""
+        late = self.replied_within(self.wait.daemon_ms / 1_000) & self.connected()
+        running = {peer for peer in late if self.silence(peer).machine_ms < self.wait.machine_ms}
+        return self.replied_within(ELECTION_MAX_S) | running
+
+    def _awaits_leader(self) -> bool:
+        """Return whether a follower should go on waiting, although its election timeout has passed."""
+        if self._leader_contact is None:
+            return False
+        leader, contact_s = self._leader_contact
+        should_defer = set(better_leaders(self.state, str(self.selfNode.id))) - {str(leader.id)}
+        delay_ms = HOLDER_DELAY_MS if should_defer else 0
+        since_ms, silence = 1_000 * (library_s() - contact_s), self.silence(str(leader.id))
+        # A gale-lb that keeps sending other messages has stepped down. After a stall, they come before its heartbeats.
+        others_s = min((since_ms - silence.daemon_ms) / 1_000, self.transport.liveness.running_s(str(leader.id)))
+        if not self.isNodeConnected(leader) or others_s > LEADER_CONTACT_S / 2:
+            return since_ms < 1_000 * ELECTION_MIN_S + delay_ms
+        wait = self.wait._replace(daemon_ms=min(self.wait.daemon_ms, STARVED_LEADER_MS))
+        return not silence.exceeds(wait, delay_ms)
 
     @contextmanager
     def _committing_by_both_lists(self) -> Iterator[None]:
@@ -244,6 +290,8 @@ class Voter(SyncObj):
         elif self._may_campaign or self._SyncObj__transferInProgress:  # type: ignore[attr-defined]
             self._may_campaign = False
             return False
+        elif self._awaits_leader():
+            self._SyncObj__raftElectionDeadline = library_s() + random.uniform(*AWAIT_S)
         else:
             self._postpone_election()
             self._forget_leader()
@@ -307,6 +355,7 @@ class Voter(SyncObj):
         """Become the leader if both lists agree. The library calls this for each vote from its majority on."""
         term, votes = self._votes
         if self.has_majority(votes if term == self.term else set()) and not self.lacks_roster:
+            self._lacks_replies = False
             super()._SyncObj__onBecomeLeader()  # type: ignore[misc]
 
     # For the transport (TransportOwner).

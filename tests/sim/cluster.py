@@ -151,6 +151,7 @@ class Cluster:
         self.trace = Trace()
         self.world = World()
         self.network = Network(self.world, rng("network"), setting.latency_max_s, setting.bytes_a_second)
+        self.network.freezes_kernels = rng("pauses").random() < 0.5
         self.network.identified = seed % 2 == 0
         self.outside = self.world.make_loop("world")
         addresses = tuple(f"10.0.0.{number}:4321" for number in range(1, setting.size + setting.spares + 1))

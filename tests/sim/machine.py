@@ -18,6 +18,7 @@ from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.floating.leader_placement import LeaderPlacement
 from gale.lb.loaded_files import LoadedFiles
 from gale.lb.roster_keeper import RosterKeeper
 from gale.log import Refusals
@@ -237,6 +238,7 @@ class Machine:
                 me, consensus, process.dataplane, self.clock, self.takes_over_without_quorum
             )
             process.controller.features.append(FloatingAddresses(process.controller, self.takes_over_without_quorum))
+            process.controller.features.append(LeaderPlacement(process.controller))
             if self.key:
                 process.controller.features.append(RosterKeeper(process.controller, self.key, self._founded))
             if self.configures:

@@ -240,13 +240,7 @@ def voting_without_a_log() -> Patches:
 
 def leading_alone() -> Patches:
     """Let a leader that gets no replies go on leading."""
-    original = Replica.__init__
-
-    def init(replica: Replica, *arguments: Any, **named: Any) -> None:
-        original(replica, *arguments, **named)
-        replica.conf.leaderFallbackTimeout = 30.0  # type: ignore[attr-defined]
-
-    yield mock.patch.object(Replica, "__init__", init)
+    yield mock.patch.object(Replica, "_step_down_without_majority")
 
 
 def leaders_file() -> Patches:
@@ -341,16 +335,28 @@ def hasty_assignment() -> Patches:
     yield mock.patch.object(gale.core.floating.lease, "EXPIRY_WAIT_MS", 240)
 
 
+def unshortened_lease() -> Patches:
+    """Let a holder use a lease of the full length, although the leader waits only for a short one."""
+    original = LeaseGranter.grant
+
+    def grant(lender: LeaseGranter, *arguments: Any) -> LeaseGrant:
+        return replace(original(lender, *arguments), age_ms=0)
+
+    yield mock.patch.object(LeaseGranter, "grant", grant)
+
+
 def hasty_leader() -> Patches:
     """Let a new leader take addresses without waiting for the leases that its predecessor granted."""
     original = LeaseGranter.update
 
     def update(lender: LeaseGranter, state: ClusterState, now_ms: int) -> None:
-        new = not lender._renewed_ms
+        new = not lender._leases
         original(lender, state, now_ms)
         if new:
             long_ago = now_ms - gale.core.floating.lease.EXPIRY_WAIT_MS
-            lender._renewed_ms = {name: (index, long_ago) for name, (index, _) in lender._renewed_ms.items()}
+            lender._leases = {
+                name: known._replace(renewed_ms=long_ago, over_ms=now_ms) for name, known in lender._leases.items()
+            }
 
     yield mock.patch.object(LeaseGranter, "update", update)
 
@@ -602,6 +608,7 @@ MUTANTS: dict[str, Mutant] = {
         Mutant("a leader lends before it knows all assignments", lease_before_own_entry, lent(inherit=1), 20),
         Mutant("a leader lends what it takes away", lease_while_taken_away, lent(slow_commit=1), 20),
         Mutant("an address is taken away too early", hasty_assignment, lent(wakes_alone=1, isolate=1), 20),
+        Mutant("a lease is not shortened", unshortened_lease, lent(isolate=1), 20),
         Mutant("a new leader takes addresses away at once", hasty_leader, FLOATING, 40),
         Mutant("assignments have an effect in later terms", late_assignment, lent(leader_goes=1), 20),
         Mutant("an address is released and still answered for", release_while_answering, FLOATING, 10),

@@ -38,12 +38,13 @@ def test_the_last_load_balancer_answers_for_all_addresses(last: int, away_s: flo
         if machine is not machines[last]:
             cluster.outside.call_at(BEGIN_S, machine.cut_power)
             cluster.outside.call_at(back_s, machine.boot)
-    taken_s = NOTICED_S + (SILENT_MS + last * STAGGER_MS) / 1_000
+    wait_s = (SILENT_MS + last * STAGGER_MS) / 1_000
+    taken_s = NOTICED_S + wait_s / machines[last].clock.speed
     cluster.outside.call_at(BEGIN_S + taken_s, lambda: held.append(cluster.holders.holders(cluster.world.now_s)))
     cluster.outside.call_at(back_s, watch_overlaps)  # Until then, any overlap is a violation.
     cluster.run()
     assert held == [[machines[last].address] * QUIET.floating]
-    assert taken_s < RETRANSMITTED_S
+    assert NOTICED_S + wait_s < RETRANSMITTED_S
     assert not overlaps_s or overlaps_s[-1] - overlaps_s[0] <= OVERLAP_S
 
 

@@ -11,6 +11,7 @@ from gale.core.commands import Assign, AuditInfo, Command, Proposal, ProposalId
 from gale.core.flow_rules import EndedFlow, FlowRules
 from gale.core.lost_majority import LogStatus, why_not_recoverable
 from gale.core.outcome import Outcome
+from gale.core.patience import USUAL_WAIT, Silence
 from gale.core.plan import ClearNode, SetSlots, Write, WrittenView
 from gale.core.sessions import next_epoch
 from gale.core.signing_keys import SigningKeys
@@ -285,6 +286,13 @@ class MemoryLeases:
         self.ineligible_reason = "it starts"
         self.supports_leader = True
         self.next: Assign | None = None
+        self.contact_ms, self.wait = 0, USUAL_WAIT
+
+    def silence(self, peer: str) -> Silence:
+        return Silence()
+
+    def successors(self) -> list[str]:
+        return []
 
     def set_eligibility(self, ineligible_reason: str, supports_leader: bool, flows_lag_ms: int = 0) -> None:
         self.ineligible_reason, self.supports_leader, self.flows_lag_ms = (

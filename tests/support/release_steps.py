@@ -99,6 +99,7 @@ STEPS = {
     **_tests("installation", "e2e/installation", apt="build-essential debhelper pipx", parts=2),
     **_tests("image", "e2e/image", apt="debootstrap slirp4netns", parts=4),
     **_faults("floating", "floating"),
+    **_faults("patience", "patience"),
     **_faults("leaders", "leader_kills"),
     **_tests("faults-isolation", f"e2e/faults/{_ISOLATED_LEADER}", "--faults=long"),
     **_faults("partitions", "partitions"),

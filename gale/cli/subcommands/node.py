@@ -241,6 +241,7 @@ async def transfer(session: Session, to: str, why: str) -> CommandResult:
     """Make another load balancer the Raft leader.
 
     LOAD_BALANCER is its name or IP address. If you leave it out, any other load balancer takes over.
+    A leader that you have named stays the leader even if it holds a floating address, which slows its failover.
 
     Exit code 1 means that no other load balancer could take over, or that another one than LOAD_BALANCER did.
     """

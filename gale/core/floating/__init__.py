@@ -5,6 +5,9 @@ lease from the leader (lease.py), so that two load balancers never answer at onc
 Without a quorum there are no leases, and without_quorum.py lets a load balancer take the addresses that nobody answers
 for. In both cases the best candidate wins (ranking.py), judged by what each load balancer reports to reach (reach.py).
 
+The survivor of a pair takes over sooner if its partner is silent on every link (pair.py). In larger clusters, the
+leader is kept away from the holders (leader_placement.py), so that a failover needs no election.
+
 A new holder has to inform its neighbours by ARP or neighbour discovery, which announcements.py schedules. It also needs
 the flows of the previous holder (flow_sharing.py). A planned move waits for those (confirmation.py), and so does a
 standby's readiness (standby_readiness.py).

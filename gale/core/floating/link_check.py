@@ -10,6 +10,7 @@ carry each sender's Reach (reach.py), which lets the load balancers choose a hol
     | signature of the tokens and the Reach | its length (2 bytes) | the Reach | padding
 
 Version 0.6.0 sends only the first line, and takes the second for padding. Version 0.5.0 sends no beacons.
+A pair that has lost contact on the private network repeats its last beacons between the rounds (pair.py).
 Time is counted in rounds, so that a process that was paused does not mistake its pause for a silence.
 """
 
@@ -72,6 +73,11 @@ class Beacons:
         tokens = [self._sent[-1], *heard[-_REPEATED_MAX:]]
         content = bytes([len(tokens)]) + b"".join(tokens)
         return _sign(content, own) + content + _sign(content + reach, own) + len(reach).to_bytes(2) + reach
+
+    def is_from_peer(self, beacon: bytes, secret: bytes, keys: SigningKeys = _ONLY_THE_SECRET) -> bool:
+        """Return whether a beacon was made by another load balancer of this cluster, however long ago."""
+        signed = (_tokens_of(beacon, key) for key in {keys.current or secret, keys.other or secret})
+        return any(tokens and tokens[0] not in self._sent for tokens in signed)
 
     @property
     def has_contact(self) -> bool:

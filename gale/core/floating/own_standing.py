@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from gale.core.floating.assignment import candidate
 from gale.core.floating.ranking import Standing, rank
 from gale.core.floating.reach import ROUNDS, Reach
+from gale.core.host_port import host_of
 from gale.core.shared_config import FloatingAddress
 from gale.core.state import ClusterState
 
@@ -16,6 +17,18 @@ class KnownReaches:
         self._me = me
         self.by_name: Mapping[str, Reach] = {}
         self.silent_rounds = 0  # For so long, its public link has shown no sign of life, although it did before.
+        self.is_public_link_down = False
+        self.shares_no_public_link = False  # When peers were last heard in private, none was heard in public.
+
+    def needs_server_contact(self, state: ClusterState) -> bool:
+        """Return whether it has to hear a server before it takes another load balancer's address without a quorum.
+
+        That is so if it could not see a holder on the public link. Its own private link may then be what has failed.
+        """
+        if not self.shares_no_public_link:
+            return False
+        own_machines = {host_of(name) for name in state.load_balancers}
+        return any(node.phase.forwards and node.info.address not in own_machines for node in state.nodes.values())
 
     def own_standings(self, state: ClusterState, ineligible: str) -> dict[str, Standing]:
         """Return this load balancer's standing for each floating address."""
@@ -30,6 +43,8 @@ class KnownReaches:
         """
         if address not in state.shared.floating:
             return False
+        if self.is_public_link_down and not address.routed:
+            return True
         if address.source != address.own_sources and self.silent_rounds >= (ROUNDS if has_it else 1):
             return True
         own, best = self._own_and_best(state, state.shared.floating.index(address), ineligible)

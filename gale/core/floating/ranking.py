@@ -54,6 +54,7 @@ class Candidate(NamedTuple):
     other_addresses: int = 0
     is_preferred: bool = False
     is_holder: bool = False
+    is_leader: bool = False  # Its death would need an election before the failover (leader_placement.py).
 
 
 class Standing(NamedTuple):
@@ -94,6 +95,7 @@ def rank(candidates: Sequence[Candidate]) -> list[Standing]:
             candidate.other_addresses,
             not candidate.is_preferred,
             not candidate.is_holder,
+            candidate.is_leader,
             candidate.name,
         )
 

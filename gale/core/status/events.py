@@ -66,6 +66,7 @@ _CAUSES = (
     (r"it stops", "gale-lb is stopping on the previous holder"),
     (r"it starts$", "gale-lb is starting on the previous holder"),
     (r"it is drained", "the previous holder is drained"),
+    (r"it was replaced", "the previous holder was replaced"),
     (r"silent for", "the previous holder was silent for"),
     (r"revision (\d+), of operator", r"an operator made revision \1"),
     (r"revision (\d+), of ([^:;]+)", r"revision \1 changed the entries of \2"),

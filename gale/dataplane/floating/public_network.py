@@ -81,6 +81,13 @@ class PublicNetwork:
             self._routers = side.links.routers() if side else []
         return self._routers
 
+    def is_down(self) -> bool:
+        """Return whether the public interface is known to be down, or to have no carrier."""
+        side = self._manager.public_side
+        with suppress(OSError, HostError):
+            return side is not None and side.links.is_down()
+        return False
+
     def askers(self) -> Sequence[str]:
         """Return the neighbours that have last asked for a public floating address, however long ago, newest first."""
         side = self._manager.public_side

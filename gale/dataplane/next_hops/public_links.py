@@ -59,6 +59,9 @@ class PublicLinks:
                     room[len(gateway)] -= 1
         return routers
 
+    def is_down(self) -> bool:
+        return not any(link.is_up for link in self._current().values())
+
     def links_to(self, neighbour: str) -> list[PublicLink]:
         """Return the links that a neighbour may be on. Those are all of them, unless a route or a subnet tells."""
         links, wanted = self._current(), ip_address(neighbour).packed

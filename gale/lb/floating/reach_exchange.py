@@ -21,6 +21,8 @@ class ReachExchange:
         self._socket: BeaconSocket | None = None
         self._beacons = Beacons(controller.address)
         self._from_beacons: dict[str, tuple[Reach, int]] = {}  # each with the time of its arrival
+        self._unread: list[bytes] = []  # These beacons have left the socket, and wait for the next round.
+        self._last_sent = "", b""  # an interface and a beacon
         self.had_contact = False
 
     def send(self, own: Reach, interface: str) -> None:
@@ -30,9 +32,9 @@ class ReachExchange:
         controller.consensus.leases.report_link(peers, self._beacons.has_contact, encoded)
         if peers and interface and state.secret:
             self._socket = self._socket or self._open_socket()
-            beacon = self._beacons.next_round(
-                self._socket.received(), state.secret, now_ms, encoded, keys_in_force(state)
-            )
+            received, self._unread = dict.fromkeys([*self._unread, *self._socket.received()]), []
+            beacon = self._beacons.next_round(received, state.secret, now_ms, encoded, keys_in_force(state))
+            self._last_sent = interface, beacon
             self._socket.broadcast(interface, beacon)
             self._from_beacons |= {
                 reach.load_balancer: (reach, now_ms) for reach in map(_decode, self._beacons.reaches)
@@ -45,6 +47,17 @@ class ReachExchange:
         """Send a Reach between two rounds, over the private network. An extra beacon would count as a round."""
         peers = sorted(self._controller.state.load_balancers.keys() - {self._controller.address})
         self._controller.consensus.leases.report_link(peers, self._beacons.has_contact, _encode(own))
+
+    def repeat_beacon(self) -> None:
+        if self._socket:
+            self._socket.broadcast(*self._last_sent)
+
+    def has_new_beacon(self) -> bool:
+        """Return whether a peer's beacon has arrived since the last call or round."""
+        state = self._controller.state
+        new = self._socket.received() if self._socket else []
+        self._unread += new
+        return any(self._beacons.is_from_peer(beacon, state.secret, keys_in_force(state)) for beacon in new)
 
     @property
     def has_contact(self) -> bool | None:

@@ -22,6 +22,7 @@ from gale.lb.checks.prober import Probe
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.floating.partner_watch import PartnerWatch
 from gale.lb.floating.reach_exchange import ReachExchange
 from gale.pacing import REST_MAX_MS, until_multiple_s
 from gale.types import LocalStatus
@@ -51,6 +52,8 @@ class ReachMonitor(Feature):
         self._probe_server = probe_server
         self._own = OwnReach(controller.address)
         self._exchange = ReachExchange(controller, open_socket)
+        self._partner = PartnerWatch(controller, self._exchange, self._probe_last_witness)
+        floating.look_for_partner = self._partner.look
         self._servers: dict[Side, list[CheckTarget]] = {}
         self._servers_generation = -1
         self._local_error = ""
@@ -124,6 +127,10 @@ class ReachMonitor(Feature):
             self._controller.health.blocked_paths.note_answer(source)
         return not result.problem
 
+    async def _probe_last_witness(self, timeout_s: float) -> bool | None:
+        witness = self._own.witnesses.last_answering
+        return await self._network.probe(witness.address, "", witness.by_ping, timeout_s) if witness else None
+
     def _report(self) -> None:
         """Exchange reports with the others, and update the ranking's facts and the conditions."""
         controller, state, now_ms = self._controller, self._state, self._clock.monotonic_ms()
@@ -142,6 +149,9 @@ class ReachMonitor(Feature):
         peers, witnesses = list(by_name.values()), self._own.witnesses
         before, known.by_name = known.by_name, {**by_name, controller.address: own} if state.shared.floating else {}
         known.silent_rounds = 0 if peers else witnesses.silent_rounds
+        known.is_public_link_down = self._network.is_down()
+        if (has_contact := self._exchange.has_contact) is not None:
+            known.shares_no_public_link = not has_contact
         expected = witnesses.known if witnesses.last_answering else ()
         controller.conditions.report(  # Only the controller's conditions can make this load balancer ineligible.
             reach_conditions.link_condition(state, interface, own, peers, expected, self._exchange.had_contact)
@@ -192,5 +202,6 @@ class ReachMonitor(Feature):
 
     def close(self) -> None:
         super().close()
+        self._partner.close()
         self._exchange.close()
         self._network.close()

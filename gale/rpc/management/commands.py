@@ -67,11 +67,11 @@ class CommandMethods:
         before = self._leader()
         if not before:
             raise CallError("there is no leader")
+        author = call.author(request.why)
+        if not request.here:  # Even if `to` leads already, the event keeps it from handing over by itself.
+            await call.commit(c.HandOver(time_ms=0, to=to, audit=author))
         if to == before:
             return pb.HandOverResponse(leader=before)
-        author = call.author(request.why)
-        if not request.here:
-            await call.commit(c.HandOver(time_ms=0, to=to, audit=author))
         try:
             await self._hand_over(before, to, request.here)
         except (ConsensusError, RemoteError) as error:

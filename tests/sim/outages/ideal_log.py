@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from gale.core.apply import apply
 from gale.core.commands import Command, Proposal, ProposalId
 from gale.core.outcome import Outcome
+from gale.core.patience import USUAL_WAIT, Silence
 from gale.core.state import ClusterState
 from gale.errors import ConsensusError
 from gale.raft.lease_messages import LeaseMessage
@@ -48,6 +49,7 @@ class IdealReplica:
 
     ready = settled = True
     learner = False
+    wait = USUAL_WAIT
 
     def __init__(self, log: IdealLog, lb: "LoadBalancer") -> None:
         self._log = log
@@ -56,6 +58,7 @@ class IdealReplica:
         self.term = 0
         self.leads = False
         self.reached: Set[str] = frozenset()  # the running load balancers that it reaches, including itself
+        self._reached_ms: dict[str, int] = {}  # when each of them was last reached
         self._status = ConsensusStatus(None, 0, False, 0, frozenset())
         self._changed: Callable[[], None] = lambda: None
         self.leases = RaftLeases(self, lb.address, lb.clock, self._send)
@@ -70,6 +73,7 @@ class IdealReplica:
         pass
 
     def _tick(self) -> None:
+        self._reached_ms |= dict.fromkeys(self.reached, self._lb.clock.monotonic_ms())
         self.leases.tick()
         if self.reached != self._status.connected:  # Late heartbeats end the controller's rest.
             self.leases.eligibility_changed()
@@ -85,6 +89,13 @@ class IdealReplica:
 
     def leader(self) -> str | None:
         return self._status.leader
+
+    def connected(self) -> Set[str]:
+        return self._reached_ms.keys() - {self._lb.address}
+
+    def silence(self, peer: str) -> Silence:
+        silent_ms = 0 if peer in self.reached else self._lb.clock.monotonic_ms() - self._reached_ms.get(peer, 0)
+        return Silence(silent_ms, silent_ms)
 
     def status(self) -> ConsensusStatus:
         return self._status

@@ -21,6 +21,7 @@ from gale.lb.checks.prober import Prober
 from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.floating.leader_placement import LeaderPlacement
 from gale.lb.floating.local_check import LocalCheck
 from gale.lb.floating.reach_monitor import ReachMonitor
 from gale.log import Refusals
@@ -89,6 +90,9 @@ class PublicSide:
 
     def routers(self) -> Sequence[str]:
         return [ROUTER] if self._lb.site.has_route else []
+
+    def is_down(self) -> bool:
+        return False  # The simulated links fall silent, but stay up.
 
     def askers(self) -> Sequence[str]:
         return [ROUTER] if self._lb is self._lb.site.neighbour_entries.get(ROUTER) else []
@@ -188,6 +192,8 @@ class LoadBalancer:
         monitor = ReachMonitor(controller, floating, self.public, lambda: self.public, lambda: "eth0", probe)
         local_check = LocalCheck(controller, floating, monitor, lambda: LOCAL_CHECK)
         controller.features += [Configurator(controller, Reserved()), floating, checks, local_check, monitor]
+        if not site.log:
+            controller.features.append(LeaderPlacement(controller))
         await self.consensus.start(changed=controller.wake, status_changed=controller.hurry)
         await asyncio.gather(controller.run(), checks.run())
 

@@ -112,6 +112,7 @@ class Site:
             lb.stopping = lb.loop.create_task(lb.stop())
         elif fault.kind in (Kind.POWER, Kind.FROZEN):
             self.end_process(lb, silently=True)
+            lb.host.powered = lb.host.powered or not self.paths.has(fault.role, Kind.POWER)
         if fault.kind is Kind.POWER:
             lb.kernel.until_s = -math.inf
         self._reconnect(NOTICED_S)

@@ -4,6 +4,7 @@ import pytest
 
 from gale.core.floating.assignment import LoadBalancerReadiness
 from gale.core.floating.lease import EXPIRY_WAIT_MS, LEASE_MS, HeldLeases, LeaseGrant, LeaseGranter, LeaseRequest
+from gale.core.patience import USUAL_WAIT, Silence
 from gale.core.state import ClusterState, Floating
 from gale.raft.heartbeat import Heartbeat
 from gale.raft.heartbeat import decode_datagram as heartbeat
@@ -86,6 +87,54 @@ def test_leases_have_ended_some_time_after_the_last_one() -> None:
 def test_the_slowest_clock_ends_a_lease_before_the_fastest_counts_it_as_ended() -> None:
     twelfth = 1 / 12
     assert LEASE_MS / (1 - twelfth) < EXPIRY_WAIT_MS / (1 + twelfth)
+
+
+def first_end_ms(leader: LeaseGranter, from_ms: int, silence_at) -> int:
+    """Return when the leader first gives up ONE, whose holder has the silence `silence_at(ms since from_ms)`."""
+    for now_ms in range(from_ms, from_ms + 3_000):
+        leader.update(STATE, now_ms)
+        silence = silence_at(now_ms - from_ms)
+        if ONE in leader.ended_ms(now_ms, {B: silence} if silence else {}, USUAL_WAIT):
+            return now_ms - from_ms
+    raise AssertionError("it is never given up")
+
+
+def granted(lengths_ms: list[int]) -> tuple[LeaseGranter, HeldLeases]:
+    """Grant leases of these lengths to B, 50 ms apart and ending at 12,000 ms, without any delay on the network."""
+    leader, held = lender(), HeldLeases()
+    for now_ms in range(10_000, 12_001, 50):
+        leader.update(STATE, now_ms)
+        if (left := (12_000 - now_ms) // 50) < len(lengths_ms):
+            leader.receive_request(B, LeaseRequest(TERM, now_ms, now_ms), now_ms)
+            held.take(leader.grant(STATE, B, now_ms, now_ms, lengths_ms[-1 - left]), now_ms)
+    return leader, held
+
+
+@pytest.mark.parametrize(
+    ("silence_at", "after_ms"),
+    [
+        pytest.param(lambda ms: Silence(ms, ms), 300, id="dead machine"),
+        pytest.param(lambda ms: Silence(ms, 0), 1_000, id="starved daemon"),
+        pytest.param(lambda ms: Silence(0, 0), 1_000, id="it is heard, but asks for nothing"),
+        pytest.param(lambda ms: None, EXPIRY_WAIT_MS, id="killed daemon"),
+    ],
+)
+def test_the_wait_for_a_holder_depends_on_its_silence(silence_at, after_ms: int) -> None:
+    leader, _ = granted([250])
+    assert first_end_ms(leader, 12_000, silence_at) == after_ms
+
+
+@pytest.mark.parametrize("lengths_ms", [[250], [333], [400], [400, 250], [400, 250, 250], [250, 400]], ids=str)
+def test_no_evidence_ends_an_assignment_before_its_longest_lease(lengths_ms: list[int]) -> None:
+    """The holder computes the end as every release does, and both clocks are off by a twelfth."""
+    leader, held = granted(lengths_ms)
+    lasts_ms = held.until_ms(5) - 12_000
+    assert lasts_ms >= lengths_ms[-1]
+    assert lasts_ms / (11 / 12) < first_end_ms(leader, 12_000, lambda ms: Silence(9_999, 9_999)) / (13 / 12)
+
+
+def test_a_new_leader_waits_for_the_full_leases_of_its_predecessor_even_if_the_holder_is_dead() -> None:
+    assert first_end_ms(lender(), 10_000, lambda ms: Silence(9_999, 9_999)) == EXPIRY_WAIT_MS
 
 
 def test_a_new_or_stalled_leader_restarts_its_timers() -> None:

@@ -1,0 +1,50 @@
+"""Hands leadership over while the leader holds a floating address. core/floating/leader_placement.py has the rules."""
+
+import structlog
+
+from gale.core.floating.leader_placement import better_leaders, ruled_out_by_operator
+from gale.errors import ConsensusError
+from gale.lb.controller import Controller
+from gale.lb.feature import Feature
+from gale.pacing import REST_MAX_MS
+from gale.runner import Run
+
+log = structlog.get_logger()
+
+RETRY_MS = 60_000
+
+
+class LeaderPlacement(Feature):
+    """LeaderPlacement keeps the leadership on a load balancer without floating addresses, if there is one."""
+
+    name = "leader placement"
+
+    def __init__(self, controller: Controller) -> None:
+        super().__init__(controller.clock)
+        self._controller = controller
+        self._checked = 0, 0  # the term and the newest event at the last check
+        self._ruled_out = frozenset[str]()  # This is remembered, because the state keeps only the newest events.
+        self._retry_ms = 0
+        self.add_job(self._check, REST_MAX_MS)
+
+    def _check(self) -> Run:
+        controller, state = self._controller, self._state
+        if not state.floating or state.leader != controller.address or not controller.leads:
+            return None
+        me, term = controller.address, controller.consensus.status().term
+        checked = term, state.transitions[-1].sequence if state.transitions else 0
+        if checked != self._checked:
+            remembered = self._ruled_out if term == self._checked[0] else frozenset()
+            self._checked, self._ruled_out = checked, remembered | ruled_out_by_operator(state, me)
+        if self._clock.monotonic_ms() < self._retry_ms or not better_leaders(state, me):
+            return None
+        to = next((name for name in controller.consensus.leases.successors() if name not in self._ruled_out), None)
+        return self._hand_over(to) if to else None
+
+    async def _hand_over(self, to: str) -> None:
+        log.info("handing leadership over, so that a failover of this machine's addresses needs no election", to=to)
+        try:
+            await self._controller.consensus.hand_over(to)
+        except ConsensusError as error:
+            self._retry_ms = self._clock.monotonic_ms() + RETRY_MS
+            log.warning("leadership was not handed over; the next attempt is in a minute", reason=str(error))

@@ -1,0 +1,247 @@
+"""Tests that a dead holder is replaced quickly, and that nothing else is. This is the real Raft in virtual time."""
+
+import random
+from contextlib import contextmanager
+from itertools import permutations
+from unittest import mock
+
+import pytest
+
+from gale.core.commands import AuditInfo, HandOver, MoveAddress
+from gale.core.patience import REMEMBERED_MS, USUAL_WAIT
+from tests.sim.outages.faults import HOLDER, STANDBY, Case, Fault, Kind
+from tests.sim.outages.load_balancer import ADDRESS
+from tests.sim.outages.site import Site
+
+SECOND_REPEAT_S, THIRD_REPEAT_S = 0.40, 0.82  # Linux repeats a request just after these times.
+TURN_S = 0.01
+SEEDS = [
+    pytest.param(0, marks=pytest.mark.thorough("simulated sites")),
+    *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 6)),
+]
+pytestmark = pytest.mark.parametrize("seed", SEEDS)
+
+
+@contextmanager
+def site_of(size, seed):
+    site = Site(Case(size, agents=False, busy=True, faults=()), real_raft=True, seed=seed)
+    with site.running():
+        site.wait(5)
+        yield site
+
+
+def status(site, role=HOLDER):
+    lb = site.lbs[role]
+    return lb.loop.ask(lb.consensus.status)
+
+
+def leader(site):
+    return next(lb for role, lb in site.lbs.items() if lb.is_running and status(site, role).leader == lb.address)
+
+
+def holders(site):
+    return [role for _, role in site.holders]
+
+
+def watch(site, seconds):
+    """Let time pass, and return for how long clients were not served. Two must never answer."""
+    unserved = 0
+    for _ in range(round(seconds / TURN_S)):
+        site.wait(TURN_S)
+        unserved += not site.usable_servers()
+        assert sum(lb.kernel.answers for lb in site.lbs.values()) <= 1, "\n".join(site.trace.last)
+    return unserved * TURN_S
+
+
+def cut_off(site, role, seconds):
+    """Silence both links of a machine that keeps running, and return for how long clients were not served."""
+    site.inject(Fault(Kind.PUBLIC_LINK, role))
+    site.inject(Fault(Kind.PRIVATE_LINK, role))
+    unserved_s = watch(site, seconds)
+    site.repair()
+    return unserved_s
+
+
+def stop(site, lb, seconds):
+    lb.loop.pause(site.world.now_s + seconds)
+    return watch(site, seconds + 2)
+
+
+def command(site, lb, what):
+    lb.loop.create_task(lb.consensus.propose(what))
+    site.wait(0.1)
+
+
+@pytest.mark.parametrize(("size", "within_s"), [(3, SECOND_REPEAT_S), (2, THIRD_REPEAT_S)])
+def test_a_dead_holder_is_replaced_before_clients_repeat_their_requests(seed, size, within_s):
+    with site_of(size, seed) as site:
+        term = status(site).term
+        site.inject(Fault(Kind.POWER, HOLDER))
+        assert 0 < watch(site, 5) < within_s
+        assert len(site.holders) == 2
+        if size == 3:
+            assert leader(site) is not site.forwarder()
+            assert status(site, STANDBY).term == term
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_daemon_that_stops_for_a_moment_changes_nothing(seed, size):
+    with site_of(size, seed) as site:
+        term = status(site).term
+        for lb in site.lbs.values():
+            assert not stop(site, lb, 0.7)
+        assert (holders(site), status(site).term) == ([HOLDER], term)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_daemon_that_stays_stopped_is_replaced_while_its_kernel_still_serves(seed, size):
+    with site_of(size, seed) as site:
+        stop(site, site.lbs[HOLDER], 0.9)
+        site.inject(Fault(Kind.FROZEN, HOLDER))
+        assert watch(site, 5) <= (0 if size == 3 else 0.5)  # A pair waits for the usual time without a quorum.
+        assert site.forwarder().role != HOLDER
+
+
+def test_the_cluster_becomes_more_patient_after_a_false_alarm(seed):
+    with site_of(3, seed) as site:
+        rng, changes = random.Random(seed), []
+        for _ in range(15):
+            assert not stop(site, rng.choice([leader(site), site.forwarder()]), rng.uniform(1.2, 1.4))
+            changes.append(len(site.holders) + status(site).term)
+        assert changes[-1] - changes[0] <= 1, "only the first stop of the holder and that of the leader may count"
+
+        site.inject(Fault(Kind.POWER, site.forwarder().role))
+        assert watch(site, 3) < SECOND_REPEAT_S, "a starved daemon is no reason to wait longer for a dead machine"
+
+
+def test_a_machine_that_freezes_now_and_then_loses_its_address_only_once(seed):
+    with site_of(3, seed) as site:
+        for _ in range(5):
+            cut_off(site, site.forwarder().role, 0.4)
+            watch(site, 4)
+        assert len(site.holders) == 2
+        if seed == 1:
+            site.wait(REMEMBERED_MS / 1_000)
+            assert all(lb.loop.ask(lambda lb=lb: lb.consensus.leases.wait) == USUAL_WAIT for lb in site.lbs.values())
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_packet_loss_changes_nothing(seed, size):
+    with site_of(size, seed) as site:
+        term = status(site).term
+        for one, other in permutations(site.lbs.values(), 2):
+            site.network.lose((one.ip, other.ip), 0.03)
+        assert not watch(site, 20)
+        assert (holders(site), status(site).term) == ([HOLDER], term)
+
+
+def test_a_leader_that_is_given_the_address_hands_over_unless_an_operator_has_chosen_it(seed):
+    with site_of(3, seed) as site:
+        first, operator = leader(site), AuditInfo("an operator")
+        command(
+            site, first, MoveAddress(time_ms=first.clock.wall_ms(), address=ADDRESS, to=first.address, audit=operator)
+        )
+        assert not watch(site, 3)
+        assert site.forwarder() is first
+        second = leader(site)
+        assert second is not first
+
+        command(site, second, HandOver(time_ms=second.clock.wall_ms(), to=first.address, audit=operator))
+        second.loop.create_task(second.consensus.hand_over(first.address))
+        assert not watch(site, 15)
+        assert leader(site) is site.forwarder() is first
+
+
+def test_the_holder_does_not_win_the_election_after_the_leaders_death(seed):
+    with site_of(3, seed) as site:
+        site.inject(Fault(Kind.POWER, leader(site).role))
+        assert not watch(site, 1.2)
+        assert leader(site).role != HOLDER
+        assert holders(site) == [HOLDER]
+
+
+@pytest.mark.parametrize("seconds", [0.5, 0.7, 1.2, 2.0])
+def test_the_standby_of_a_pair_that_is_cut_off_takes_nothing(seed, seconds):
+    with site_of(2, seed) as site:
+        assert not cut_off(site, STANDBY, seconds) + watch(site, 4)
+        assert holders(site) == [HOLDER]
+
+
+@pytest.mark.parametrize(
+    "directions", [[(HOLDER, STANDBY)], [(STANDBY, HOLDER)], [(HOLDER, STANDBY), (STANDBY, HOLDER)]]
+)
+def test_a_partner_that_is_silent_on_one_link_keeps_its_address(seed, directions):
+    with site_of(2, seed) as site:
+        site.network.block(*((site.lbs[source].ip, site.lbs[to].ip) for source, to in directions))
+        assert not watch(site, 5)
+        assert holders(site) == [HOLDER]
+
+
+@pytest.mark.parametrize(
+    ("fault", "wanted"), [(Fault(Kind.PRIVATE_LINK, STANDBY), [HOLDER]), (Fault(Kind.POWER, HOLDER), [HOLDER, STANDBY])]
+)
+def test_a_standby_that_cannot_see_the_holder_in_public_takes_over_only_if_it_hears_servers(seed, fault, wanted):
+    """This is the situation at a provider that routes the public network."""
+    with site_of(2, seed) as site:
+        site.inject(Fault(Kind.ISOLATED_PORTS))
+        site.wait(5)
+        site.inject(fault)
+        watch(site, 10)
+        assert holders(site) == wanted
+
+
+def test_a_holder_keeps_serving_when_the_router_dies_with_its_partner(seed):
+    """It then seems to be cut off itself, but may have clients on its own network."""
+    with site_of(2, seed) as site:
+        site.inject(Fault(Kind.POWER, STANDBY))
+        site.inject(Fault(Kind.ROUTER_DEAD))
+        for _ in range(300):
+            site.wait(TURN_S)
+            assert site.lbs[HOLDER].kernel.opens_flows
+
+
+@pytest.mark.parametrize("seconds", [0.85, 1.2, 1.9])
+def test_the_stand_in_keeps_the_address_when_its_partner_returns(seed, seconds):
+    """Only the stand-in has the flows that have opened meanwhile."""
+    with site_of(2, seed) as site:
+        assert cut_off(site, HOLDER, seconds) < THIRD_REPEAT_S
+        assert not watch(site, 5)
+        assert holders(site) == [HOLDER, STANDBY]
+        assert status(site).quorum
+        assert site.lbs[HOLDER].consensus.state.floating[ADDRESS].holder == site.lbs[STANDBY].address
+
+
+@pytest.mark.parametrize(
+    ("target", "mutant", "test", "arguments"),
+    [
+        (
+            "lb.floating.reach_exchange.ReachExchange.has_new_beacon",
+            lambda _: False,
+            test_a_partner_that_is_silent_on_one_link_keeps_its_address,
+            ([(HOLDER, STANDBY)],),
+        ),
+        (
+            "lb.floating.reach_monitor.ReachMonitor._probe_last_witness",
+            mock.AsyncMock(return_value=True),
+            test_the_standby_of_a_pair_that_is_cut_off_takes_nothing,
+            (1.2,),
+        ),
+        (
+            "core.floating.pair.StandIn.claims",
+            lambda *_: [],
+            test_the_stand_in_keeps_the_address_when_its_partner_returns,
+            (1.2,),
+        ),
+        (
+            "core.patience.Patience.record_false_alarm",
+            lambda *_: None,
+            test_the_cluster_becomes_more_patient_after_a_false_alarm,
+            (),
+        ),
+    ],
+    ids=["beacons", "neighbour", "claim", "patience"],
+)
+@pytest.mark.release
+def test_these_tests_notice_a_missing_mechanism(seed, target, mutant, test, arguments):
+    with mock.patch(f"gale.{target}", mutant), pytest.raises(AssertionError):
+        test(seed, *arguments)
