@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 from tests.support.about import RESULTS, ROOT, about, is_quiet
 
 PARTS = {
-    "failover": 240,
+    "failover": 420,
     "cpu": 300,
     "idle": 170,
     "packet": 340,
@@ -26,9 +26,9 @@ PARTS = {
 }
 """PARTS maps each benchmark's module to its usual duration in seconds on two cores.
 
-Every benchmark is a program that accepts `--json FILE` and `--quick`. growth.py, quiet_flows.py and capacity.py are
-tools for tuning, whose results are not stored. The other modules of bench/ build labs, generate load, or turn the
-stored results into tables (page.py).
+Every benchmark is a program that accepts `--json FILE` and `--quick`. growth.py, quiet_flows.py, capacity.py and
+false_alarms.py are tools for tuning, whose results are not stored. The other modules of bench/ build labs, generate
+load, or turn the stored results into tables (page.py).
 """
 TRIALS = ROOT / "build/bench"
 STORED = "stored"

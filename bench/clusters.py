@@ -1,6 +1,6 @@
 """Operates the cluster that the manual recommends, and its usual alternative, HAProxy with keepalived.
 
-Both run on three machines with one floating address, and check the same servers equally often.
+Both run on the same machines with one floating address, and check the same servers equally often.
 """
 
 import signal
@@ -168,8 +168,8 @@ class HAProxyCluster(Cluster):
         def missing() -> str | None:
             logs = [self.lab.store.log(f"{name}-keepalived").read_text() for name in self.names]
             states = sorted(log.rpartition("Entering ")[2].partition(" ")[0] for log in logs)
-            is_ready = states == ["BACKUP", "BACKUP", "MASTER"] and len(self._holders()) == 1
-            return None if is_ready else f"one master and two backups, but keepalived has {states}"
+            is_ready = states == [*["BACKUP"] * (len(logs) - 1), "MASTER"] and len(self._holders()) == 1
+            return None if is_ready else f"one master and otherwise backups, but keepalived has {states}"
 
         until(missing, within_s=30)
         time.sleep(1)  # A keepalived that has just started may still take the address.

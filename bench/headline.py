@@ -9,7 +9,8 @@ from bench.tables import TRIAL, grid, short
 
 PARTS = ("failover", "cpu", "idle")
 EVENTS = {
-    "**connections lost, and the longest pause,** when the active machine dies": (failover.DIES, failover.LEADER_DIES),
+    "**connections lost, and the longest pause,** when the active machine dies": (failover.DIES,),
+    "the same with only two machines": (failover.PARTNER_DIES,),
     "when its program crashes": (failover.CRASHES,),
     "when its program is restarted (HAProxy: a seamless reload)": (failover.RESTARTS,),
     "when all three are upgraded (HAProxy: a seamless reload)": (failover.UPGRADED,),

@@ -6,7 +6,7 @@ from gale_lab import processes
 from gale_lab.cluster import Lab
 
 ADVERTISEMENT_S = 0.2
-"""With this interval, keepalived fails over about as fast as gale does. Its default is five times as long."""
+"""With this interval, keepalived replaces a master after about 0.7 seconds. Its default is five times as long."""
 
 
 def start_keepalived(lab: Lab, name: str, probe: str) -> processes.Process:
