@@ -65,6 +65,7 @@ def move(lab: Lab, to: str) -> None:
 
 
 @pytest.mark.thorough("moves a floating address")
+@pytest.mark.fresh_lab  # A leader does not hand over after the false alarms of other tests.
 def test_the_leader_leaves_the_holder_unless_an_operator_has_chosen_it(lab: Lab) -> None:
     first = wait_until_apart(lab)
     leader = next(name for name in helpers.others(lab, first) if is_leader(lab, name))

@@ -27,7 +27,7 @@ from pysyncobj.node import Node
 
 from gale.core.floating.leader_placement import better_leaders
 from gale.core.membership import agreed, decides, majority_index
-from gale.core.patience import Silence
+from gale.core.patience import LONGEST_WAIT, Silence
 from gale.core.roster import Roster
 from gale.core.state import ClusterState
 from gale.raft import transport
@@ -39,7 +39,7 @@ log = structlog.get_logger()
 ELECTION_MIN_S = 0.3
 ELECTION_MAX_S = 0.6
 STARVED_LEADER_MS = 1_500
-"""A silent leader is never waited for longer than this, because the holders need a lease before their grace ends."""
+"""The wait for a silent leader grows no further than this, because the holders need a lease before their grace ends."""
 AWAIT_S = 0.05, 0.3
 """A follower that still waits for its leader looks again after a random time in this range, to avoid split votes."""
 HOLDER_DELAY_MS = 300
@@ -209,7 +209,7 @@ class Voter(SyncObj):
         if not self.isNodeConnected(leader) or others_s > LEADER_CONTACT_S / 2:
             return since_ms < 1_000 * ELECTION_MIN_S + delay_ms
         wait = self.wait._replace(daemon_ms=min(self.wait.daemon_ms, STARVED_LEADER_MS))
-        return not silence.exceeds(wait, delay_ms)
+        return not silence.exceeds(wait, delay_ms) and since_ms < LONGEST_WAIT.daemon_ms + delay_ms
 
     @contextmanager
     def _committing_by_both_lists(self) -> Iterator[None]:

@@ -44,6 +44,7 @@ class PartnerEvidence:
         self.is_partner_heard = not expects_beacons
         self._neighbour_answered_ms: int | None = None
         self._neighbour_has_failed = False
+        self._was_unreachable = False
 
     @property
     def needs_probe(self) -> bool:
@@ -56,12 +57,16 @@ class PartnerEvidence:
         self._neighbour_has_failed |= has_answer is False
 
     def judge(self, private: Silence, wait: Silence, now_ms: int) -> Partner:
+        """Return the verdict. UNREACHABLE lasts when the links return, because the partner has taken over by then."""
+        if self._was_unreachable:
+            return Partner.UNREACHABLE
         if self.is_partner_heard or not private.machine_ms:
             return Partner.PRESENT
         if private.machine_ms < max(wait.machine_ms, EXPIRY_WAIT_MS):
             return Partner.SILENT
         if self._neighbour_answered_ms is None:
-            return Partner.UNREACHABLE if self._neighbour_has_failed else Partner.SILENT
+            self._was_unreachable = self._neighbour_has_failed
+            return Partner.UNREACHABLE if self._was_unreachable else Partner.SILENT
         return Partner.GONE if now_ms - self._neighbour_answered_ms >= ANSWER_MS else Partner.SILENT
 
 

@@ -11,7 +11,8 @@ from gale.runner import Run
 
 log = structlog.get_logger()
 
-RETRY_MS = 60_000
+FIRST_PAUSE_MS, LONGEST_PAUSE_MS = 30_000, 3_600_000
+"""The pause after an attempt doubles from one to the other, because a successor may keep losing the leadership."""
 
 
 class LeaderPlacement(Feature):
@@ -24,7 +25,7 @@ class LeaderPlacement(Feature):
         self._controller = controller
         self._checked = 0, 0  # the term and the newest event at the last check
         self._ruled_out = frozenset[str]()  # This is remembered, because the state keeps only the newest events.
-        self._retry_ms = 0
+        self._retry_ms = self._pause_ms = 0
         self.add_job(self._check, REST_MAX_MS)
 
     def _check(self) -> Run:
@@ -43,8 +44,11 @@ class LeaderPlacement(Feature):
 
     async def _hand_over(self, to: str) -> None:
         log.info("handing leadership over, so that a failover of this machine's addresses needs no election", to=to)
+        now_ms = self._clock.monotonic_ms()
+        is_repeated = self._pause_ms and now_ms - self._retry_ms < LONGEST_PAUSE_MS
+        self._pause_ms = min(2 * self._pause_ms, LONGEST_PAUSE_MS) if is_repeated else FIRST_PAUSE_MS
+        self._retry_ms = now_ms + self._pause_ms
         try:
             await self._controller.consensus.hand_over(to)
         except ConsensusError as error:
-            self._retry_ms = self._clock.monotonic_ms() + RETRY_MS
-            log.warning("leadership was not handed over; the next attempt is in a minute", reason=str(error))
+            log.warning("leadership was not handed over", reason=str(error), next_attempt_s=self._pause_ms // 1_000)

@@ -9,7 +9,7 @@ from gale.lb.controller import Controller
 from gale.lb.floating.reach_exchange import ReachExchange
 
 BEACON_MS = 40  # The controller takes a step every 50 ms, and each of them should send one.
-PROBE_S = 0.1
+PROBE_S = 0.3
 
 
 class PartnerWatch:

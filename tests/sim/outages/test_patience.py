@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from gale.core.commands import AuditInfo, HandOver, MoveAddress
+from gale.core.commands import AuditInfo, DrainLoadBalancer, HandOver, MoveAddress
 from gale.core.patience import REMEMBERED_MS, USUAL_WAIT
 from tests.sim.outages.faults import HOLDER, STANDBY, Case, Fault, Kind
 from tests.sim.outages.load_balancer import ADDRESS
@@ -152,6 +152,20 @@ def test_a_leader_that_is_given_the_address_hands_over_unless_an_operator_has_ch
         assert leader(site) is site.forwarder() is first
 
 
+@pytest.mark.parametrize("seconds", [2.5, 6])
+def test_leadership_is_not_handed_back_and_forth_to_a_standby_that_keeps_stalling(seed, seconds):
+    with site_of(3, seed) as site:
+        stalling, term = leader(site), status(site).term
+        (third,) = (lb for lb in site.lbs.values() if lb not in (stalling, site.forwarder()))
+        command(site, stalling, DrainLoadBalancer(third.clock.wall_ms(), third.address, True, AuditInfo("an operator")))
+        for _ in range(6):
+            stop(site, stalling, seconds)
+            if leader(site) is third:  # Only a holder hands over by itself.
+                third.loop.create_task(third.consensus.hand_over(site.forwarder().address))
+            site.wait(5)
+        assert status(site).term - term <= 8, "each stall would cost three elections"
+
+
 def test_the_holder_does_not_win_the_election_after_the_leaders_death(seed):
     with site_of(3, seed) as site:
         site.inject(Fault(Kind.POWER, leader(site).role))
@@ -200,7 +214,7 @@ def test_a_holder_keeps_serving_when_the_router_dies_with_its_partner(seed):
             assert site.lbs[HOLDER].kernel.opens_flows
 
 
-@pytest.mark.parametrize("seconds", [0.85, 1.2, 1.9])
+@pytest.mark.parametrize("seconds", [0.85, 1.2, 1.3, 1.45, 1.75])
 def test_the_stand_in_keeps_the_address_when_its_partner_returns(seed, seconds):
     """Only the stand-in has the flows that have opened meanwhile."""
     with site_of(2, seed) as site:

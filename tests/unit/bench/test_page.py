@@ -58,13 +58,14 @@ def test_rows_may_lack_cells_and_have_text() -> None:
     assert text == "|  | gale | HAProxy |\n| --- | --- | --- |\n| a | 1.5 |  |\n| b |  | no |\n"
 
 
-def test_the_readme_shows_the_worse_death_whether_or_not_the_leader_died() -> None:
+def test_the_readme_shows_the_deaths_in_a_cluster_of_three_and_in_a_pair() -> None:
     results = page.load()
     events = results["failover"]["results"]
     events[failover.DIES] |= {"gale: connections lost, %": 0.3, "gale: pause, s": 0.9}
     events[failover.DIES] |= {"HAProxy: connections lost, %": 100.0, "HAProxy: pause, s": 0.8}
-    events[failover.LEADER_DIES] |= {"gale: connections lost, %": 0, "gale: pause, s": 1.7}
-    assert "the active machine dies | 0.3 % lost, 1.7 s | 100 % lost, 0.8 s |" in page.section("headline", results)
+    events[failover.PARTNER_DIES] |= {"gale: connections lost, %": 0, "gale: pause, s": 1.7}
+    assert "the active machine dies | 0.3 % lost, 0.9 s | 100 % lost, 0.8 s |" in page.section("headline", results)
+    assert "only two machines | 0 % lost, 1.7 s |" in page.section("headline", results)
 
 
 def test_a_machine_is_named_once() -> None:
