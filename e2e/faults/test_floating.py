@@ -307,7 +307,7 @@ def test_a_router_ignores_the_announcement_of_a_move(lab: Lab, results: Results,
         time.sleep(1.0)  # Each connection goes on after it has been replicated.
         Ctl.of(lab, name).run("address move", address, str(target.private))
         time.sleep(SETTLES_S)
-    check(results, [load], "a router ignores the announcement of a move", f"{count} connections", 2.0)
+    check(results, [load], "a router ignores the announcement of a move", f"{count} connections", 0.3)
 
 
 @pytest.mark.release

@@ -9,7 +9,7 @@ from gale.core.checks.tally import INITIAL_PROBES, MACHINE, CheckTarget, Subject
 from gale.core.state import BLOCKED, DOWN, ClusterState, Phase
 
 LONE_FAILURES = 2
-"""A path is singled out once another server has answered the same source before so many of its failures.
+"""A path is singled out once another server has answered the same source before so many of its failures in a row.
 
 One is not enough, because that probe may have been under way while the source began or ceased to work.
 """
@@ -44,7 +44,8 @@ class BlockedPaths:
         answers = self._answers[path.source]
         before, lone_failures = self._suspects.get(path, (answers, 0))
         if not passed:
-            self._suspects[path] = answers, lone_failures + (answers > before)
+            is_lone = answers > before or lone_failures >= LONE_FAILURES
+            self._suspects[path] = answers, lone_failures + 1 if is_lone else 0
         elif path in self._suspects and path not in self.at_fault:
             del self._suspects[path]
 
