@@ -155,6 +155,7 @@ def test_the_holder_repeats_its_call_after_a_late_one_of_another_machine(lab: La
 def test_the_route_is_repaired_after_a_partition_with_two_holders(lab: Lab, provider: Provider, faults) -> None:
     first = holder(lab)
     (second,) = others(lab, first)
+    time.sleep(3)  # Both forget the public link that they shared before the provider routed it.
     faults.partition([first], [second])
     until(lambda: mismatch(provider.route, second), 20)
     faults.repair()

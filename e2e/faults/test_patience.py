@@ -120,7 +120,7 @@ def test_the_stand_in_of_a_pair_keeps_the_connections_that_it_has_opened(lab: La
         faults.repair()
         time.sleep(SETTLES_S)
     assert (holder(lab), load.broken, load.answers.twice, load.traffic.final.total.failed) == (standby, 0, 0, 0)
-    assert "it was replaced without a quorum" in Ctl.of(lab, standby).run("events").stdout
+    assert "it was replaced without a quorum" in lab.store.log(standby).read_text()
 
 
 @pytest.mark.release

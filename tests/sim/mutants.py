@@ -33,6 +33,7 @@ from gale.core.handshake import HandshakeResult
 from gale.core.lost_majority import LogStatus
 from gale.core.membership import agreed
 from gale.core.outcome import Applied, Outcome
+from gale.core.patience import LONGEST_WAIT
 from gale.core.slots import SlotTable, rebalance
 from gale.core.state import DOWN, ClusterState
 from gale.core.state_builder import StateBuilder
@@ -353,7 +354,7 @@ def hasty_leader() -> Patches:
         new = not lender._leases
         original(lender, state, now_ms)
         if new:
-            long_ago = now_ms - gale.core.floating.lease.EXPIRY_WAIT_MS
+            long_ago = now_ms - LONGEST_WAIT.daemon_ms
             lender._leases = {
                 name: known._replace(renewed_ms=long_ago, over_ms=now_ms) for name, known in lender._leases.items()
             }
