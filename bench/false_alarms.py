@@ -26,6 +26,7 @@ from tests.support.faults import HostFaults
 from tests.support.floating import holder
 
 HOGS = 16
+LOW_PRIORITY = "5"  # On two cores, that leaves each gale-lb about as much CPU time as it needs while it is idle.
 LOSS_PERCENT = 3
 STOP_S = 0.7
 STOPS_APART_S = 3.0
@@ -55,10 +56,10 @@ def overloaded(cluster: GaleCluster, faults: HostFaults, seconds: float) -> None
     """Give gale-lb a low priority instead of that of its unit, so that it really has to wait."""
     for name in cluster.names:
         pid = cluster.lab.running(name)["lb"].pid
-        subprocess.run(["renice", "10", "--pgrp", str(pid)], check=True, capture_output=True)
+        subprocess.run(["renice", LOW_PRIORITY, "--pgrp", str(pid)], check=True, capture_output=True)
         if (autogroup := processes.PROC / str(pid) / "autogroup").exists():
             time.sleep(0.2)  # The kernel limits how often it may be written.
-            autogroup.write_text("10")
+            autogroup.write_text(LOW_PRIORITY)
     busy(cluster, faults, seconds)
 
 
