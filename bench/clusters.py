@@ -134,7 +134,15 @@ class GaleCluster(Cluster):
         self.move(self.others(name)[0])
 
     def leader(self) -> str:
-        return next(name for name in self.names if is_leader(self.lab, name))
+        """Return the leader. One that holds the address may be handing over while the load balancers are asked."""
+        found: list[str] = []
+
+        def missing() -> str | None:
+            found.extend(name for name in self.names if is_leader(self.lab, name))
+            return None if found else "a leader"
+
+        until(missing, within_s=10)
+        return found[-1]
 
     def move(self, to: str) -> None:
         """Move the floating address to a load balancer, and wait until it holds it."""
