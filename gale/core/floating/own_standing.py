@@ -50,8 +50,18 @@ class KnownReaches:
         own, best = self._own_and_best(state, state.shared.floating.index(address), ineligible)
         return own.cannot_serve and best.beats(own)
 
+    def is_left_to_me(self, state: ClusterState, address: FloatingAddress, ineligible: str) -> bool:
+        """Return whether all other load balancers are heard, and have to yield this address to this one."""
+        if address not in state.shared.floating or self.by_name.keys() != state.load_balancers.keys():
+            return False
+        best, *others = self._ranking(state, state.shared.floating.index(address), ineligible)
+        return best.candidate.name == self._me and all(other.cannot_serve and best.beats(other) for other in others)
+
     def _own_and_best(self, state: ClusterState, number: int, ineligible: str) -> tuple[Standing, Standing]:
+        ranking = self._ranking(state, number, ineligible)
+        return next(standing for standing in ranking if standing.candidate.name == self._me), ranking[0]
+
+    def _ranking(self, state: ClusterState, number: int, ineligible: str) -> list[Standing]:
         reasons = {name: "" if reach.takes_over else "it takes no address" for name, reach in self.by_name.items()}
         reasons[self._me] = ineligible
-        ranking = rank([candidate(state, number, name, self.by_name, reason) for name, reason in reasons.items()])
-        return next(standing for standing in ranking if standing.candidate.name == self._me), ranking[0]
+        return rank([candidate(state, number, name, self.by_name, reason) for name, reason in reasons.items()])

@@ -26,6 +26,7 @@ REPORTED = (
     "2-agents-rare:holder.private_link",
     "2-listed-rare:holder.public_link",
     "2-listed-busy:standby.power",
+    "2-listed-rare:holder.no_private_peers+holder.program_dead",
     "2-listed-rare:holder.no_first_server+server_firewall",
     "2-listed-busy:standby.no_first_server",
     "2-listed-busy:holder.local_error+server_dead",
