@@ -1,4 +1,4 @@
-"""Tests with real kernels that a starved daemon is told from a dead machine, in pairs and beside the last release."""
+"""Tests with real kernels how a starved daemon and a dead machine are treated, in pairs and beside the last release."""
 
 import time
 from dataclasses import replace

@@ -27,7 +27,7 @@ LONGEST_WAIT = Silence(daemon_ms=2_000, machine_ms=750)
 """A kernel opens flows for two seconds after its lease has ended. Clients repeat a request again after 0.85 seconds."""
 FALSE_ALARM_MAX = Silence(daemon_ms=5_000, machine_ms=1_000)
 """A longer silence was a real outage, which says nothing about the next one."""
-MARGIN = 1.5
+MARGIN = 1.5  # After a false alarm, the wait is this many times as long as that silence.
 REMEMBERED_MS = 300_000
 
 

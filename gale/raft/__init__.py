@@ -10,7 +10,7 @@ Start with consensus.py, the interface for the controller. replica.py connects t
 voting.py adds to its elections. transport.py carries messages over tcp.py and udp.py, and corrects them by the rules in
 append_entries.py. journal.py and snapshots.py keep the log on the disk. comparison.py and recovery.py detect and repair
 a state that has diverged or is obsolete. leases.py exchanges the leases of floating addresses over the same
-connections. liveness.py tells a dead machine from a starved daemon, for both elections and leases.
+connections. liveness.py distinguishes a dead machine from a starved daemon, for both elections and leases.
 """
 
 # The library replaces socket.inet_ntop by a function for Windows, on every system. The original is restored here.

@@ -13,7 +13,7 @@ from gale.core.conditions import Condition, Severity
 from gale.core.patience import REMEMBERED_MS, USUAL_WAIT, Patience, Silence
 from gale.raft.connection import Stream
 
-LATE_S = 0.125  # Two heartbeats or replies are missing by then.
+CONTACT_GAP_S = 0.125  # A longer gap between two heartbeats, replies or grants makes the contact suspect.
 STALL_S = 0.3  # Even an idle connection carries something within this time.
 PROBE_S = 0.05
 ACKNOWLEDGED_S = 0.1  # A running kernel acknowledges a segment within this time. It may delay that by 40 ms.
@@ -53,7 +53,7 @@ class Liveness:
     def note_message(self, address: str, now_s: float) -> None:
         """Note that a peer's gale-lb has sent something."""
         peer = self._peers.get(address)
-        if peer and now_s - peer.heard_s <= LATE_S:
+        if peer and now_s - peer.heard_s <= CONTACT_GAP_S:
             peer.heard_s = now_s
             return
         ended, before = self.silence(address, now_s), self.wait
@@ -75,7 +75,7 @@ class Liveness:
         if self.wait == USUAL_WAIT:
             self._conditions.clear(PATIENT)
         for address, peer in self._peers.items():
-            is_late = now_s - peer.heard_s > LATE_S
+            is_late = now_s - peer.heard_s > CONTACT_GAP_S
             peer.is_watched = address in streams or (is_late and peer.is_watched)
             if is_late and (stream := streams.get(address)):
                 _probe(peer, stream, now_s)

@@ -14,7 +14,7 @@ ELECTED_WITHIN_MS = 10_000  # An election is the result of an operator's request
 
 
 def better_leaders(state: ClusterState, than: str) -> list[str]:
-    """Return the load balancers that would be better leaders than this one, because only it has floating addresses.
+    """Return the load balancers that would be better leaders than this one, because it has addresses and they do not.
 
     There are none in a pair, whose survivor has no quorum whoever led.
     """

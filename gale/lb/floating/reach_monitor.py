@@ -59,7 +59,7 @@ class ReachMonitor(Feature):
         self._local_error = ""
         self._published = Reach()  # This has the fields that other features supply.
         self.arriving: Collection[str] = ()
-        """These addresses are not probed, because the network is still being told to send them here."""
+        """These addresses are not probed, because the command that routes them here has not finished yet."""
         controller.consensus.leases.link_report_changed = self._follow_peers
         self.add_job(lambda: self._probe_round() if self._is_needed else None, PROBE_ROUND_MS)
         self._reports = self.add_job(self._report, REST_MAX_MS)
