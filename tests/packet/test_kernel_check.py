@@ -8,6 +8,7 @@ import struct
 import subprocess
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -94,9 +95,17 @@ def test_a_container_without_the_right_to_mount_needs_the_bpf_file_system(file: 
 
 def test_the_maps_are_small_and_everything_is_closed_again(monkeypatch: pytest.MonkeyPatch) -> None:
     def open_objects() -> Mapping[str, int]:
-        """Return the memory of each open map and program, by its file descriptor."""
-        infos = {path.name: path.read_text() for path in list(Path("/proc/self/fdinfo").iterdir()) if path.exists()}
-        return {name: int(size[1]) for name, info in infos.items() if (size := re.search(r"memlock:\s+(\d+)", info))}
+        """Return the memory of each open map and program, by its ID in the kernel.
+
+        File descriptors would not identify them: the garbage collector may close the maps of earlier tests at any time,
+        and the trial then gets the same numbers.
+        """
+        memory = {}
+        for path in list(Path("/proc/self/fdinfo").iterdir()):
+            with suppress(FileNotFoundError):
+                if found := re.search(r"memlock:\s+(\d+)\s+((?:map|prog)_id:\s+\d+)", path.read_text()):
+                    memory[found[2]] = int(found[1])
+        return memory
 
     def load_and_measure(*arguments: object) -> int:
         sizes.append(sum(size for name, size in open_objects().items() if name not in before))

@@ -1,5 +1,6 @@
 """Tests the journal as the library and an operator see it: entries, meta, syncs, refusals and file descriptors."""
 
+import gc
 import os
 from pathlib import Path
 
@@ -97,6 +98,7 @@ def test_two_processes_never_share_a_directory(tmp_path: Path) -> None:
 
 
 def test_no_descriptor_is_left_and_none_is_inherited(tmp_path: Path) -> None:
+    gc.collect()  # Otherwise the collector might close descriptors of earlier tests between the counts.
     before = set(os.listdir("/proc/self/fd"))
     journal = filled(tmp_path)
     for descriptor in journal._disk._files.values():
