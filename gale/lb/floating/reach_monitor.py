@@ -53,7 +53,7 @@ class ReachMonitor(Feature):
         self._own = OwnReach(controller.address)
         self._exchange = ReachExchange(controller, open_socket)
         self._partner = PartnerWatch(controller, self._exchange, self._probe_last_witness)
-        floating.look_for_partner = self._partner.look
+        floating.takeover.look_for_partner = self._partner.look
         self._servers: dict[Side, list[CheckTarget]] = {}
         self._servers_generation = -1
         self._local_error = ""
