@@ -88,14 +88,19 @@ class Upgrade:
         self.ctl(name, "cluster", "transfer", self.addresses[name])
 
     def await_healthy(self) -> None:
-        """Wait until the present gale-ctl finds no problem at any load balancer, and sees the right versions."""
+        """Wait until the present gale-ctl finds no problem at any load balancer, and sees the right versions.
+
+        The lab has no router to probe, so an address that has moved may need a new connection to count as serving.
+        """
 
         def missing(asked: str) -> str | None:
             status = self.status(asked)
-            if status["problems"] or not status["verdict"].startswith("Serving"):
-                return f"{asked}: {status['verdict']} {status['problems']}"
             if any(node["phase"] != "routing" for node in status["nodes"]):
                 return f"{asked}: {status['nodes']}"
+            if status["verdict"].startswith("Ready with no problems"):
+                self.assert_serving()
+            if status["problems"] or not status["verdict"].startswith("Serving"):
+                return f"{asked}: {status['verdict']} {status['problems']}"
             return self._wrong_version(status)
 
         for name in self.addresses:

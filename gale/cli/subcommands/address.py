@@ -144,7 +144,7 @@ def candidate_lines(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
         if status["evidence"]:
             yield f"{status['address']} is reachable: {status['evidence']}"
         elif status["evidence"] is not None:
-            yield f"{status['address']} is unconfirmed: no client has reached it yet"
+            yield f"{status['address']} is unconfirmed: neither a probe nor a new connection has shown that it works"
         for load_balancer, reason in status["candidacy"].items():
             yield f"{status['address']} on {load_balancer}: {reason}"
 

@@ -57,7 +57,7 @@ def judge(cluster: ClusterFacts, unreached: Sequence[str] = (), others: Sequence
     elif not cluster.services:
         text = f"Running with {count}, but without a service: add one with gale-ctl service set."
     elif unreached:
-        text = f"Ready with {count}, but no client has reached {join_some(unreached, 1)} yet."
+        text = f"Ready with {count}, but no new connection has shown yet that clients reach {join_some(unreached, 1)}."
     else:
         text = f"Serving {len(cluster.services):,} of {all_services}, with {count}."
     return Verdict(impact, text, problems)
