@@ -103,7 +103,7 @@ def test_the_maps_are_small_and_everything_is_closed_again(monkeypatch: pytest.M
         memory = {}
         for path in list(Path("/proc/self/fdinfo").iterdir()):
             with suppress(FileNotFoundError):
-                if found := re.search(r"memlock:\s+(\d+)\s+((?:map|prog)_id:\s+\d+)", path.read_text()):
+                if found := re.search(r"(?s)memlock:\s+(\d+).*?((?:map|prog)_id:\s+\d+)", path.read_text()):
                     memory[found[2]] = int(found[1])
         return memory
 
