@@ -16,10 +16,10 @@ RUN apt-get update -q \
     && DEBIAN_FRONTEND=noninteractive apt-get install -q --yes --no-install-recommends \
         linux-libc-dev python3-bpfcc python3-venv
 WORKDIR /src
-COPY requirements-build.lock requirements.lock ./
+COPY requirements/build.lock requirements/runtime.lock requirements/
 RUN python3 -m venv /opt/gale \
-    && /opt/gale/bin/pip install --quiet --no-deps --require-hashes -r requirements-build.lock \
-    && /opt/gale/bin/pip install --quiet --no-deps --require-hashes --no-build-isolation --use-pep517 -r requirements.lock
+    && /opt/gale/bin/pip install --quiet --no-deps --require-hashes -r requirements/build.lock \
+    && /opt/gale/bin/pip install --quiet --no-deps --require-hashes --no-build-isolation --use-pep517 -r requirements/runtime.lock
 COPY . .
 RUN /opt/gale/bin/pip install --quiet --no-deps --no-build-isolation . \
     && /opt/gale/bin/pip uninstall --quiet --yes packaging setuptools pip

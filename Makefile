@@ -74,5 +74,5 @@ reference: ## Generate the lists in docs/reference/ from the code.
 proto: ## Generate gale/rpc/v1/ from proto/.
 	scripts/proto
 
-lock: ## Generate requirements*.lock from pyproject.toml.
+lock: ## Generate requirements/*.lock from pyproject.toml.
 	scripts/lock

@@ -65,7 +65,7 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def locked_versions(work: Path) -> dict[str, str]:
     """Provide the environment in which pip picks the locked versions, so that a new release cannot fail a test."""
-    locks = (ROOT / "requirements.lock").read_text() + (ROOT / "requirements-build.lock").read_text()
+    locks = (ROOT / "requirements/runtime.lock").read_text() + (ROOT / "requirements/build.lock").read_text()
     constraints = work / "constraints.txt"
     constraints.write_text("\n".join(re.findall(r"^[\w.-]+==\S+", locks, re.MULTILINE)))
     return {"PIP_CONSTRAINT": str(constraints)}
@@ -180,7 +180,7 @@ def test_edited_sources_and_damaged_programs_are_never_loaded(venv: Path, machin
 def test_a_build_without_bcc_fails_and_says_why(clone: Path, work: Path, machine: Machine) -> None:
     source, tools = work / "source", work / "tools"
     run("git", "clone", clone, source)
-    run(*PIP, "install", "--no-compile", "--target", tools, "--require-hashes", "-r", ROOT / "requirements-build.lock")
+    run(*PIP, "install", "--no-compile", "--target", tools, "--require-hashes", "-r", ROOT / "requirements/build.lock")
     build = f"cd {source}; PYTHONPATH={tools} python3 -c 'from setuptools import build_meta as b; b.build_%s(\"/run\")'"
     machine.run("mkdir -p /usr/include/linux; touch /usr/include/linux/version.h")
     refusal = machine.attempt(build % "wheel")
