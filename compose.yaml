@@ -27,7 +27,8 @@ services:
       - /sys/fs/bpf:/sys/fs/bpf
       # gale-lb changes the settings of ARP and of reserved ports. All other kernel settings stay read-only.
       - /proc/sys/net:/host/proc/sys/net
-    # A lease on a floating address lasts 400 ms, so gale-lb must not wait that long for a processor.
+    # A lease on a floating address lasts 250 ms, so gale-lb must not wait that long for a processor. This ranks it
+    # only among the other members of the engine's control group.
     cpu_shares: 20480
     logging:
       driver: json-file

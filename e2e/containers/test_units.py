@@ -56,6 +56,21 @@ def test_gale_lb_has_a_raised_priority_that_it_may_lower(machine: Machine) -> No
     assert machine.run("systemctl start gale-lb; cat /var/lib/gale/events") == "started -10 0\n"
 
 
+def test_gale_lb_is_weighed_against_whole_slices(machine: Machine) -> None:
+    """The kernel compares CPU weights only among control groups that have the same parent."""
+    machine.run("systemctl start gale-lb user.slice")
+    groups = machine.run("systemctl show --value --property=ControlGroup gale-lb system.slice user.slice").split()
+    assert len(groups) == 3
+    assert len({os.path.dirname(group) for group in groups}) == 1, groups
+
+
+@pytest.mark.parametrize(("unit", "folder"), [("gale-lb", "/var/lib/gale"), ("gale-node", "/var/lib/gale-node")])
+def test_a_start_takes_over_the_files_of_root_but_follows_no_link(machine: Machine, unit: str, folder: str) -> None:
+    machine.run(f"systemctl start {unit}; touch {folder}/copied; ln -s /etc /etc/passwd {folder}")
+    machine.run(f"systemctl restart {unit}")
+    assert machine.run(f"stat -c %U {folder}/copied /etc /etc/passwd").split() == ["gale", "root", "root"]
+
+
 @pytest.mark.parametrize("order", ["", "After=gale-node.service"])
 def test_a_shutdown_drains_the_node_before_its_server_stops(machine: Machine, order: str) -> None:
     machine.write("/etc/systemd/system/server.service", SERVER.format(order=order))
