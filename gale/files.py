@@ -6,9 +6,15 @@ import select
 import tempfile
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 ENDS_WITHIN_S = 5.0
 """This limits the time for reading a file, because a pipe or a device may never end."""
+
+
+class Owner(NamedTuple):
+    uid: int
+    gid: int
 
 
 def read_bounded(path: Path, mebibytes: int = 1) -> bytes:
@@ -30,19 +36,18 @@ def read_bounded(path: Path, mebibytes: int = 1) -> bytes:
 
 
 def write_durably(
-    path: Path, content: bytes, mode: int = 0o600, *, owner: os.stat_result | None = None, replace: bool = True
+    path: Path, content: bytes, mode: int = 0o600, *, owner: Owner | None = None, replace: bool = True
 ) -> None:
     """Write a file atomically and sync it to the disk. Raises OSError.
 
-    After a crash, the file has either its old or its new content. Once this has returned, it has the new content. The
-    file gets the user and group of `owner`, which is the status of another file. If `replace` is False, an existing
-    file raises FileExistsError.
+    After a crash, the file has either its old or its new content. Once this has returned, it has the new content. If
+    `replace` is False, an existing file raises FileExistsError.
     """
     descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
         with open(descriptor, "wb") as file:
             if owner:
-                os.fchown(descriptor, owner.st_uid, owner.st_gid)
+                os.fchown(descriptor, *owner)
             os.fchmod(descriptor, mode)
             file.write(content)
             file.flush()

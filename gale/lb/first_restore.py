@@ -6,6 +6,7 @@ other services, and admit those that were banned.
 
 import asyncio
 import math
+import os
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -81,11 +82,13 @@ class FirstRestore(Feature):
             outcome = await self._backups.restore(backup, content, audit, force=True, dry_run=False)
             if isinstance(outcome, Rejected):
                 self._report(outcome.reason)
+        except PermissionError:
+            self._report(f"gale-lb may not read it: run chown {os.geteuid()} {self._file}")
         except (OSError, ValueError, ConsensusError) as error:
             self._report(str(error))
 
     def _report(self, reason: str) -> None:
-        remedy = f"{reason}; to go on without it, delete the file"
+        remedy = f"{reason}; to go on without the services in it, delete the file"
         self._conditions.report(NOT_RESTORED.because(f"{self._file} is not restored", remedy))
 
     def idle_ms(self, now_ms: int) -> float:

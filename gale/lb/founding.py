@@ -7,24 +7,10 @@ start a log, it would start a second cluster after losing its disk, and would cl
 from contextlib import suppress
 from pathlib import Path
 
-from gale.errors import HostError
-from gale.files import make_directory, write_durably
-
 FOUNDER = "founder"
 """This file in the state directory is the permission. Only its existence matters."""
 START_BACKUP = "start.backup"
 """A new cluster restores this file in the state directory before it forwards (first_restore.py)."""
-
-
-def allow_founding(directory: Path, backup: bytes = b"") -> None:
-    """Let the load balancer with this state directory start a new cluster, perhaps from a backup. Raises HostError."""
-    try:
-        make_directory(directory, 0o700)
-        if backup:
-            write_durably(directory / START_BACKUP, backup)
-        write_durably(directory / FOUNDER, b"")
-    except OSError as error:
-        raise HostError(f"{directory}: cannot hold the log: {error.strerror}") from error
 
 
 def may_found(directory: Path) -> bool:

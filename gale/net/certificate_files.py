@@ -116,6 +116,29 @@ def load(paths: tuple[Path, Path, Path]) -> LoadedCredentials:
     return LoadedCredentials(pem, who, valid_until, ends_first, server, optional_client_auth, client)
 
 
+def why_unusable(authorities: bytes, certificate: bytes, key: bytes, now: datetime) -> str:
+    """Return why a certificate from a load balancer cannot be used with this private key, or "" if it can.
+
+    Call this before the certificate and the authorities that came with it replace files. All three are in PEM form.
+    """
+    try:
+        own = x509.load_pem_x509_certificate(certificate)
+        issuers = [issuer for issuer in x509.load_pem_x509_certificates(authorities) if _issued(own, issuer)]
+        if key_id(own.public_key()) != key_id(load_pem_private_key(key, None).public_key()):
+            return "it is for another key"
+    except CERTIFICATE_ERRORS:
+        return "it is damaged"
+    if not issuers:
+        return "it is not from the authority that came with it"
+    for subject, candidates in (("it", [own]), ("its authority", issuers)):
+        periods = [(candidate.not_valid_before_utc, candidate.not_valid_after_utc) for candidate in candidates]
+        if not any(begin <= now <= end for begin, end in periods):
+            begin, end = periods[0]
+            dates = f"expired on {end:%Y-%m-%d %H:%M}" if end < now else f"begins on {begin:%Y-%m-%d %H:%M}"
+            return f"{subject} {dates} UTC: compare the clocks of both machines"
+    return ""
+
+
 def _end_of_chain(
     ca: Path, authorities: Sequence[x509.Certificate], cert: Path, chain: Sequence[x509.Certificate]
 ) -> tuple[datetime, Path]:

@@ -1,4 +1,4 @@
-"""Generates, reads and stores WireGuard keys, which are X25519 keys in base64."""
+"""Generates and reads WireGuard keys, which are X25519 keys in base64."""
 
 from base64 import b64decode, b64encode
 from pathlib import Path
@@ -7,8 +7,8 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from gale.config.text import decode
 from gale.core.wireguard.peers import KEY_BYTES, is_key
-from gale.errors import ConfigError, HostError
-from gale.files import make_directory, read_bounded, write_durably
+from gale.errors import ConfigError
+from gale.files import read_bounded
 
 
 def new_private_key() -> str:
@@ -33,19 +33,3 @@ def read_key(path: Path) -> str:
     if not is_key(text):
         raise ConfigError(f"{path}: not a WireGuard private key: gale-ctl wireguard key makes one")
     return text
-
-
-def make_key(path: Path) -> str:
-    """Return the private key in a file, and create the file with a new key if it does not exist.
-
-    A new file belongs to the owner of its directory. Raises ConfigError or HostError.
-    """
-    if path.exists():
-        return read_key(path)
-    key = new_private_key()
-    try:
-        make_directory(path.parent, 0o700)
-        write_durably(path, f"{key}\n".encode(), owner=path.parent.stat(), replace=False)
-    except OSError as error:
-        raise HostError(f"{path}: cannot be written: {error.strerror}") from error
-    return key

@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from gale.cli.subcommands.wireguard import make_key
 from gale.config.wireguard import NodeWireGuardConfig, WireGuardConfig, WireGuardLoadBalancer
 from gale.core.wireguard.peers import PeerChanges, WireGuardPeer, address6, own_addresses
 from gale.errors import HostError
 from gale.lb.wireguard import LoadBalancerWireGuard
 from gale.linux.netlink.tunnel import TunnelInterface
-from gale.net.wireguard_keys import make_key, new_private_key, public_key
+from gale.net.wireguard_keys import new_private_key, public_key
 from gale.node.wireguard import NodeWireGuard
 from tests.packet import needs
 from tests.packet.network import NODE, PRIVATE, Network, eventually, namespace

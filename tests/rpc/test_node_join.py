@@ -13,7 +13,8 @@ from gale.cli.setup.files import NODE, node_toml
 from gale.cli.subcommands import node_join
 from gale.config import load_node
 from gale.errors import HostError
-from gale.net.certificates import issue, make_ca
+from gale.net.certificate_files import why_unusable
+from gale.net.certificates import extend_ca, issue, make_ca
 from gale.net.identities import Role
 from gale.net.prober import Prober
 from gale.net.tls import credentials
@@ -52,7 +53,6 @@ def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     NODE.write(NODE.config, (node_toml("web-1", ["127.0.0.7:9090"], 7070, 5554) + OWN_SETTINGS).encode())
     fake = SimpleNamespace(commands=[], lines=[ROUTING])
     monkeypatch.setattr(node_join, "require_root", lambda: None)
-    monkeypatch.setattr(files.MachineFiles, "hand_to_daemon", lambda self: None)
     monkeypatch.setattr(unit, "has_systemd", lambda: True)
     monkeypatch.setattr(unit, "install", lambda role: None)
     monkeypatch.setattr(unit, "_run", lambda *command: fake.commands.append(command[1]))
@@ -140,3 +140,37 @@ async def test_an_agent_of_a_former_authority_says_what_to_do(systemd: SimpleNam
         stop.set()
         await running
     assert any("not issued by our CA" in line.get("reason", "") for line in lines)
+
+
+async def test_an_expired_certificate_replaces_no_file(cluster, systemd, monkeypatch) -> None:
+    assert (await join(cluster)).returncode == 0
+    before = {path: path.read_bytes() for path in (NODE.config, *NODE.directory.iterdir())}
+    systemd.commands.clear()
+    monkeypatch.setattr("gale.lb.joining.datetime", SimpleNamespace(now=lambda _: ago(400)))
+    done = await join(cluster)
+    assert (done.returncode, systemd.commands) == (1, [])
+    assert "was not stored, because it expired on" in done.stderr
+    assert {path: path.read_bytes() for path in before} == before
+
+
+def test_a_received_certificate_must_fit_the_key_the_authority_and_the_clock() -> None:
+    old = make_ca(ago(4000))
+    ca = replace(old, certificate=extend_ca(old, ago(0)))
+    own = issue(ca, WEB, ago(0))
+    assert not why_unusable(old.certificate + ca.certificate, own.certificate, own.key, ago(0))
+    for authority, certificate, key, reason in (
+        (old.certificate, own.certificate, own.key, "its authority expired"),
+        (make_ca(ago(0)).certificate, own.certificate, own.key, "not from the authority"),
+        (ca.certificate, own.certificate, ca.key, "another key"),
+        (ca.certificate, b"", own.key, "damaged"),
+    ):
+        assert reason in why_unusable(authority, certificate, key, ago(0))
+
+
+async def test_only_a_new_authority_gives_the_node_a_new_key(cluster, systemd) -> None:
+    keys = [NODE.key.read_bytes()]
+    systemd.lines *= 2
+    for _ in range(2):
+        assert (await join(cluster)).returncode == 0
+        keys.append(NODE.key.read_bytes())
+    assert keys[0] != keys[1] == keys[2]

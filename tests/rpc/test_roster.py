@@ -13,6 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 import gale
+from gale.cli.setup.files import allow_founding
 from gale.clock import SystemClock
 from gale.codec.log import LogCodec
 from gale.config import NodeConfig
@@ -25,7 +26,7 @@ from gale.errors import ConsensusError, RemoteError
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
-from gale.lb.founding import allow_founding, end_founding, may_found
+from gale.lb.founding import end_founding, may_found
 from gale.lb.operations import Operations
 from gale.lb.removal import RemovalMonitor
 from gale.lb.roster_keeper import RosterKeeper

@@ -1,21 +1,17 @@
 """Writes the keys, certificates and configuration file of a machine that founds or joins a cluster."""
 
 import json
-import os
-import pwd
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from gale.cli.preflight import USER
+from gale.cli.setup.permissions import Use, make_folder, write_file
 from gale.config.lb import PrivateInterface
 from gale.config.reading import JOIN_PORT
 from gale.config.writing import to_toml
 from gale.core.host_port import host_of, split_host_port
-from gale.errors import HostError
-from gale.files import make_directory, write_durably
+from gale.lb.founding import FOUNDER, START_BACKUP
 
 ETC = Path("/etc/gale")
 
@@ -52,36 +48,23 @@ class MachineFiles:
         return self.directory / "machine.key"
 
     def write(self, path: Path, content: bytes, *, replace: bool = False) -> None:
-        """Write one of the files. One that exists is kept unless `replace` is set. Raises HostError."""
-        with _writing(path):
-            for directory, mode in ((ETC, 0o755), (self.directory.parent, 0o755), (self.directory, 0o700)):
-                if not directory.exists():
-                    make_directory(directory, mode)
-                    directory.chmod(mode)  # Root's umask may be stricter.
-            with suppress(FileExistsError):
-                write_durably(path, content, 0o644 if path.suffix == ".crt" else 0o600, replace=replace)
-
-    def hand_to_daemon(self) -> None:
-        """Let the user of the systemd units read the configuration and own the certificates, if that user exists.
-
-        Others cannot read the configuration, because health checks may contain passwords. Raises HostError.
-        """
-        with suppress(KeyError), _writing(self.directory):
-            user = pwd.getpwnam(USER)
-            if self.config.stat().st_mode & 0o777 == 0o600:
-                os.chown(self.config, 0, user.pw_gid)
-                self.config.chmod(0o640)
-            for path in (self.ca, self.ca_key, self.cert, self.key, self.directory):
-                with suppress(FileNotFoundError):
-                    os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
+        """Write one of the files. One that exists keeps its content unless `replace` is set. Raises HostError."""
+        make_folder(ETC, Use.SHARED_FOLDER)
+        make_folder(self.directory.parent, Use.SHARED_FOLDER)
+        make_folder(self.directory, Use.OWN_FOLDER)
+        if path.parent == self.directory:
+            use = Use.CERTIFICATE if path.suffix == ".crt" else Use.OWN_SECRET
+        else:
+            use = Use.SETTINGS if replace else Use.EDITED_SETTINGS
+        write_file(path, content, use, replace=replace)
 
 
-@contextmanager
-def _writing(path: Path) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise HostError(f"{path}: cannot be written: {error.strerror}") from error
+def allow_founding(directory: Path, backup: bytes = b"") -> None:
+    """Let the load balancer with this state directory start a new cluster, perhaps from a backup. Raises HostError."""
+    make_folder(directory, Use.OWN_FOLDER)
+    if backup:
+        write_file(directory / START_BACKUP, backup, Use.OWN_SECRET)
+    write_file(directory / FOUNDER, b"", Use.OWN_SECRET)
 
 
 LB, NODE = MachineFiles("lb"), MachineFiles("node")

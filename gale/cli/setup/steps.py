@@ -5,6 +5,7 @@ import os
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterable
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TypeVar
 
@@ -18,7 +19,7 @@ from gale.config.reading import JOIN_PORT
 from gale.errors import HostError, RemoteError
 from gale.installation import installation
 from gale.linux.bpf.capabilities import require_capabilities
-from gale.net.certificate_files import CERTIFICATE_ERRORS, read_certificates, read_pem
+from gale.net.certificate_files import CERTIFICATE_ERRORS, read_certificates, read_pem, why_unusable
 from gale.net.certificates import fingerprint, make_key, public_key_of
 from gale.net.joining import AuthorityRequest, JoinRequest, Reply, Token, ask, pinned_context
 from gale.rpc.client import Server, operator_link
@@ -85,13 +86,21 @@ def port_of(address: str) -> int:
     return int(address.rpartition(":")[2])
 
 
+def _has_authority(files: MachineFiles, token: Token) -> bool:
+    """Return whether this machine trusts the token's authority already."""
+    try:
+        return token.authority in map(fingerprint, read_certificates(files.ca))
+    except HostError:
+        return False
+
+
 def _trust_cluster(files: MachineFiles, address: str, token: Token) -> ssl.SSLContext:
     """Return a context that trusts only the token's authority. Raises GaleError.
 
     A node may change to another authority, because it has nothing to lose. A load balancer has the log and the key of
     its cluster.
     """
-    if files is LB and files.ca.exists() and token.authority not in map(fingerprint, read_certificates(files.ca)):
+    if files is LB and files.ca.exists() and not _has_authority(files, token):
         raise HostError(
             f"{files.ca}: is not the authority in the token: check the token, or run gale-ctl cluster reset to join"
             " another cluster"
@@ -108,18 +117,27 @@ def ask_for_networks(address: str, token: Token, source: str) -> Reply:
 def obtain_certificate(files: MachineFiles, address: str, token: Token, name: str, source: str) -> Reply:
     """Exchange the token for a certificate of this machine's key, and store it. Raises GaleError.
 
-    The key is stored before it is certified, so that a second attempt presents the same one.
+    A first key is stored before it is certified, so that a second attempt presents the same one. A node that changes to
+    another authority gets a new key, because a stolen key is a reason to replace the authority. No file is replaced
+    unless the new certificate is usable.
     """
     context = _trust_cluster(files, address, token)
+    if unit.has_systemd():
+        unit.install(files.role)  # This creates the user who will own the files.
+    needs_new_key = files.ca.exists() and not _has_authority(files, token)
     files.write(files.key, make_key())
+    key = make_key() if needs_new_key else read_pem(files.key)
     try:
-        public_key = public_key_of(read_pem(files.key))
+        public_key = public_key_of(key)
     except (TypeError, *CERTIFICATE_ERRORS) as error:
         raise HostError(f"{files.key}: not a private key in PEM form: move it away") from error
     request = JoinRequest(files.role, name, token.id, token.secret, public_key.decode())
     reply = asyncio.run(patiently(lambda: ask(address, context, request, source), PATIENCE_S))
-    files.write(files.ca, reply.authority.encode(), replace=True)
+    if reason := why_unusable(reply.authority.encode(), reply.certificate.encode(), key, datetime.now(UTC)):
+        raise RemoteError(f"{address}: its certificate for this machine was not stored, because {reason}")
+    files.write(files.key, key, replace=needs_new_key)
     files.write(files.cert, reply.certificate.encode(), replace=True)
+    files.write(files.ca, reply.authority.encode(), replace=True)
     if reply.authority_key:
         files.write(files.ca_key, reply.authority_key.encode())
     return reply
@@ -135,21 +153,22 @@ def start(files: MachineFiles, restart: bool = False) -> bool:
         click.echo(f"This machine runs no systemd. Start gale-{files.role} with this command, also at every boot:\n")
         click.echo(f"  sudo {unit.start_command(files.role)}\n")
         return False
-    unit.install(files.role)
-    files.hand_to_daemon()
     unit.start(files.role, restart)
     return True
 
 
+async def ask_local(call: Callable[[Session], Awaitable[T]]) -> T:
+    """Make one call to this machine's gale-lb. Raises RemoteError."""
+    async with operator_link(Server(f"unix:{SOCKET}", user=user())) as link:
+        return await call(Session(link, TIMEOUT_S))
+
+
 def once_ready(call: Callable[[Session], Awaitable[T]]) -> T:
     """Repeat a call to the gale-lb that has just been started until it succeeds. Raises HostError if it does not."""
-
-    async def attempt() -> T:
-        async with operator_link(Server(f"unix:{SOCKET}", user=user())) as link:
-            return await call(Session(link, TIMEOUT_S))
-
     try:
-        return asyncio.run(patiently(attempt, READY_WITHIN_S, lambda error: isinstance(error, RemoteError)))
+        return asyncio.run(
+            patiently(lambda: ask_local(call), READY_WITHIN_S, lambda error: isinstance(error, RemoteError))
+        )
     except RemoteError as error:
         remedy = f"see gale-ctl status and {installation().log}"
         raise HostError(f"gale-lb is not ready after {READY_WITHIN_S:g} s ({error})", remedy=remedy) from error

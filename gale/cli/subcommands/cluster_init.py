@@ -10,7 +10,7 @@ from gale.cli.command import Session
 from gale.cli.errors import debug_option, one_line_errors
 from gale.cli.preflight import STATE_DIRECTORY
 from gale.cli.setup import network, unit
-from gale.cli.setup.files import LB, lb_toml
+from gale.cli.setup.files import LB, allow_founding, lb_toml
 from gale.cli.setup.saved import Saved
 from gale.cli.setup.steps import interface_option, leftovers, once_ready, require_root, start
 from gale.cli.subcommands.tokens import LIFETIME_MS, create_token, instructions
@@ -20,7 +20,7 @@ from gale.core.readdressing import main_floating, readdressed
 from gale.core.steps import at_once
 from gale.errors import ConfigError, GaleError, HostError, RemoteError
 from gale.installation import installation
-from gale.lb.founding import START_BACKUP, allow_founding
+from gale.lb.founding import START_BACKUP
 from gale.linux.bpf.capabilities import require_capabilities
 from gale.net.certificates import Pair, issue, make_ca
 from gale.net.identities import Identity, Role

@@ -53,6 +53,7 @@ async def recover(session: Session, dry_run: bool, yes: bool, why: str) -> Comma
             waits = address in answer["behind"]
             yield f"load balancer {address}: {'does not vote yet: see gale-ctl status' if waits else 'votes again'}"
         if answer["given_up"] and answer["managed"]:
+            yield "the lost machines' disks still have the authority's key, so erase them before you give them away"
             yield f"to add load balancers, run {installation().while_running('gale-ctl cluster token create')}"
         elif answer["given_up"]:
             yield "to replace the lost load balancers, start gale-lb on machines with the same addresses and lb.toml"

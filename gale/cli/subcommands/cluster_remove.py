@@ -38,12 +38,15 @@ async def remove(session: Session, load_balancer: str, why: str) -> CommandResul
     def lines() -> Iterable[str]:
         if answer["removed"]:
             yield f"load balancer {answer['load_balancer']}: removed, and its certificate is revoked"
-            yield "it still has the authority's key, which can issue new certificates: delete /etc/gale/tls/lb there"
         else:
             yield (
                 f"load balancer {answer['load_balancer']}: no longer votes, but is not removed until another one has"
                 " taken over from it: see gale-ctl address list"
             )
+        yield (
+            "its disk still has the authority's key, which can issue new certificates: once it is removed, run gale-ctl"
+            " cluster reset there and delete /var/lib/gale-old, or erase the disk"
+        )
         yield f"these load balancers vote: {', '.join(answer['voters'])}"
 
     return CommandResult(answer, lines, failed=not answer["removed"])

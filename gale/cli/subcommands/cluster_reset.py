@@ -1,5 +1,6 @@
 """Implements `gale-ctl cluster reset`, which takes gale off this machine so that it can be set up again."""
 
+import asyncio
 import os
 import shutil
 import tempfile
@@ -8,15 +9,18 @@ from pathlib import Path
 
 import click
 
+from gale.cli.command import Session
 from gale.cli.confirm import Confirmation
 from gale.cli.errors import debug_option, one_line_errors
 from gale.cli.preflight import STATE_DIRECTORY
 from gale.cli.setup import unit
 from gale.cli.setup.files import LB, NODE, MachineFiles
-from gale.cli.setup.steps import require_root
+from gale.cli.setup.steps import ask_local, require_root
 from gale.config import load_lb
+from gale.core.host_port import host_of
+from gale.core.readiness import REMOVED
 from gale.dataplane.interface_lock import is_gale_lb_running
-from gale.errors import ConfigError, GaleError, HostError
+from gale.errors import ConfigError, GaleError, HostError, RemoteError
 from gale.installation import installation
 from gale.lb import load_balancer
 from gale.log import configure_for_cli
@@ -52,14 +56,15 @@ def reset(dry_run: bool, yes: bool, debug: bool) -> None:
         return
     daemons = " and ".join(f"gale-{role}" for role in roles)
     warning = f"this stops {daemons} and all forwarding on this machine, and moves its keys and state to {ARCHIVE}"
+    advice = _removal_advice() if "lb" in roles else []
     if dry_run:
-        click.echo("\n".join((f"warning: {warning}:", *map(str, (*_paths(LB), *_paths(NODE))))))
+        click.echo("\n".join((f"warning: {warning}:", *map(str, (*_paths(LB), *_paths(NODE))), *advice)))
         click.echo("dry run: nothing was changed")
         return
     confirmation = Confirmation(dry_run=False, yes=yes)
     if not (yes or confirmation.asks):
-        raise GaleError(f"{warning}: add --yes to confirm")
-    confirmation.warn([warning, "if other load balancers go on, first run gale-ctl cluster remove on one of them"])
+        raise GaleError("; ".join((f"{warning}: add --yes to confirm", *advice)))
+    confirmation.warn([warning, *advice])
     for role in roles if unit.has_systemd() else ():
         unit.stop(role)
     if "node" in roles and unit.is_agent_running():
@@ -71,6 +76,29 @@ def reset(dry_run: bool, yes: bool, debug: bool) -> None:
     archive = _move_away([*_paths(LB), *_paths(NODE)])
     click.echo(f"gale no longer runs on this machine, and the files of {daemons} are in {archive}")
     click.echo("They include private keys, so delete them once you are sure that you do not need them.")
+    for key in (*sorted(ARCHIVE.rglob(LB.ca_key.name)), *sorted(LB.config.parent.rglob(LB.ca_key.name))):
+        click.echo(f"{key}: is the key of a certificate authority, and gives control of every cluster that trusts it")
+    for line in advice:
+        click.echo(line)
+
+
+def _removal_advice() -> list[str]:
+    """Say what the other load balancers need in order to continue without this one, if they count on its vote."""
+    try:
+        status = asyncio.run(ask_local(Session.cluster_status))
+    except RemoteError:
+        return ["if other load balancers still list this one, run gale-ctl cluster remove on one of them"]
+    own, voters = status["asked"], status["voters"]
+    is_removed = any(lb["address"] == own and REMOVED.code in lb["problems"] for lb in status["load_balancers"])
+    if is_removed or own not in voters or len(voters) == 1:
+        return []
+    remove = f"gale-ctl cluster remove {host_of(own)}"
+    if len(voters) == 2:
+        return [
+            f"the other load balancer has no quorum without this one: if it is to continue, run {remove} there before"
+            " the reset, or gale-ctl cluster recover after it"
+        ]
+    return [f"the other load balancers count on this one's vote: if they are to continue, run {remove} on one of them"]
 
 
 def _paths(files: MachineFiles) -> list[Path]:

@@ -66,7 +66,9 @@ def join(address: str, token_text: str, interface: str | None, debug: bool) -> N
     if not LB.config.exists():  # Otherwise this was checked before, and a running gale-lb would drop the answers.
         _check_networks(ask_for_networks(address, token, own_ip), interface, private)
     reply = obtain_certificate(LB, address, token, own_ip, own_ip)
-    if not LB.config.exists():
+    if LB.config.exists():
+        LB.write(LB.config, LB.config.read_bytes())  # This only repairs its permissions.
+    else:
         public = interface or _public_interface(reply, private)
         members = dict.fromkeys((*reply.load_balancers, f"{own_ip}:{reply.ports['load_balancer_port']}"))
         text = lb_toml(public, private, list(members), reply.shared, reply.ports, port_of(address))

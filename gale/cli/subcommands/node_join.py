@@ -9,12 +9,12 @@ import click
 from gale.cli.errors import debug_option, one_line_errors
 from gale.cli.setup import unit
 from gale.cli.setup.files import NODE, node_toml
+from gale.cli.setup.permissions import Use, write_file
 from gale.cli.setup.steps import load_balancer_argument, obtain_certificate, port_of, require_root, start, token_option
 from gale.config import NodeConfig, load_node
 from gale.config.reading import parse_toml, read_text
 from gale.config.writing import with_values
 from gale.errors import ConfigError, HostError
-from gale.files import write_durably
 from gale.installation import installation
 from gale.net.identities import Identity, Role
 from gale.net.joining import Token
@@ -91,12 +91,8 @@ def _repair_config(existing: NodeConfig, fresh: str, join_port: int) -> None:
     values = {("load_balancer", "addresses"): parse_toml(NODE.config, fresh)["load_balancer"]["addresses"]}
     if existing.tls and existing.tls.join_port != join_port:
         values["tls", "join_port"] = join_port
-    try:
-        path = NODE.config.resolve()
-        before = path.stat()
-        write_durably(path, with_values(read_text(path), values).encode(), before.st_mode & 0o777, owner=before)
-    except OSError as error:
-        raise HostError(f"{NODE.config}: cannot be written: {error.strerror}") from error
+    path = NODE.config.resolve()
+    write_file(path, with_values(read_text(path), values).encode(), Use.EDITED_SETTINGS)
 
 
 async def _joined_status(name: str) -> str:

@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from gale.cli.errors import debug_option, one_line_errors
 from gale.cli.output import CommandResult, offline
 from gale.cli.setup.files import LB
+from gale.cli.setup.permissions import Use, write_file
 from gale.errors import ConfigError, HostError
 from gale.files import make_directory
 from gale.net.certificate_files import CERTIFICATE_ERRORS, pair, read_certificates, read_pem
@@ -131,7 +132,7 @@ def issue_(
             raise HostError(f"{error}; this cluster's authority needs sudo and --directory {LB.directory}") from error
         raise HostError(f"{error}; gale-ctl tls init creates an authority") from error
     try:
-        certificate, key = write(directory, name, issue(ca, who, now, days, hostname))
+        certificate, key = _store(directory, who, issue(ca, who, now, days, hostname))
     except OSError as error:
         raise HostError(f"{directory}: cannot be written: {error.strerror}") from error
     except (TypeError, *CERTIFICATE_ERRORS) as error:
@@ -160,6 +161,19 @@ def show(file: Path) -> CommandResult:
     }
     summary = f"{who or 'an authority'}, valid until {until:%Y-%m-%d %H:%M} UTC"
     return CommandResult(data, lambda: [summary], failed=until < datetime.now(UTC))
+
+
+def _store(directory: Path, who: Identity, issued: Pair) -> tuple[Path, Path]:
+    """Write a certificate and its key, and return their paths. Raises OSError or HostError.
+
+    A machine's key in /etc/gale/tls is there for a daemon to read. Any other key is only for the caller.
+    """
+    if who.role not in (Role.LOAD_BALANCER, Role.NODE) or not directory.resolve().is_relative_to(DIRECTORY):
+        return write(directory, who.name, issued)
+    certificate, key = directory / f"{who.name}.crt", directory / f"{who.name}.key"
+    write_file(key, issued.key, Use.SETTINGS)
+    write_file(certificate, issued.certificate, Use.CERTIFICATE)
+    return certificate, key
 
 
 def _reusable_until(directory: Path, name: str, hostnames: Collection[str]) -> datetime | None:

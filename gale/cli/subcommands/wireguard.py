@@ -1,5 +1,6 @@
 """Implements `gale-ctl wireguard`, and `node invite`, `expel` and `rekey` for gale's WireGuard network."""
 
+import os
 import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -12,11 +13,12 @@ from rich.table import Column, Table
 from gale.cli.command import Session, action, error_lines, node_argument, query, require_answer
 from gale.cli.errors import debug_option, one_line_errors
 from gale.cli.output import CommandResult
+from gale.cli.setup.permissions import Use, make_folder, write_file
 from gale.cli.subcommands.node import node_action
 from gale.config import NodeConfig, load_node
 from gale.config.wireguard import KEY_FILE, WireGuardLoadBalancer, invitation
 from gale.errors import ConfigError
-from gale.net.wireguard_keys import make_key, new_private_key, public_key
+from gale.net.wireguard_keys import new_private_key, public_key, read_key
 from gale.node.wireguard import NodeWireGuard
 from gale.rpc.management.wireguard import peer_messages
 from gale.rpc.to_dict import parts_to_dicts, to_dict
@@ -53,6 +55,15 @@ def key(file: Path, debug: bool) -> None:
       sudo gale-ctl wireguard key
     """
     click.echo(public_key(make_key(file)))
+
+
+def make_key(path: Path) -> str:
+    """Return the private key in a file, and first create the file if it does not exist. Raises GaleError."""
+    if not os.path.exists(path):
+        if not os.path.exists(path.parent):
+            make_folder(path.parent, Use.OWN_FOLDER)
+        write_file(path, f"{new_private_key()}\n".encode(), Use.OWN_SECRET, replace=False)
+    return read_key(path)
 
 
 @wireguard.command()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from gale.cli.setup import files, network, unit
-from gale.cli.setup.files import LB, lb_toml, node_toml
+from gale.cli.setup.files import LB, allow_founding, lb_toml, node_toml
 from gale.cli.subcommands import cluster_init
 from gale.codec.backup import pack_backup
 from gale.config import load_lb, load_node
@@ -18,7 +18,6 @@ from gale.core.state import ClusterState, Reference
 from gale.core.steps import at_once
 from gale.dataplane.services import require_unassigned
 from gale.errors import ConfigError, HostError
-from gale.lb.founding import allow_founding
 from gale.net.joining import Token
 from tests.support.ctl import Ctl
 

@@ -4,10 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from gale.cli.subcommands.wireguard import make_key
 from gale.config import load_lb, load_node
 from gale.config.wireguard import WireGuardLoadBalancer, invitation
 from gale.errors import ConfigError
-from gale.net.wireguard_keys import make_key, new_private_key, public_key, read_key
+from gale.net.wireguard_keys import new_private_key, public_key, read_key
 
 KEY, OTHER = (public_key(new_private_key()) for _ in range(2))
 ENTRY = f'{{ ip = "10.99.0.1", endpoint = "198.51.100.2:51820", key = "{KEY}" }}'
