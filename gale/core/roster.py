@@ -149,12 +149,12 @@ def removing(roster: Roster, address: str, working: Set[str]) -> Roster | None:
 
 
 def failure_tolerance_warning(roster: Roster) -> str:
-    """Return a warning if the cluster has two voters, which looks redundant but is not, or else an empty string."""
+    """Return a warning if the cluster has two voters, and so needs both for a quorum, or else an empty string."""
     if len(roster.voters) != 2:
         return ""
     return (
-        "a third load balancer is needed to survive a failure: if one of these two fails, the other keeps forwarding,"
-        " but has no quorum, so nothing can be changed; add one with gale-ctl cluster join"
+        "if one of these two load balancers fails, the other keeps serving, but has no quorum, so nothing can be"
+        " changed; to avoid that, add a third with gale-ctl cluster join"
     )
 
 
