@@ -79,6 +79,7 @@ nav:
       - Flows in detail: docs/reference/flows.md
       - Security in detail: docs/reference/security.md
       - Installation in detail: docs/reference/installation.md
+      - Upgrades in detail: docs/reference/upgrades.md
       - Kubernetes in detail: docs/reference/kubernetes.md
       - Glossary: docs/reference/glossary.md
       - gRPC API: docs/reference/api.md

@@ -1,6 +1,7 @@
 """Tests that the README's ten-line configuration serves clients on a new machine, and opens no other port."""
 
 import re
+import socket
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -41,6 +42,14 @@ def listening(lab: Lab, name: str) -> Sequence[str]:
     return [line.split()[4] for line in output.splitlines()]
 
 
+def unlike_the_readme(machine: Machine) -> str | None:
+    """Return the status if its words differ from those in the README, apart from the machine's name and address."""
+    (shown,) = re.findall(r"```text\n(.*?)```", README.read_text(), re.DOTALL)
+    expected = shown.replace("lb-0", socket.gethostname().partition(".")[0]).replace("10.0.0.2", machine.ip)
+    status = machine.ctl.run("status", code=None).stdout
+    return None if status.split() == expected.split() else f"the README's status, instead of {status}"
+
+
 def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, machines: list[Machine]) -> None:
     text = minimal_config(lab)
     assert len([line for line in text.splitlines() if line]) <= 10
@@ -48,6 +57,7 @@ def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, machines: l
     machine.boot(text)
     machine.await_routing()
     assert responding_nodes(lab, (machine.ip, 80), 40).keys() == {"node-0", "node-1"}
+    until(lambda: unlike_the_readme(machine), STARTS_WITHIN_S, pause_s=0.3)
     endpoints = listening(lab, machine.name)
     assert endpoints
     assert all(endpoint.startswith("127.0.0.1:") for endpoint in endpoints), endpoints
