@@ -36,6 +36,9 @@ RESET_AT_CLOSE = struct.pack("ii", 1, 0)  # for SO_LINGER
 class BareNodeService(services.NodeServiceServicer):
     """The BareNodeService tells every node that asks for a reply that it gets traffic."""
 
+    async def GetConfig(self, _: pb.GetConfigRequest, context: grpc.aio.ServicerContext) -> pb.GetConfigResponse:
+        return pb.GetConfigResponse()
+
     async def Checks(self, _: AsyncIterator[pb.Check], context: grpc.aio.ServicerContext) -> None:
         while (check := await context.read()) is not grpc.aio.EOF:
             if not check.quiet:

@@ -16,7 +16,7 @@ from typing import Any
 from pyroute2.iproute.linux import IPRoute
 
 from gale.errors import LabError
-from gale_lab import netns
+from gale_lab import netns, processes
 from gale_lab.clients.feed import Feed
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
@@ -77,6 +77,7 @@ class SimulatedNodes(Feed):
         super().__init__(
             lab.topology.switch_namespace, [*program, *arguments], lab.store.log("node-simulator"), self._receive
         )
+        processes.raise_priority(self._process.pid)  # Otherwise busy load balancers would make its checks late.
 
     def _receive(self, line: Any) -> None:
         if "silent" in line:

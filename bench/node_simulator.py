@@ -1,7 +1,7 @@
 """Simulates thousands of gale-node agents in one process.
 
-Each has its own address, and one stream of checks to each load balancer. The program prints statistics as a JSON line
-every second, and reads commands from its standard input.
+Each has its own address, and one stream of checks to each load balancer. It connects, gives up and retries as the real
+agent does. The program prints statistics as a JSON line every second, and reads commands from its standard input.
 """
 
 import argparse
@@ -17,16 +17,18 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterable
+from functools import cache
 from pathlib import Path
 from typing import cast
 
 import uvloop
 
-from gale.node.session import CHECKS_PER_ANSWER, with_answer_request
+from gale.core.backoff import backoff_s
+from gale.node.session import CHECKS_PER_ANSWER, CONNECT_S, GOODBYE_S, RETRY_MAX_S, with_answer_request
+from gale.rpc.client import QUEUED_MAX_S
 from gale.rpc.v1 import node_pb2 as pb
 
 TICK_S = 0.01
-RETRY_S = 1.0, 4.0
 LATENCIES_MAX = 20_000
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -35,6 +37,7 @@ ACK, END_HEADERS, END_STREAM = 0x1, 0x4, 0x1
 INITIAL_WINDOW_SIZE = 4
 WINDOW_MAX = (1 << 31) - 1
 FRAME_HEAD, MESSAGE_HEAD = 9, 5
+CONFIG_STREAM, CHECKS_STREAM = 1, 3
 
 
 def address_of(number: int) -> str:
@@ -55,25 +58,31 @@ def literal(name: str, value: str) -> bytes:
     return b"\0" + bytes([len(name)]) + name.encode() + bytes([len(value)]) + value.encode()
 
 
-def preamble(authority: str, scheme: str) -> bytes:
-    """Return what precedes the first check: the preface, maximal windows, and the call's headers on stream 1."""
+def call(authority: str, scheme: str, method: str, stream: int) -> bytes:
+    """Return the frame that starts a call."""
     headers = {
         ":method": "POST",
         ":scheme": scheme,
-        ":path": "/gale.v1.NodeService/Checks",
+        ":path": f"/gale.v1.NodeService/{method}",
         ":authority": authority,
         "content-type": "application/grpc",
         "te": "trailers",  # codespell:ignore te
     }
-    block = b"".join(literal(name, value) for name, value in headers.items())
+    return frame(HEADERS, END_HEADERS, stream, b"".join(literal(name, value) for name, value in headers.items()))
+
+
+@cache
+def preamble(authority: str, scheme: str) -> bytes:
+    """Return what a connection begins with: the preface, maximal windows, and a call of GetConfig."""
     settings = frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SIZE, WINDOW_MAX))
     window = frame(WINDOW, 0, 0, struct.pack(">I", WINDOW_MAX - 65_535))
-    return PREFACE + settings + window + frame(HEADERS, END_HEADERS, 1, block)
+    request = frame(DATA, END_STREAM, CONFIG_STREAM, bytes(MESSAGE_HEAD))
+    return PREFACE + settings + window + call(authority, scheme, "GetConfig", CONFIG_STREAM) + request
 
 
 def message(check: pb.Check) -> bytes:
     packed = check.SerializeToString()
-    return frame(DATA, 0, 1, b"\0" + len(packed).to_bytes(4, "big") + packed)
+    return frame(DATA, 0, CHECKS_STREAM, b"\0" + len(packed).to_bytes(4, "big") + packed)
 
 
 class CheckCounts:
@@ -89,18 +98,22 @@ class CheckStream(asyncio.Protocol):
     """A CheckStream is the connection of one simulated node to one load balancer.
 
     The gRPC library cannot bind the source address of a connection, and needs 0.2 ms per check. So this class writes
-    the few necessary HTTP/2 frames itself: settings, the headers of one request, and data. It ignores the server's flow
+    the few necessary HTTP/2 frames itself: settings, the headers of two calls, and data. It ignores the server's flow
     control windows, because a check has only 40 bytes and gRPC reopens them long before they are full.
     """
 
     def __init__(self, authority: str, scheme: str, counts: CheckCounts) -> None:
         self._preamble = preamble(authority, scheme)
+        self._checks_call = call(authority, scheme, "Checks", CHECKS_STREAM)
         self._counts = counts
         self._transport: asyncio.Transport | None = None
         self._unread = b""
         self._sent_s = 0.0
         self.reply = b""
         self.reason = ""
+        self.heard_s = 0.0
+        # These are set when the server has sent its first frame, and its settings for nodes. A close sets both.
+        self.connected, self.configured = asyncio.Event(), asyncio.Event()
         self.closed = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -110,6 +123,8 @@ class CheckStream(asyncio.Protocol):
     def connection_lost(self, reason: Exception | None) -> None:
         self._transport = None
         self.reason = self.reason or repr(reason)
+        self.connected.set()
+        self.configured.set()
         if not self.closed.done():
             self.closed.set_result(None)
 
@@ -131,12 +146,21 @@ class CheckStream(asyncio.Protocol):
             end = start + FRAME_HEAD + size
             if end > len(unread):
                 break
-            self._handle_frame(unread[start + 3], unread[start + 4], unread[start + FRAME_HEAD : end])
+            stream = unread[start + FRAME_HEAD - 1]
+            self._handle_frame(unread[start + 3], unread[start + 4], stream, unread[start + FRAME_HEAD : end])
             start = end
         self._unread = unread[start:]
 
-    def _handle_frame(self, kind: int, flags: int, payload: bytes) -> None:
-        if kind == DATA:
+    def _handle_frame(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
+        self.connected.set()
+        if stream == CONFIG_STREAM and self.configured.is_set():
+            return
+        if stream == CONFIG_STREAM and kind == DATA and self._transport:
+            self._transport.write(self._checks_call)
+            self.heard_s = time.monotonic()
+            self.configured.set()
+        elif kind == DATA:
+            self.heard_s = time.monotonic()
             self.reply = payload
             self._counts.replies += 1
             if len(self._counts.reply_s) < LATENCIES_MAX:
@@ -161,11 +185,20 @@ class Node:
         self._messages = [message(with_answer_request(check, turn)) for turn in range(CHECKS_PER_ANSWER)]
         self._turn = number  # This staggers the nodes' requests for replies.
 
-    def send_checks(self) -> None:
+    def add_stream(self, server: str, stream: CheckStream) -> None:
+        self.streams[server] = stream
+        if not self.silent:
+            stream.check(self._messages[0], time.monotonic())
+
+    def send_checks(self, overdue_s: float) -> None:
         if not self.silent:
             self.last_s = time.monotonic()
             for stream in self.streams.values():
-                stream.check(self._messages[self._turn % CHECKS_PER_ANSWER], self.last_s)
+                if self.last_s - stream.heard_s > overdue_s:
+                    stream.reason = "its answer is overdue"
+                    stream.close()
+                else:
+                    stream.check(self._messages[self._turn % CHECKS_PER_ANSWER], self.last_s)
             self._turn += 1
 
 
@@ -198,27 +231,33 @@ class NodeSimulator:
     async def _stay_connected(self, node: Node, server: str, after_s: float) -> None:
         """Connect a node to a server after a delay, and reconnect whenever the connection is lost."""
         await asyncio.sleep(after_s)
-        loop = asyncio.get_running_loop()
-        host, _, port = server.rpartition(":")
-        scheme = "https" if self._certificates else "http"
+        attempt = 0
         while True:
-            try:
-                _, stream = await loop.create_connection(
-                    lambda: CheckStream(server, scheme, self._counts),
-                    host,
-                    int(port),
-                    ssl=self._context(node),
-                    local_addr=(node.address, 0),
+            if stream := await self._connect(node, server):
+                node.add_stream(server, stream)
+                await stream.closed
+                del node.streams[server]
+                self._counts.lost += 1
+                self._counts.last_lost = f"{node.name} by {server}: {stream.reason}"
+                attempt = 0 if stream.reply else attempt
+            await asyncio.sleep(backoff_s(attempt, random.random(), most_s=min(RETRY_MAX_S, 1.5 * self.interval_s)))
+            attempt += 1
+
+    async def _connect(self, node: Node, server: str) -> CheckStream | None:
+        """Connect and call GetConfig. Return None if that fails or takes too long."""
+        host, _, port = server.rpartition(":")
+        stream = CheckStream(server, "https" if self._certificates else "http", self._counts)
+        try:
+            async with asyncio.timeout(CONNECT_S):
+                await asyncio.get_running_loop().create_connection(
+                    lambda: stream, host, int(port), ssl=self._context(node), local_addr=(node.address, 0)
                 )
-            except OSError:
-                await asyncio.sleep(random.uniform(*RETRY_S))
-                continue
-            node.streams[server] = stream
-            await stream.closed
-            del node.streams[server]
-            self._counts.lost += 1
-            self._counts.last_lost = f"{node.name} by {server}: {stream.reason}"
-            await asyncio.sleep(random.uniform(*RETRY_S))
+                await stream.connected.wait()
+            await asyncio.wait_for(stream.configured.wait(), QUEUED_MAX_S)
+        except OSError:
+            stream.close()
+            return None
+        return stream
 
     async def send_checks(self) -> None:
         """Send one check per node and interval, spread evenly. After a delay it catches up, but sends nothing twice."""
@@ -227,8 +266,9 @@ class NodeSimulator:
         while True:
             elapsed = (time.monotonic() - turn) / self.interval_s
             due = min(len(self.nodes), int(elapsed * len(self.nodes)))
+            overdue_s = max((CHECKS_PER_ANSWER + 2) * self.interval_s, GOODBYE_S)
             for node in self.nodes[done:due]:
-                node.send_checks()
+                node.send_checks(overdue_s)
             done = due
             if done == len(self.nodes):
                 turn += self.interval_s

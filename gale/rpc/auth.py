@@ -64,6 +64,9 @@ QUERIES = frozenset(
 called_by_node: ContextVar[bool] = ContextVar("called_by_node", default=False)
 """This is true while a call from a node is being served. Nodes must not learn the addresses of clients."""
 
+SELF_CALL = ("gale-self-call", "1")
+"""A call with this metadata only measures its wait (self_call.py), and is answered like one of an unknown method."""
+
 REFUSED_AFTER_S = 0.5
 HANDLER_FACTORIES = {
     (False, False): grpc.unary_unary_rpc_method_handler,
@@ -150,6 +153,8 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         self, continuation: Callable[[Any], Awaitable[Any]], details: grpc.HandlerCallDetails
     ) -> Any:
         """Return the wrapped handler of a method. It is cached, because ten thousand nodes may call the same one."""
+        if SELF_CALL in details.invocation_metadata:
+            return None
         if details.method not in self._handlers:
             handler = await continuation(details)
             if handler is None:

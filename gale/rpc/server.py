@@ -14,6 +14,7 @@ from gale.log import Refusals
 from gale.net.rate_limit import Limits
 from gale.net.tls import Credentials
 from gale.rpc.auth import AuthInterceptor, WithoutCertificate
+from gale.rpc.client import QUEUED_MAX_S
 from gale.rpc.handshake_failures import HandshakeFailures
 from gale.rpc.local_users import GROUP
 from gale.rpc.relay import LOOPBACK, Relay
@@ -27,6 +28,7 @@ OPTIONS = (
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 2_000),
     ("grpc.server_handshake_timeout_ms", 2_000),
+    ("grpc.server_max_unrequested_time_in_server", QUEUED_MAX_S),
     ("grpc.max_connection_idle_ms", 30_000),
     ("grpc.max_concurrent_streams", 32),  # This limit is for each connection.
     ("grpc.enable_channelz", 0),  # saves memory for each connection

@@ -42,10 +42,11 @@ async def check_in(server: str, first: int, count: int) -> CheckCounts:
         _, node.streams[server] = await loop.create_connection(
             lambda: CheckStream(server, "http", counts), host, int(port), local_addr=(own, 0)
         )
+        await asyncio.wait_for(node.streams[server].configured.wait(), WAIT_S)
     for answers in range(1, ANSWERS + 1):
         for node in nodes:
             for _ in range(CHECKS_PER_ANSWER if answers > 1 else 1):
-                node.send_checks()
+                node.send_checks(overdue_s=WAIT_S)
         async with asyncio.timeout(WAIT_S):
             while counts.replies < answers * count:  # noqa: ASYNC110  what is waited for comes by the network
                 await asyncio.sleep(0.02)

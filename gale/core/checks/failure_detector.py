@@ -7,7 +7,7 @@ a quiet cluster there is nothing to report.
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from gale.core import commands as c
@@ -18,6 +18,11 @@ SAID_GOODBYE = "said goodbye"
 NODES_PER_MS, BATCH_MAX_MS = 4, 2_000
 """A report that lets a node join costs time in proportion to the size of the cluster. After such a report, further
 joining nodes are therefore batched for one millisecond per NODES_PER_MS nodes, but for at most BATCH_MAX_MS."""
+SELF_CALL_MAX_MS = 1_000
+"""There is a backlog if this load balancer's call to itself waits this long, or for a third of `checks_timeout`. An
+agent gives up connecting after two seconds, however long the timeout is."""
+RECOVERY_MAX_MS = 10_000
+"""Agents may have to reconnect after a backlog. So it counts for as long again as it has lasted, up to this time."""
 
 
 @dataclass(slots=True)
@@ -38,6 +43,10 @@ class FailureDetector:
 
     All times are monotonic, and the caller passes them in. A pause of more than `stall_ms` between two ticks means that
     this process was suspended, unless the caller has planned it.
+
+    An overloaded process keeps ticking while heartbeats wait in its queues. So when an agent is overdue, the caller
+    sends a call through the same queues. If that is slow too, the agent's timeout starts again. A dead agent is then
+    noticed only after the backlog has gone, but goodbyes and failed checks still count.
     """
 
     def __init__(self, me: str, stall_ms: int = 500) -> None:
@@ -56,6 +65,9 @@ class FailureDetector:
         self._ticked_ms: int | None = None
         self.unhealthy: set[str] = set()  # nodes that said goodbye, or that they do not serve
         self.probes_are_late = False  # This load balancer cannot keep up with its own checks.
+        self.needs_self_call = False
+        self.self_call_since_ms: int | None = None  # The caller sets it while its call to itself is unanswered.
+        self._backlog_ms: tuple[int, int] | None = None  # when the present backlog began, and was last noticed
 
     # Observations.
 
@@ -141,6 +153,8 @@ class FailureDetector:
         self._update_timeout(state, now_ms)
         if self._ticked_ms is not None and (late_ms := now_ms - self._ticked_ms - rest_ms) > self._stall_ms:
             self._extend_deadlines(late_ms)
+            self._ticked_ms += late_ms
+        self._allow_for_backlog(state, now_ms)
         self._ticked_ms = now_ms
         if self.probes_are_late:
             # A node that was not probed is not at fault. It can fail only after one of its checks has failed.
@@ -157,6 +171,32 @@ class FailureDetector:
         for name, count in counts.items():
             if count > 0 and name not in self._seen:
                 self._seen[name] = _Seen(now_ms)
+
+    def _allow_for_backlog(self, state: ClusterState, now_ms: int) -> None:
+        """Restart the timeout of overdue agents if their heartbeats may be waiting in this process."""
+        since_ms = self.self_call_since_ms
+        if since_ms is not None and now_ms - since_ms > min(self._timeout_ms // 3, SELF_CALL_MAX_MS):
+            self._backlog_ms = self._backlog_ms[0] if self._backlog_ms else since_ms, now_ms
+        if self._backlog_ms:
+            began_ms, noticed_ms = self._backlog_ms
+            if now_ms - noticed_ms <= min(noticed_ms - began_ms, RECOVERY_MAX_MS):
+                for name in list(self._overdue_agents(state, now_ms)):
+                    self._seen[name].seen_ms = now_ms
+                    self._seen.move_to_end(name)
+            elif self.timeout_has_passed(noticed_ms, now_ms):
+                self._backlog_ms = None
+        self.needs_self_call = self._backlog_ms is not None or any(self._overdue_agents(state, now_ms))
+
+    def _overdue_agents(self, state: ClusterState, now_ms: int) -> Iterator[str]:
+        """Yield the agents that were not heard for half the timeout, and had not failed by the previous tick."""
+        for name, seen in self._seen.items():
+            if 2 * (now_ms - seen.seen_ms) < self._timeout_ms:
+                break
+            node = state.nodes.get(name)
+            has_agent = not (seen.probed or (node and node.info.agentless))
+            fails_second_check = seen.serving and seen.reason
+            if has_agent and not fails_second_check and not self.is_silent(name, self._ticked_ms or now_ms):
+                yield name
 
     def _extend_deadlines(self, pause_ms: int) -> None:
         """Extend all deadlines by the time for which this process was suspended and could receive nothing."""
@@ -344,6 +384,11 @@ class FailureDetector:
     def has_missed_nodes(self) -> bool:
         """Return whether the log has a vote of this load balancer against some node."""
         return bool(self._missed)
+
+    @property
+    def is_overloaded(self) -> bool:
+        """Return whether a backlog of heartbeats has lasted for a whole timeout."""
+        return self._backlog_ms is not None and self.timeout_has_passed(*self._backlog_ms)
 
     def seen_addresses(self) -> frozenset[str]:
         """Return the addresses of the nodes that this load balancer has seen itself."""

@@ -156,6 +156,7 @@ class HealthTracker:
             or self._events
             or self.refusals.has_events
             or self.detector.probes_are_late
+            or self.detector.needs_self_call
             or self.detector.has_news(state, self._leads)
         )
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 from hypothesis import given
 
 from gale.codec.commands import encode
-from gale.core.checks.failure_detector import FailureDetector
+from gale.core.checks.failure_detector import RECOVERY_MAX_MS, FailureDetector
 from gale.core.commands import (
     Announce,
     Goodbye,
@@ -219,3 +219,54 @@ def test_a_follower_introduces_a_node_only_while_the_log_lists_it() -> None:
         detector = FailureDetector(ME)
         detector.record(info, True, 0, probed=True)
         assert detector.due(state, 0, leads=False) == expected
+
+
+def test_a_self_call_is_needed_only_while_an_agent_is_overdue_and_a_quick_one_delays_nothing() -> None:
+    world = World().routing()
+    while world.now_ms < TIMEOUT_MS:
+        assert world.detector.needs_self_call == (world.now_ms >= TIMEOUT_MS / 2)
+        world.detector.self_call_since_ms = world.now_ms
+        world.elapse(500)
+    assert world.report() == (Missed("web"),)
+    world.elapse(50)
+    assert not world.detector.needs_self_call
+
+
+def test_silence_counts_only_after_a_backlog_and_the_time_to_reconnect() -> None:
+    world = World().routing()
+    world.detector.self_call_since_ms = 0
+    world.elapse(60_000)
+    assert (world.report(), world.detector.is_overloaded) == ((), True)
+    world.detector.self_call_since_ms = None
+    world.elapse(RECOVERY_MAX_MS)
+    assert world.report() == ()
+    world.elapse(TIMEOUT_MS)
+    assert (world.report(), world.detector.is_overloaded) == ((Missed("web"),), False)
+
+
+def test_a_backlog_after_a_restart_protects_agents_that_were_not_heard_yet() -> None:
+    world = World().routing()
+    world.detector = FailureDetector(ME)
+    world.detector.self_call_since_ms = 0
+    world.elapse(5 * TIMEOUT_MS)
+    assert world.report() == ()
+
+
+def test_a_backlog_does_not_revive_a_node_that_was_silent_before() -> None:
+    world = World().routing()
+    world.elapse(TIMEOUT_MS)
+    world.detector.self_call_since_ms = world.now_ms
+    world.elapse(TIMEOUT_MS)
+    assert world.report() == (Missed("web"),)
+
+
+def test_a_backlog_hides_no_other_evidence() -> None:
+    unhealthy, leaving, checked, probed = worlds = [World().routing() for _ in range(4)]
+    unhealthy.check(serving=False)
+    leaving.detector.goodbye("web")
+    checked.detector.check_failed("web", "connection refused", 0, final=False)
+    probed.detector.record(WEB, True, 0, probed=True)
+    for world in worlds:
+        world.detector.self_call_since_ms = 0
+        world.elapse(TIMEOUT_MS)
+    assert [type(world.report()[0]) for world in worlds] == [NotServing, Goodbye, Missed, Missed]

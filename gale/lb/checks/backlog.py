@@ -1,0 +1,40 @@
+"""Finds out whether an overdue heartbeat may be waiting in this load balancer's own queues."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+
+from gale.core.conditions import Condition
+from gale.core.state import ClusterState
+from gale.lb.controller import Controller
+from gale.lb.feature import Feature
+
+PAUSE_MS = 100
+OVERLOADED = Condition(
+    "heartbeat backlog",
+    "gale-lb cannot keep up with the nodes' heartbeats, so it takes no node out for being silent",
+)
+
+
+class HeartbeatBacklog(Feature):
+    """HeartbeatBacklog times `self_calls` for the failure detector. It makes no call while all agents are on time."""
+
+    name = "heartbeat backlog"
+
+    def __init__(self, controller: Controller, self_calls: Sequence[Callable[[], Awaitable[None]]]) -> None:
+        super().__init__(controller.clock)
+        self._detector = controller.health.detector
+        self._self_calls = self_calls
+        self.add_job(lambda: self._call() if self._detector.needs_self_call else None, PAUSE_MS, early=True)
+
+    def step(self, state: ClusterState) -> None:
+        if self._detector.is_overloaded:
+            self._conditions.report(OVERLOADED)
+        else:
+            self._conditions.clear(OVERLOADED)
+
+    async def _call(self) -> None:
+        self._detector.self_call_since_ms = self._clock.monotonic_ms()
+        try:
+            await asyncio.gather(*(call() for call in self._self_calls))
+        finally:
+            self._detector.self_call_since_ms = None
