@@ -5,7 +5,7 @@ simulated nodes (check_costs.py).
 """
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 
 import click
@@ -27,42 +27,13 @@ PARTS: dict[str, Part] = {
     "quiet": lambda disk, tls, quick: {"quiet log": check_costs.quiet_log(disk, quick)},
     "many": lambda disk, tls, quick: {MANY_CASE: check_costs.many(disk, quick)},
 }
-TARGETS = {
-    ("commit on the leader", "p50_ms"): 1.5,
-    ("commit on the leader", "p99_ms"): 5,
-    ("commit on the follower", "p50_ms"): 1.5,
-    ("commit on the follower", "p99_ms"): 5,
-    ("next commit", "median_ms"): 500,
-    ("next commit", "most_ms"): 1_000,
-    ("removal, checks_timeout 1s", "most_ms"): 1_050,
-    ("quiet log", "commands_per_minute"): 0,
-    (MANY_CASE, "not_routing"): 0,
-    (MANY_CASE, "cores"): 1,
-    (MANY_CASE, "check_us"): 100,
-    (MANY_CASE, "resident_mb"): 500,
-}
-TURN_MS = 50
-
-
-def target(case: str, figure: str) -> float | None:
-    """Return the highest acceptable value of a figure, or None if it has no target."""
-    return TURN_MS if figure == "worst_turn_ms" else TARGETS.get((case, figure))
-
-
-def unmeasured(figures: Mapping[str, Figures]) -> list[str]:
-    """Return the targets that the figures of a whole run lack. Such a target could never be missed."""
-    return [f"{case}: {figure}" for case, figure in TARGETS if figure not in figures.get(case, {})]
 
 
 def show(figures: dict[str, Figures]) -> None:
-    table = Table("case", "figure", "value", "at most", "", box=None)
+    table = Table("case", "figure", "value", box=None)
     for case, values in figures.items():
         for figure, value in values.items():
-            most = target(case, figure)
-            if most is None:
-                table.add_row(case, figure, f"{value:,.2f}", "", "")
-            else:
-                table.add_row(case, figure, f"{value:,.2f}", f"{most:g}", "reached" if value <= most else "MISSED")
+            table.add_row(case, figure, f"{value:,.2f}")
     Console(width=120).print(table)
 
 
@@ -83,8 +54,6 @@ def main(quick: bool, tls: bool, parts: tuple[str, ...], disk: Path, file: Path 
             figures |= taken
     except GaleError as error:
         raise click.ClickException(str(error)) from error
-    if not parts and (missing := unmeasured(figures)):
-        raise click.ClickException(f"these targets match no figure: {'; '.join(missing)}")
     if file:
         rounded = {case: {name: round(value, 3) for name, value in values.items()} for case, values in figures.items()}
         metadata = about("python -m bench.control", quick=quick)

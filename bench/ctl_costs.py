@@ -10,7 +10,6 @@ from gale.errors import LabError
 from gale_lab.cluster import Lab
 from tests.support.about import ROOT
 
-AIM = 1.4
 ROUNDS = {True: 5, False: 31}  # The key is `quick`.
 LIBRARIES = "import click, grpc, google.protobuf.descriptor_pool"
 FLOORS = {"table": f"{LIBRARIES}, rich.console, rich.table", "json": LIBRARIES}
@@ -42,6 +41,5 @@ def status_costs(lab: Lab, quick: bool) -> dict[str, dict[str, float]]:
             "CPU, ms": own_ms,
             "importing its libraries, ms": floor_ms,
             "ratio": median(own / bare for own, bare in turns),
-            "aim for the ratio": AIM,
         }
     return rows

@@ -109,8 +109,8 @@ def compare_loads(case: str, loads: Sequence[tuple[float, float]]) -> Ratio:
 
 
 def revision_of_figures() -> str:
-    """Return the commit that last changed the stored figures of the packet path."""
-    return _git("log", "-1", "--format=%H", "--", FIGURES).decode().strip()
+    """Return the commit that last stored a new measurement of the packet path."""
+    return _git("log", "-1", "--format=%H", '-G"commit":', "--", FIGURES).decode().strip()
 
 
 @contextmanager

@@ -36,8 +36,9 @@ def headline(results: Mapping[str, Any]) -> str:
         rows.append([label, *(f"{short(float(costs[cpu.CASES[case]][product]))} {unit}" for product in CLUSTERS)])
     rows.append([IDLE, *(_idle_cost(idle_costs[idle.CLUSTER_ROWS[product]]) for product in CLUSTERS)])
     abouts = [results[part]["about"] for part in PARTS]
-    versions = " and ".join(sorted({about["version"] for about in abouts}))
-    text = grid([f"version {versions}, on one virtual machine", "gale", "HAProxy with keepalived"], rows)
+    version, cost_versions = abouts[0]["version"], " and ".join(sorted({about["version"] for about in abouts[1:]}))
+    corner = f"version {version}" if cost_versions == version else f"failovers of {version}, costs of {cost_versions}"
+    text = grid([f"{corner}, on a virtual machine", "gale", "HAProxy with keepalived"], rows)
     return f"{text}\n{TRIAL}\n" if any(about.get("trial") for about in abouts) else text
 
 

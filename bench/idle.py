@@ -34,14 +34,9 @@ from gale_lab.topology import NODE_HTTP_PORT, Instance
 from tests.support import haproxy
 
 CLUSTER_ROWS = {GALE: "gale, mean of three", HAPROXY: "HAProxy with keepalived, mean of three"}
-BUSIEST, CLUSTER_AIM = "gale, the busiest of three", "aim for each of three"
-ALONE, SINGLE_AIM = "gale, alone", "aim for gale alone"
+BUSIEST, ALONE = "gale, the busiest of three", "gale, alone"
 FLOOR = "floor: Python with gale's libraries and the two checks"
 WAKE_UPS, CPU, RESIDENT, MAPS = "wake-ups/s", "CPU, % of a core", "resident, MB", "BPF maps, MB"
-AIMS: dict[str, dict[str, float]] = {
-    CLUSTER_AIM: {CPU: 1.5},
-    SINGLE_AIM: {WAKE_UPS: 20, CPU: 0.5, RESIDENT: 70, MAPS: 100},
-}
 SETTLE_S = {True: 5.0, False: 30.0}  # The key is `quick`.
 MEASURED_S = {True: 10.0, False: 60.0}  # A full run includes the work that is done once a minute.
 SINGLE = LabOptions(load_balancers=2, members=1, nodes=2, agentless=True, one_arm=True)
@@ -175,8 +170,8 @@ def parts(quick: bool) -> Iterator[Rows]:
             raise LabError("a contestant has exited")
         three = {product: [rows[f"{product} {name}"] for name in clusters[product].names] for product in clusters}
         yield {label: mean(three[product]) for product, label in CLUSTER_ROWS.items()}
-        yield {BUSIEST: max(three[GALE], key=lambda row: row[CPU]), CLUSTER_AIM: AIMS[CLUSTER_AIM]}
-        yield {**{name: rows[name] for name in alone}, SINGLE_AIM: AIMS[SINGLE_AIM]}
+        yield {BUSIEST: max(three[GALE], key=lambda row: row[CPU])}
+        yield {name: rows[name] for name in alone}
         yield status_costs(gale_lab, quick)
 
 

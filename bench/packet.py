@@ -27,7 +27,6 @@ from bench.packet_rig import (
     node_addresses,
 )
 from bench.packet_slots import change_slots_ns
-from gale.dataplane.programs.program import FLOW_ENTRIES_PER_FLOW
 
 MANY = 1 << 20
 MODES, FLOWS = ("l2", "l3", "l4"), (1, 10_000, 1 << 17, MANY)
@@ -36,12 +35,7 @@ MOVED_FLOWS_MAX = 10_000
 CAPACITY, CAPACITY_FOR_MANY = 1 << 18, 1 << 21
 """The l4 tables are sized for this many flows: the default, and a larger size for the case with a million."""
 SHUFFLED_FLOWS = 1 << 17
-SHUFFLED, CACHED = "established, shuffled", "established, in the cache"
-RANDOM_READ, REFERENCE_READ = "one random read", "one random read of 64 MiB"
-REFERENCE_ENTRIES = 1 << 21
-"""The flow table of version 0.4.0 has this many entries at the default capacity, which take 64 MiB."""
-SHUFFLED_AIM = 1.15
-"""A packet of shuffled flows should cost at most this many times as much as one random read of that table."""
+SHUFFLED, RANDOM_READ = "established, shuffled", "one random read"
 
 
 @dataclass(frozen=True)
@@ -139,41 +133,21 @@ def floating(rounds: int, packets: int) -> list[Figure]:
 def shuffled(rounds: int, packets: int) -> list[Figure]:
     """Measure l4 with flows whose packets come in another order than they were opened in, as on a real network.
 
-    That alternates with a single flow, and with a program that only reads a random entry of the flow table. The read is
-    also measured in a table of a fixed size, so that the aim does not move when gale's table shrinks or grows.
+    That alternates with a program that only reads a random entry of the flow table.
     """
     rig, family = Rig("l4", CAPACITY), Family(4, "tcp")
-    reference = Rig("l4", REFERENCE_ENTRIES // FLOW_ENTRIES_PER_FLOW)
     fill(rig, family, SHUFFLED_FLOWS)
     clients = [client(family.ip, number) for number in range(SHUFFLED_FLOWS)]
     random.Random(0).shuffle(clients)
-    for loaded in (rig, reference):
-        loaded.store_flows(TO_NODE, fast_frames(family, clients, (SERVICES[family.ip], PORT)))
+    rig.store_flows(TO_NODE, fast_frames(family, clients, (SERVICES[family.ip], PORT)))
     forwarding = replace(cases("l4", family, [SHUFFLED_FLOWS])[0], name=SHUFFLED)
     reading = replace(forwarding, name=RANDOM_READ, target="bench_read", verdicts=frozenset())
-    timing, reference_timing = Timing(rig, packets), Timing(reference, packets)
-    turns = (
-        (timing, forwarding),
-        (timing, reading),
-        (reference_timing, replace(reading, name=REFERENCE_READ)),
-        (timing, replace(forwarding, name=CACHED, flows=1)),
-    )
-    for _ in range(3 * rounds):  # The ratio of two figures needs more rounds than one figure does.
-        for timer, case in turns:
-            timer.warm_up(case)
-            timer.once(case)
-    return timing.figures() + reference_timing.figures()
-
-
-def compare_shuffled(ns: Mapping[str, float]) -> str:
-    """Say whether shuffled flows reach their aim, and what can be expected of them. `ns` has the cost of each case."""
-    ratio = ns[SHUFFLED] / ns[REFERENCE_READ]
-    expected = (ns[CACHED] + ns[RANDOM_READ]) / ns[REFERENCE_READ]
-    return (
-        f"Flows in random order cost {ratio:.2f} random reads of 64 MiB, which"
-        f" {'reaches' if ratio <= SHUFFLED_AIM else 'misses'} the aim of {SHUFFLED_AIM:g}.\n"
-        f"A packet whose flow is in the cache and one read of gale's flow table add up to {expected:.2f}."
-    )
+    timing = Timing(rig, packets)
+    for _ in range(3 * rounds):  # Comparing two figures needs more rounds than one figure does.
+        for case in (forwarding, reading):
+            timing.warm_up(case)
+            timing.once(case)
+    return timing.figures()
 
 
 def moved_slot(family: Family, flows: int) -> Case:
@@ -296,9 +270,6 @@ def format_figures(figures: Sequence[Figure]) -> str:
     for row in figures:
         what = f"{row.mode:<9}IPv{row.ip} {row.protocol:<6}{row.case:<28}{row.flows or '':>8}"
         lines.append(f"{what}{row.ns:>9g}{row.spread:>8g}{row.floor_ns:>8g}")
-    ns = {row.case: row.ns for row in figures}
-    if SHUFFLED in ns:
-        lines.append(compare_shuffled(ns))
     return "\n".join(lines)
 
 

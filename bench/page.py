@@ -10,7 +10,7 @@ from typing import Any
 
 from bench import tables
 from bench.headline import headline
-from bench.sizing import sizing, sizing_aims
+from bench.sizing import sizing
 from tests.support.about import RESULTS, ROOT
 
 DOCUMENTS = ROOT / "docs/PERFORMANCE.md", RESULTS / "README.md", ROOT / "README.md"
@@ -24,9 +24,9 @@ SUMMARIES: dict[str, Callable[[Results], str]] = {
     "machine": lambda results: tables.machines({part: result["about"] for part, result in results.items()}),
     "headline": headline,
     "sizing": sizing,
-    "sizing_aims": sizing_aims,
 }
 TABLES: dict[str, Callable[[Any], str]] = {
+    "cpu": tables.cpu,
     "packet": tables.packets,
     "control": tables.control,
     "idle": tables.idle,

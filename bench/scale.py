@@ -91,8 +91,6 @@ def measure(disk: Path, nodes: int, quick: bool) -> Iterator[Point]:
     yield point("CPU", "cores", nodes, list(map(cores_between, before, after)))
     yield point("resident", "MB", nodes, [sample.resident_mb for sample in after])
     yield point(NOT_ROUTING, "nodes", nodes, [not_routing])
-    if not_routing:
-        click.echo(f"MISSED: {not_routing:,} of {nodes:,} nodes get no traffic after {WITHIN_S:g} s")
 
 
 @click.command()

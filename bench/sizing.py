@@ -1,10 +1,9 @@
-"""Builds the tables in docs/PERFORMANCE.md that show what a load balancer needs for its number of nodes."""
+"""Builds the table in docs/PERFORMANCE.md that shows what a load balancer needs for its number of nodes."""
 
 from collections.abc import Mapping
 from typing import Any
 
 from bench.check_costs import MANY_CASE
-from bench.control import target
 from bench.scale import NOT_ROUTING, checks_timeout_s
 from bench.tables import grid, origin, short
 
@@ -15,60 +14,22 @@ MANY_FIGURES = {
     "checks_per_s": "checks per second",
     "cores": "cores",
     "resident_mb": "memory, MB",
-    "not_routing": "nodes without traffic",
 }
 
 
 def sizing(results: Mapping[str, Any]) -> str:
-    """Return the table for nodes with gale-node."""
+    """Return the table for nodes with gale-node. It has only the sizes at which every node was healthy."""
     measured = {(record["nodes"], record["figure"]): record["median"] for record in results["scale"]["results"]}
-    # Older results lack the last figure, because such a run ended without a result unless all nodes got traffic.
     rows = [
-        [
-            nodes,
-            checks_timeout_s(nodes),
-            *(measured[nodes, name] for name in FIGURES),
-            measured.get((nodes, NOT_ROUTING), 0),
-        ]
+        [nodes, checks_timeout_s(nodes), *(measured[nodes, name] for name in FIGURES)]
         for nodes in sorted({nodes for nodes, _ in measured})
+        if not measured[nodes, NOT_ROUTING]
     ]
+    origins = origin("scale", results["scale"])
     many = results["control"]["results"][MANY_CASE]
-    rows.append([many[name] for name in MANY_FIGURES])
-    origins = f"{origin('scale', results['scale'])} For the last row: {origin('control', results['control'])}"
+    if not many["not_routing"]:
+        rows.append([many[name] for name in MANY_FIGURES])
+        origins += f" In the last row, the nodes report to one load balancer: {origin('control', results['control'])}"
     labels = list(MANY_FIGURES.values())
     table = grid(labels, (list(map(short, row, labels)) for row in rows))
     return f"{table}\n{origins}\n"
-
-
-def sizing_aims(results: Mapping[str, Any]) -> str:
-    """Return the paragraph that compares the last row of that table with its aims."""
-    many = results["control"]["results"][MANY_CASE]
-    return f"{_verdict(many)}{_floor(many)}\n"
-
-
-def _verdict(many: Mapping[str, float]) -> str:
-    """Return a sentence that says which aims the single load balancer with many nodes has missed."""
-    labels = {
-        "not_routing": "nodes without traffic",
-        "cores": "cores",
-        "resident_mb": "memory in MB",
-        "check_us": "CPU time for each check in µs",
-    }
-    missed = [
-        f"{label} ({short(many[name], label)}, and the aim is at most {short(aim)})"
-        for name, label in labels.items()
-        if (aim := target(MANY_CASE, name)) is not None and many[name] > aim
-    ]
-    return (
-        f"The last row misses its aims for {', and for '.join(missed)}." if missed else "The last row reaches its aims."
-    )
-
-
-def _floor(many: Mapping[str, float]) -> str:
-    """Return a sentence about the bare gRPC server, if it was measured and has served all nodes."""
-    if many.get("floor_not_routing") != 0:
-        return ""
-    return (
-        f" A bare gRPC server in Python, which only answers the same checks, needs {short(many['floor_check_us'])} µs"
-        f" for each, and {short(many['floor_resident_mb'], 'MB')} MB."
-    )

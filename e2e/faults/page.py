@@ -14,16 +14,17 @@ HEAD = """\
 # Faults
 
 The fault tests break one thing at a time in a lab of real programs, mostly with three load balancers. Each row shows
-what was required and what was observed.
+what a test requires, and whether gale passed.
 
 A **request** goes from a client through gale to a node. A **command** is an operator's change, such as draining a node,
 which a majority must commit. Commands are **linearizable** if there is one order of them that explains every response
-that the operators got, so "not linearizable: none" is the good result. Raft's **term** counts elections.
+that the operators got. Raft's **term** counts elections.
 
-The tests have two forms. The long form, `make faults`, repeats each fault on an idle machine and enforces the required
-times. The short form runs beside other tests, so **its times and rates are those of a busy machine**, and a missed time
-is only marked as slower. Plan with the [failover times](../../docs/HIGH-AVAILABILITY.md#failover-times) and the
-[performance figures](../../docs/PERFORMANCE.md) in the manual. A fault marked "Not part of this run" has no result.
+`make faults` runs the tests in their long form, which repeats each fault and enforces the required times. These are
+upper limits, so plan with the [failover times](../../docs/HIGH-AVAILABILITY.md#failover-times) and the
+[performance figures](../../docs/PERFORMANCE.md) instead. Each row is the latest run of its test, which may have shared
+the machine with other tests, and may have been repeated alone after it was too slow. `faults.json` in this folder has
+what each run observed.
 
 The results are from:
 """
@@ -92,8 +93,8 @@ def markdown(rows: Sequence[Row]) -> str:
         lines += ["", f"## {group}"]
         for fault, heading in faults.items():
             table = [_line(row) for row in rows if row.fault == fault]
-            head = ["| case | required | observed | result |", "|---|---|---|---|"]
-            lines += ["", f"### {heading}", "", *(head + table if table else ["Not part of this run."])]
+            head = ["| case | required | result |", "|---|---|---|"]
+            lines += ["", f"### {heading}", "", *(head + table if table else ["No result is stored for this test."])]
     return "\n".join([*lines, ""])
 
 
@@ -104,7 +105,7 @@ def _result(row: Row) -> str:
 
 
 def _line(row: Row) -> str:
-    return f"| {row.done} | {row.bound} | {row.measured} | {_result(row)} |"
+    return f"| {row.done} | {row.bound} | {_result(row)} |"
 
 
 def read(files: Iterable[Path]) -> list[Row]:

@@ -57,7 +57,7 @@ class Results:
     def check(self, fault: str, done: str, bound: str, measured: str, held: bool) -> None:
         """Record a measurement whatever its outcome, and fail the test if the requirement was not met."""
         form = "long" if self.timed else "short"
-        origin = "{form} form, commit {commit}, {date}, Linux {kernel}, {machine}".format(form=form, **about("pytest"))
+        origin = "{form} form, version {version}, Linux {kernel}, {machine}".format(form=form, **about("pytest"))
         rows = self._by_test.setdefault(_test(), [])
         rows.append(Row(fault, done, bound, measured, bool(held), self._late_test == _test(), origin))
         self._late_test = None

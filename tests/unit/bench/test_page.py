@@ -5,8 +5,11 @@ from pathlib import Path
 
 import pytest
 
+import gale
 from bench import failover, page
 from bench.__main__ import PARTS
+from bench.check_costs import MANY_CASE
+from bench.scale import NOT_ROUTING
 from bench.tables import TRIAL, by_row, machines, short
 from e2e.faults.page import markdown, read
 from e2e.faults.results import Results
@@ -51,6 +54,32 @@ def test_a_trial_is_called_one(name: str) -> None:
     assert TRIAL not in page.section(name, results)
     results["cpu"]["about"]["trial"] = True
     assert TRIAL in page.section(name, results)
+
+
+@pytest.mark.parametrize(("left_out", "rows"), [(0, 5), (1, 2)])
+def test_the_sizing_table_has_only_sizes_that_work(left_out: int, rows: int) -> None:
+    results = page.load()
+    results["control"]["results"][MANY_CASE]["not_routing"] = left_out
+    for figure in results["scale"]["results"]:
+        if figure["figure"] == NOT_ROUTING:
+            figure["median"] = left_out if figure["nodes"] > 1_000 else 0
+    text = page.section("sizing", results)
+    assert len(re.findall(r"^\| \d", text, re.MULTILINE)) == rows
+    assert ("bench control" in text) == (not left_out)
+
+
+def test_the_readme_says_which_version_each_figure_is_from() -> None:
+    results = page.load()
+    for result in results.values():
+        result["about"]["version"] = "1.0"
+    assert "| version 1.0, " in page.section("headline", results)
+    results["failover"]["about"]["version"] = "1.1"
+    assert "| failovers of 1.1, costs of 1.0, " in page.section("headline", results)
+
+
+def test_results_have_no_aims_and_no_lists_of_commits() -> None:
+    for file in {*page.DOCUMENTS, page.FAILOVER, *page.RESULTS.iterdir()}:
+        assert re.findall(r"\baims?\b|MISSED|commit [0-9a-f]{7}", file.read_text()) == [], file
 
 
 def test_rows_may_lack_cells_and_have_text() -> None:
@@ -129,8 +158,9 @@ def test_the_page_of_faults_shows_the_latest_run_with_what_was_slow_or_failed(tm
     with pytest.raises(AssertionError):
         results.check("an unlisted fault", "wrong", "b", "m", False)
     text = markdown(read(tmp_path.iterdir()))
-    shown = dict(re.findall(r"\| (.+) \| b \| m \| (.+) \|", text))
+    shown = dict(re.findall(r"\| (.+) \| b \| (.+) \|", text))
     assert shown == {"slow": "passed, but **slower**", "fast": "passed", "wrong": "**failed**"}
-    assert "- short form, commit " in text
+    assert {row.measured for row in read(tmp_path.iterdir())} == {"m"}
+    assert f"- short form, version {gale.__version__}, " in text
     assert "1 passed, but **slower**" in text
     assert "1 **failed**" in text
