@@ -1,8 +1,8 @@
 """Adds the compiled BPF programs to the package, so that gale needs no compiler where it is installed.
 
-It also adds the systemd units, for `gale-ctl cluster init`. Everything else about the package is in pyproject.toml. An
-editable installation compiles nothing, because its sources are going to change. If the programs cannot be compiled,
-the build fails, because pip would hide a warning.
+It also adds the systemd units, for `gale-ctl cluster init`, and the manual, which messages cite. Everything else about
+the package is in pyproject.toml. An editable installation compiles nothing, because its sources are going to change. If
+the programs cannot be compiled, the build fails, because pip would hide a warning.
 """
 
 import os
@@ -34,6 +34,10 @@ class BuildWithPrograms(build_py):
         if self.editable_mode:
             return
         shutil.copytree("systemd", Path(self.build_lib, "gale", "units"), dirs_exist_ok=True)
+        for page in (*Path().glob("docs/*.md"), *Path().glob("docs/reference/*.md")):
+            copy = Path(self.build_lib, "gale", page)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(page, copy)
         folder = Path(self.build_lib, "gale", shipped.DIRECTORY.name)
         if os.environ.get("GALE_WITHOUT_PROGRAMS") == "1":
             shutil.rmtree(folder, ignore_errors=True)

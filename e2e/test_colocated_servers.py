@@ -281,7 +281,7 @@ def test_one_load_balancer_with_gale_node_and_two_public_interfaces(lab: Lab, tm
         run(lab, "lb-0", f"ip link del {pair.near}")
         run(lab, "lb-0", f"ip link property add dev lo altname {pair.far}")
         processes.send(gale_lb, signal.SIGCONT)
-        until(partial(missing_text, lab, "readyz", "no hairpin, so l4 serves only clients on public"), WAIT_S)
+        until(partial(missing_text, lab, "readyz", "is missing, so l4 serves only clients on public"), WAIT_S)
         until(partial(missing_text, lab, "metrics", 'gale_trouble{part="machine"} 1'), WAIT_S)
         run(lab, "lb-0", f"ip link property del dev lo altname {pair.far}")
         until(partial(missing_text, lab, "metrics", 'gale_trouble{part="machine"} 0'), WAIT_S)

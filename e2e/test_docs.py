@@ -27,7 +27,7 @@ MARKED = re.compile(r"<!-- run -->\n```\n(.*?)```(?:\n\n```text\n(.*?)```)?", re
 """This matches a block of commands, and its output if the page shows one."""
 VALUE = re.compile(
     r"\d{4}-\d\d-\d\dT\S+|(?:[0-9a-f]{2}:){5}[0-9a-f]{2}|\b[0-9a-f]{8}\b|/run/\S+|\b\d[\d.]*(?::\d+)?(?:/s)?"
-    r"|\b(?:joining|routing|failed|draining|banned|leader|follower|opening|established|ended|native|generic)\b"
+    r"|\b(?:joining|healthy|failed|draining|banned|leader|follower|opening|established|ended|native|generic)\b"
 )
 """These values differ from one lab to the next: times, MAC addresses, hashes, paths, numbers, addresses and states."""
 IN_THE_LAB = {
@@ -129,7 +129,7 @@ def forms(output: str) -> set[str]:
 
 
 def test_another_heading_or_key_is_another_form() -> None:
-    shown = " node    phase    weight\n node-0  routing       1\n   since 2026-12-18T05:42:54+00:00"
+    shown = " node    phase    weight\n node-0  healthy       1\n   since 2026-12-18T05:42:54+00:00"
     assert forms(shown) == forms(" node   phase  weight\n node-12  failed   30\n   since 2027-01-01T00:00:00+00:00")
     for changed in (shown.replace("weight", "share"), shown.replace("since", "from"), shown.replace("phase ", "")):
         assert forms(shown) - forms(changed)
@@ -157,7 +157,7 @@ def test_marked_blocks_can_be_typed_and_answer_as_shown(tour: Mapping[str, str],
     """The blocks of a section run one after the other on a load balancer, in the same folder."""
 
     def routes() -> str | None:
-        return None if "routing" in Ctl.of(Lab(PREFIX))("node show node-1") else "node-1 to route"
+        return None if "healthy" in Ctl.of(Lab(PREFIX))("node show node-1") else "node-1 to be healthy"
 
     until(routes, within_s=20)
     type_in(next(step for step in tour if "curl" in step))  # An earlier section may have ended all flows.

@@ -62,7 +62,7 @@ def test_status_and_node_list_print_readable_tables(lab: Lab) -> None:
     nodes = ctl("node list")
     assert "3 healthy" in status
     assert all(f" {lb.name} " in status for lb in lab.topology.lbs)
-    assert "to nodes by" in ctl("cluster status --details")
+    assert "interface to nodes" in ctl("cluster status --details")
     assert all(f"node-{i}" in nodes and f"10.77.2.{100 + i}" in nodes for i in range(3))
 
 

@@ -16,6 +16,8 @@ import time
 
 import structlog
 
+from gale.manual import with_manual_paths
+
 LINES_MAX = 10  # This is the limit per second for each kind of line that unauthenticated peers can cause.
 
 
@@ -25,6 +27,8 @@ def configure(level: str = "info", form: str = "text") -> None:
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
+    if form != "json":
+        shared.append(_locate_manual)
     renderer = _renderer(form)
     structlog.configure(
         processors=[*shared, structlog.processors.format_exc_info, renderer],
@@ -46,6 +50,14 @@ def configure_for_cli() -> None:
         processors=[structlog.processors.add_log_level, _renderer("text")],
         logger_factory=lambda *_: structlog.PrintLogger(sys.stderr),
     )
+
+
+def _locate_manual(logger: object, level: str, line: structlog.typing.EventDict) -> structlog.typing.EventDict:
+    """Give this installation's paths in the fields that may cite the manual."""
+    for key in ("event", "reason"):
+        if isinstance(text := line.get(key), str):
+            line[key] = with_manual_paths(text)
+    return line
 
 
 def _renderer(form: str) -> structlog.typing.Processor:

@@ -11,6 +11,8 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
+from gale.manual import with_manual_paths
+
 PAUSE_S = 1.0
 
 
@@ -50,7 +52,7 @@ class ServiceManager:
             self._ready = True
             if (status := read_status()) != self._status:
                 self._status = status
-                lines.append(f"STATUS={status}")
+                lines.append(f"STATUS={with_manual_paths(status)}")
             self.notify(*lines)
             await asyncio.sleep(self._pause_s)
 

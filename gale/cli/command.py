@@ -6,7 +6,7 @@ import os
 import pwd
 import re
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,8 +17,10 @@ from google.protobuf.message import Message
 
 from gale.cli.errors import debug_option, one_line_errors, print_error
 from gale.cli.output import EXIT_UNHEALTHY, CommandResult, output_option, print_result, with_options
+from gale.cli.wording import Wording
 from gale.core.host_port import host_of
 from gale.core.names import is_name
+from gale.core.status.names import RAFT_ADDRESS, short_names
 from gale.dataplane.interface_lock import is_gale_lb_running
 from gale.errors import ConfigError, ErrorKind, GaleError, NotUpError, RemoteError
 from gale.installation import installation
@@ -81,14 +83,67 @@ class Session:
         def call() -> Awaitable[Any]:
             return self._link.ask(method, request if isinstance(request, Message) else iter(pieces), self.timeout_s)
 
-        if method not in NOT_REPEATABLE:
-            return await patiently(call, self.patience_s, self._is_temporary)
-        await self.cluster_status(strong=True)  # This waits for the end of an election.
-        return await patiently(call, self.patience_s, lambda error: error.kind is ErrorKind.TRY_AGAIN)
+        def may_repeat(error: GaleError) -> bool:
+            return error.kind is ErrorKind.TRY_AGAIN if method in NOT_REPEATABLE else self._is_temporary(error)
+
+        if method in NOT_REPEATABLE:
+            await self.cluster_status(strong=True)  # This waits for the end of an election.
+        try:
+            return await patiently(call, self.patience_s, may_repeat)
+        except RemoteError as error:
+            if self.patience_s and may_repeat(error) and (advice := await self._quorum_advice(method, error)):
+                raise type(error)(advice, temporary=True, kind=error.kind) from error
+            raise
+
+    async def _quorum_advice(self, method: str, error: RemoteError) -> str:
+        """Say what to do if a call has kept failing for lack of a quorum. Otherwise return an empty string."""
+        if method == "RecoverCluster" or error.kind is not ErrorKind.OTHER or not error.temporary:
+            return ""
+        own = await self._local_status()
+        if own is None or own.quorum:
+            return ""
+        if "removed" in own.problems:
+            return "this load balancer was removed from the cluster: run the command on another one"
+        late = "" if method.startswith(("Get", "Preview")) else ", but a change may still take effect when it returns"
+        return (
+            f"there is no quorum{late}: start or reconnect the other load balancers (see gale-ctl status), or run"
+            " gale-ctl cluster recover if they are lost for good"
+        )
+
+    async def _local_status(self) -> pb.LocalStatus | None:
+        """Ask once for the load balancer's own status, and return None if it does not answer."""
+        timeout_s = min(self.timeout_s, TIMEOUT_S)
+        try:
+            own: pb.LocalStatus = await self._link.ask("GetLocalStatus", pb.GetLocalStatusRequest(), timeout_s)
+        except RemoteError:
+            return None
+        return own
 
     async def cluster_status(self, strong: bool = False) -> dict[str, Any]:
         """Return the cluster's status, as a linearizable read if `strong` is set. Raises RemoteError."""
         return to_dict(await self.ask("GetClusterStatus", pb.GetClusterStatusRequest(strong=strong)))
+
+    @property
+    def is_for_people(self) -> bool:
+        return self._output == "table"
+
+    async def names(self) -> dict[str, str]:
+        """Return the load balancers' names by Raft address. Without an answer there are none, which is no error."""
+        own = await self._local_status()
+        return short_names(own.host_names) if own else {}
+
+    async def wording(self) -> Wording:
+        """Return the Wording for this command's tables and lines. JSON and YAML need no names."""
+        return Wording(await self.names() if self.is_for_people else {})
+
+    async def named(self, parts: Iterable[Part]) -> list[dict[str, Any]]:
+        """Return the parts of a response for a table, with each load balancer's name as its "address"."""
+        return (await self.wording()).parts(parts)
+
+    async def worded(self, lines: Sequence[str]) -> list[str]:
+        """Reword gale's own lines for people. The names are fetched only if a line may need them."""
+        wording = await self.wording() if any(map(RAFT_ADDRESS.search, lines)) else Wording({})
+        return [wording(line) for line in lines]
 
     def _is_temporary(self, error: GaleError) -> bool:
         return error.temporary or (isinstance(error, NotUpError) and self._is_local and _is_gale_lb_here())
@@ -345,7 +400,8 @@ async def _services(session: Session) -> Iterable[str]:
 
 
 async def _load_balancers(session: Session) -> Iterable[str]:
-    return [host_of(lb["address"]) for lb in (await session.cluster_status())["load_balancers"]]
+    names = short_names({lb["address"]: lb["host_name"] for lb in (await session.cluster_status())["load_balancers"]})
+    return [*(name for address, name in names.items() if name != address), *map(host_of, names)]
 
 
 async def _addresses(session: Session) -> Iterable[str]:

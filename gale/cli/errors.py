@@ -16,6 +16,7 @@ import click
 from click.exceptions import NoArgsIsHelpError
 
 from gale.errors import GaleError
+from gale.manual import with_manual_paths
 
 P = ParamSpec("P")
 BUG = 1
@@ -27,7 +28,7 @@ debug_option = click.option("--debug", is_flag=True, help="Print a traceback aft
 def print_error(program: str, what: str, code: int = BUG, output: object = "") -> None:
     """Print an error on standard error, as JSON if `output`, the value of --output, is "json" or "yaml"."""
     what = _TOKEN_SECRET.sub("...", what)  # A join token may have been typed in the place of any other argument.
-    line = f"{program}: {what}"
+    line = f"{program}: {with_manual_paths(what)}"
     click.echo(json.dumps({"error": what, "code": code}) if output in ("json", "yaml") else line, err=True)
 
 

@@ -8,6 +8,7 @@ from typing import Any
 from gale.config import LbConfig
 from gale.config.reading import read_text
 from gale.core.listing import join_some
+from gale.core.status.names import with_names
 from gale.dataplane.interface_lock import is_interface_locked
 from gale.errors import RemoteError
 from gale.lb.identity import own_credentials
@@ -45,12 +46,12 @@ def preview_here(file: Path, config: LbConfig) -> Preview | None:
         return {"error": str(error)}
 
 
-def preview_lines(preview: Preview) -> Iterator[str]:
+def preview_lines(preview: Preview, names: Mapping[str, str] | None = None) -> Iterator[str]:
     """Describe a preview for people."""
     if error := preview.get("error"):
         yield f"what a reload would change is unknown: {error}"
         return
-    action = f"a reload at {preview['address']}"
+    action = f"a reload at {with_names(preview['address'], names or {})}"
     if preview["needs_restart"]:
         yield f"{action} is not enough: only a restart changes {', '.join(preview['needs_restart'])}"
         action = "a restart"

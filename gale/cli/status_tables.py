@@ -9,8 +9,9 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from gale.cli.tables import members_cell, node_table
+from gale.cli.wording import Wording
 from gale.core.host_port import host_of, with_port
-from gale.core.listing import join_some
+from gale.core.listing import counted, join_some
 from gale.core.status.terms import shown_role
 
 IMPACT_STYLES = {"not_served": "bold red", "in_doubt": "bold red", "none": "bold yellow"}
@@ -31,13 +32,15 @@ Plain = Mapping[str, Any]
 
 def status_screen(status: Plain, details: bool = False) -> Iterator[RenderableType]:
     """Yield the verdict, the problems, the services and the load balancers, in this order."""
+    wording = Wording.of(status)
     yield verdict_line(status)
     if problems := status["problems"]:
         table = Table.grid(Column(no_wrap=True), Column(overflow="fold"), padding=(0, 1))
         for problem in problems[: None if details else PROBLEMS_MAX]:
             mark = Text("*", IMPACT_STYLES[problem["impact"]])
-            follows = [f"\nConsequence: {text}" for text in problem["consequences"] if details]
-            table.add_row(mark, Text.assemble(problem["text"], *follows, (f"\nNext: {problem['next_step']}", "dim")))
+            follows = [f"\nConsequence: {wording(text)}" for text in problem["consequences"] if details]
+            next_step = f"\nNext: {wording(problem['next_step'])}"
+            table.add_row(mark, Text.assemble(wording(problem["text"]), *follows, (next_step, "dim")))
         yield from _section(table, len(problems), "problems")
     if status["outside_cluster"] and not details:  # What it knows about the cluster is out of date.
         return
@@ -47,9 +50,17 @@ def status_screen(status: Plain, details: bool = False) -> Iterator[RenderableTy
     yield from ("", load_balancer_table(status))
     if remarks := [*_notes(status), *_warnings(status)]:
         yield ""
-        yield from (Text(line, "yellow") for line in remarks)
+        yield from (Text(wording(line), "yellow") for line in remarks)
     if details:
-        yield from ("", node_table(status), "", _raft_table(status), "", *_forwarding(status), Text(summary(status)))
+        yield from (
+            "",
+            node_table(status),
+            "",
+            _raft_table(status),
+            "",
+            *_forwarding(status),
+            Text(wording(summary(status))),
+        )
 
 
 def verdict_line(status: Plain) -> Text:
@@ -105,7 +116,7 @@ def _warnings(status: Plain) -> list[str]:
 
 
 def _raft_table(status: Plain) -> Table:
-    table = Table("load balancer", "Raft address", "applied", "generation", "config", "version", "programs", box=None)
+    table = Table("load balancer", "Raft address", "log index", "updates", "config", "version", "programs", box=None)
     for lb in status["load_balancers"]:
         programs = ", ".join(f"{interface} {how}" for interface, how in lb["attachments"].items())
         progress = (str(lb["applied_index"]), str(lb["generation"]), lb["config_hash"][:HASH_SHOWN])
@@ -115,7 +126,7 @@ def _raft_table(status: Plain) -> Table:
 
 def _forwarding(status: Plain) -> Iterator[RenderableType]:
     """Say how each load balancer sends packets to nodes, and why it does not run XDP in a driver if it does not."""
-    table = Table("load balancer", "to nodes by", "how", box=None)
+    table = Table("load balancer", "interface to nodes", "how", box=None)
     for lb in status["load_balancers"]:
         for interface, how in lb["node_interfaces"].items():
             table.add_row(lb["name"], escape(interface), escape(how))
@@ -130,11 +141,11 @@ def _forwarding(status: Plain) -> Iterator[RenderableType]:
 
 def summary(status: Plain) -> str:
     """Return the line that sums up the leader, the quorum and the nodes."""
-    routing = sum(node["phase"] == "routing" for node in status["nodes"])
+    healthy = sum(node["phase"] == "routing" for node in status["nodes"])
     leader = f"leader {status['leader']}" if status["leader"] else "no leader"
     quorum = "quorum" if status["quorum"] else "NO QUORUM: nothing can change"
     line = (
-        f"{leader}, term {status['term']}, {quorum}; generation {status['generation']},"
-        f" {routing} of {len(status['nodes'])} nodes route"
+        f"{leader}, term {status['term']}, {quorum}; {counted(status['generation'], 'forwarding update')},"
+        f" {healthy} of {len(status['nodes'])} nodes healthy"
     )
     return line if status["quorum"] else f"{line}; nodes taken away here: {', '.join(status['degraded']) or 'none'}"

@@ -11,14 +11,13 @@ from rich.markup import escape
 from rich.table import Column, Table
 
 from gale.cli.rates import summed
-from gale.core.status.terms import EJECTED, FAILED, HEALTHY, UNREACHABLE, members_text, node_state
+from gale.core.status.terms import EJECTED, FAILED, HEALTHY, UNREACHABLE, members_text, node_state, shown_state
 
 UNKNOWN_NAMES_MAX = 10
 STATE_STYLES = {
     "healthy": "green",
-    "standby": "cyan",
+    "backup": "cyan",
     "ejected": "red",
-    "routing": "green",
     "joining": "cyan",
     "draining": "yellow",
     "failed": "red",
@@ -43,7 +42,7 @@ def node_table(status: Mapping[str, Any]) -> Table:
 
 
 def state_of(node: Mapping[str, Any]) -> str:
-    """Return a node's state for people. A load balancer before 0.6 does not send it."""
+    """Return a node's state. A load balancer before 0.6 does not send it."""
     return str(node["state"] or node_state(node["phase"], node["failed_in"], node["drained"]))
 
 
@@ -61,7 +60,8 @@ def weight_text(entry: Mapping[str, Any]) -> str:
 
 
 def in_colour(state: str) -> str:
-    return f"[{STATE_STYLES.get(state, 'yellow')}]{escape(state)}[/]"
+    shown = shown_state(state)
+    return f"[{STATE_STYLES.get(shown, 'yellow')}]{escape(shown)}[/]"
 
 
 def verdict_table(parts: Sequence[Mapping[str, Any]]) -> Table:
@@ -111,7 +111,7 @@ def explanation_table(part: Mapping[str, Any]) -> Table:
     )
     rows = {
         "meaning": f"{part['meaning']} ({part['action']})",
-        "packet": f"{'the first' if part['opening'] else 'in the middle'} of a flow, on the {part['side']} side",
+        "packet": f"{'the first' if part['opening'] else 'in the middle'} of a flow, on the {part['side']} interface",
         "server name": part.get("name_match", ""),
         "service": f"{part['service']}, {part['mode']}" if part["service"] else "",
         "slot": "" if part["slot"] is None else str(part["slot"]),

@@ -146,6 +146,11 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         is_local=True,
     ),
     "flows": ProblemKind("The kernel has refused to end flows.", _KERNEL_REMEDY, is_harmless=True),
+    "heartbeat backlog": ProblemKind(
+        "gale-lb reads the agents' heartbeats too late, so it cannot tell a dead node from a healthy one.",
+        "If this lasts after all agents have connected, raise checks_timeout, or give gale-lb more CPU time.",
+        "docs/PERFORMANCE.md#nodes",
+    ),
     "interfaces": ProblemKind(
         "An interface is down, has lost its address, or has another XDP program.",
         "Bring the interface or its address back, or remove the other XDP program.",
@@ -185,8 +190,9 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         is_local=True,
     ),
     "machine": ProblemKind(
-        "The nodes are behind another interface and none answers, or the kernel refuses to create the hairpin.",
-        "Start the nodes, or set net_interface_private. For the hairpin, run modprobe veth.",
+        "The nodes are behind another interface and none answers, or the kernel refuses to create the veth pair"
+        " for local traffic.",
+        "Start the nodes, or set net_interface_private. For the veth pair, run modprobe veth.",
         "docs/NETWORKS.md#servers-and-clients-anywhere",
         is_local=True,
     ),

@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from gale.core.status.terms import shown_state
+
 if TYPE_CHECKING:
     from gale.node.session import LoadBalancerSession
 
@@ -17,7 +19,7 @@ def status_line(name: str, sessions: "Sequence[LoadBalancerSession]") -> str:
     if set(phases) <= {"unknown", "left"}:
         reason = next((session.reason for session in sessions if session.reason), "do they have a quorum?")
         return f"{name} reports to {len(phases)} load balancers, but has not joined: {reason}"
-    counts = ", ".join(f"{phase} at {phases.count(phase)}" for phase in sorted(set(phases)))
+    counts = ", ".join(f"{shown_state(phase)} at {phases.count(phase)}" for phase in sorted(set(phases)))
     return f"{name}: {counts} of {len(sessions)} load balancers"
 
 

@@ -1,12 +1,12 @@
 """Sends a management call to every load balancer of the cluster, and collects the answers."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
 from gale.contracts import Operator
 from gale.core.host_port import host_of
-from gale.core.status.terms import short_names
+from gale.core.status.names import short_names, without_replaced
 from gale.errors import DataplaneError, RemoteError
 from gale.net.tls import Credentials
 from gale.rpc.client import Server, ask, fetch_local_status
@@ -31,16 +31,26 @@ class Fanout:
         self._operator = operator
         # This port is used for a load balancer that has not announced its API address yet.
         self._api_port = api_port
+        # After a restart, only the others know the name of a load balancer that is down.
+        self._names_from_others: dict[str, str] = {}
 
     @property
     def quorum(self) -> tuple[str, ...]:
         """Return the "IP:PORT" of every load balancer: from the log if that holds the list, or else from lb.toml."""
         return self._operator.state.roster.addresses or self._configured
 
-    @property
+    def host_names(self, own: Mapping[str, str]) -> dict[str, str]:
+        """Add the host names that the others have reported to those that this load balancer has learned itself."""
+        return without_replaced({**self._names_from_others, **own}, self.quorum)
+
     def names(self) -> dict[str, str]:
-        """Return the names under which the status shows the load balancers, as far as this one has learned them."""
-        return short_names(self._operator.local_status().consensus.host_names)
+        """Return the names under which the status shows the load balancers, as far as this one knows them."""
+        return short_names(self.host_names(self._operator.local_status().consensus.host_names))
+
+    async def learn_names(self) -> None:
+        """Ask the others for host names, if this load balancer has not heard from one of them since its start."""
+        if set(self.quorum) - self.names().keys():
+            await self.local_statuses()
 
     async def ask_all(
         self,
@@ -90,7 +100,11 @@ class Fanout:
 
     async def local_statuses(self) -> dict[str, pb.LocalStatus | RemoteError]:
         """Return what each other load balancer reports about itself, or why it does not answer, by Raft address."""
-        return await self.ask_others(lambda server: fetch_local_status(server, ASK_OTHERS_S))
+        answers = await self.ask_others(lambda server: fetch_local_status(server, ASK_OTHERS_S))
+        for answer in answers.values():
+            if isinstance(answer, pb.LocalStatus):
+                self._names_from_others |= {lb: name for lb in self.quorum if (name := answer.host_names.get(lb))}
+        return answers
 
     async def ask_others(self, fetch: Callable[[Server], Awaitable[T]]) -> dict[str, T | RemoteError]:
         """Run `fetch` for every other load balancer. Return each one's response or error, by Raft address."""

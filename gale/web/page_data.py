@@ -10,10 +10,14 @@ from gale.core.listed_nodes import nodes_to_show
 from gale.core.shown_events import redact_event
 from gale.core.state import ClusterState, Node, Phase, Transition
 from gale.core.status.events import describe_event
+from gale.core.status.facts import Problem
+from gale.core.status.names import short_names, with_names, without_replaced
 from gale.core.status.nodes import NodeRow
+from gale.core.status.repeats import group_repeats
 from gale.core.status.services import ServiceRows
-from gale.core.status.terms import IGNORED, node_state, shown_role, urgency
+from gale.core.status.terms import IGNORED, SHOWN_STATES, node_state, shown_role, shown_state, urgency
 from gale.linux.bpf.headers import Verdict, verdicts
+from gale.manual import with_manual_paths
 from gale.rpc.management.cluster_verdict import cluster_verdict, describe_cluster
 from gale.rpc.management.status import Answers
 from gale.rpc.verdict import load_balancer_names
@@ -86,9 +90,14 @@ class PageData:
             details = await page.details(service)
         phases, matching, shown = await self._nodes(snapshot, wanted, rows)
         names = load_balancer_names(cluster["load_balancers"])
+        host_names = {lb["address"]: lb["host_name"] for lb in cluster["load_balancers"]}
         verdict = cluster_verdict(state, local, snapshot.peers, snapshot.unheld, [health for health, _ in services])
+        problems = verdict.problems[:PROBLEMS_MAX]
+        events = [redact_event(event, with_clients=with_clients) async for event in in_slices(state.transitions)]
+        with_former = short_names(without_replaced({**local.consensus.host_names, **host_names}, host_names))
         return {
-            **verdict._replace(problems=verdict.problems[:PROBLEMS_MAX]).as_dict(),
+            **verdict._replace(problems=problems).as_dict(),
+            "wording": _wording(problems, local.warnings, cluster["load_balancers"], events, with_former),
             "problem_count": len(verdict.problems),
             "name": names[local.address],
             "address": local.address,
@@ -116,10 +125,7 @@ class PageData:
             "phases": {phase.value: phases[phase] for phase in Phase},
             "found": matching,
             "nodes": [_node(node, snapshot, rows.nodes.row(node)) for node in shown],
-            "events": [
-                _event(redact_event(event, with_clients=with_clients))
-                for event in reversed(state.transitions[-EVENTS_MAX:])
-            ],
+            "events": [_event(event) for event in reversed(events[-EVENTS_MAX:])],
         }
 
     async def _nodes(
@@ -161,6 +167,37 @@ def _load_balancer(lb: Mapping[str, Any], name: str, snapshot: Snapshot) -> dict
     }
 
 
+def _wording(
+    problems: Iterable[Problem],
+    warnings: Iterable[str],
+    load_balancers: Iterable[Mapping[str, Any]],
+    events: Iterable[Transition],
+    names: Mapping[str, str],
+) -> dict[str, Any]:
+    """Return the texts as the page shows them. The other keys keep the Raft addresses and the stored states."""
+
+    def worded(text: str) -> str:
+        return with_manual_paths(with_names(text, names))
+
+    return {
+        "states": SHOWN_STATES,
+        "problems": [{"text": worded(problem.text), "next_step": worded(problem.next_step)} for problem in problems],
+        "warnings": list(map(worded, warnings)),
+        "reasons": {lb["address"]: worded(lb["reason"]) for lb in load_balancers},
+        "events": [
+            {
+                "sequence": event.sequence,
+                "time_ms": event.time_ms,
+                "text": describe_event(event.subject, event.before, event.after, event.cause, names),
+                "who": names.get(event.who, event.who),
+                "times": times,
+                "since_ms": since_ms,
+            }
+            for event, times, since_ms in reversed(group_repeats(events)[-EVENTS_MAX:])
+        ],
+    }
+
+
 def _event(event: Transition) -> dict[str, Any]:
     return {**asdict(event), "text": describe_event(event.subject, event.before, event.after, event.cause)}
 
@@ -179,6 +216,7 @@ def _node(node: Node, snapshot: Snapshot, row: NodeRow) -> dict[str, Any]:
         "fails": node.fails,
         "banned_until_ms": node.banned_until_ms,
         "state": row.state,
+        "shown_state": shown_state(row.state),
         "why": row.reason,
         "failed_in": row.failed_in[:OUT_MAX],
         "taken_away": name in snapshot.local.degraded,

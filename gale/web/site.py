@@ -9,6 +9,7 @@ import msgspec
 from gale.contracts import Operator
 from gale.linux.bpf.headers import verdicts
 from gale.log import Refusals
+from gale.manual import with_manual_paths
 from gale.net.tls import Credentials
 from gale.rpc.auth import NOT_NODES
 from gale.rpc.management.status import Answers
@@ -143,4 +144,4 @@ class Site:
         # It stays ready while no other load balancer is known to do better.
         if fault := local.consensus.disk or local.consensus.diverged:
             ready = f"{ready}, but {fault}"
-        return readiness(local.not_ready_reasons, ready)
+        return readiness([with_manual_paths(reason) for reason in local.not_ready_reasons], ready)

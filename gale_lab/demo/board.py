@@ -8,6 +8,7 @@ from rich.panel import Panel
 from rich.table import Column, Table
 from rich.text import Text
 
+from gale.core.status.terms import shown_state
 from gale_lab.demo.scene import Scene
 
 PHASE_STYLES = {"routing": "green", "joining": "yellow", "draining": "yellow", "failed": "red", "banned": "red"}
@@ -27,7 +28,9 @@ def board(scene: Scene | None, story: Sequence[str], elapsed_s: float) -> Render
 
 def line(scene: Scene) -> str:
     """Return the scene as one line, for output that is not a terminal."""
-    nodes = ", ".join(f"{node.name} {'/'.join(node.phases)} {node.rate:.0f}/s" for node in scene.nodes)
+    nodes = ", ".join(
+        f"{node.name} {'/'.join(map(shown_state, node.phases))} {node.rate:.0f}/s" for node in scene.nodes
+    )
     return f"{scene.rate:.0f} requests/s, {scene.failed} failed so far; {scene.leadership}; {nodes}"
 
 
@@ -36,18 +39,17 @@ def _table(*headings: str) -> Table:
 
 
 def _lbs(scene: Scene) -> Table:
-    table = _table("load balancer", "for clients", "role", "generation", "requests/s", "failed")
+    table = _table("load balancer", "for clients", "role", "requests/s", "failed")
     for row in scene.lbs:
         role = Text(row.role or "no answer", style={"leader": "bold green", None: "red"}.get(row.role, ""))
-        generation = "" if row.generation is None else str(row.generation)
-        table.add_row(row.name, row.endpoint, role, generation, f"{row.rate:.0f}", str(row.failed))
+        table.add_row(row.name, row.endpoint, role, f"{row.rate:.0f}", str(row.failed))
     return table
 
 
 def _nodes(scene: Scene) -> Table:
-    table = _table("node", "phase", "requests/s", "")
+    table = _table("node", "state", "requests/s", "")
     for row in scene.nodes:
-        phase = Text("/".join(row.phases), style=PHASE_STYLES.get(row.phases[0], ""))
+        phase = Text("/".join(map(shown_state, row.phases)), style=PHASE_STYLES.get(row.phases[0], ""))
         share = row.rate / scene.rate if scene.rate else 0
         table.add_row(row.name, phase, f"{row.rate:.0f}", Text("█" * round(16 * share), style="blue"))
     return table

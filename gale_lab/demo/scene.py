@@ -15,15 +15,14 @@ RATE_OVER_S = 1.0
 class LbRow:
     """An LbRow describes one load balancer.
 
-    `role` and `generation` are what it reports about itself. They are None if its API does not reply, although its
-    kernel may still be forwarding.
+    `role` is what it reports about itself. It is None if its API does not reply, although its kernel may still be
+    forwarding.
     """
 
     name: str
     # This is the address that clients connect to. It is empty if another load balancer holds the floating address.
     endpoint: str
     role: str | None
-    generation: int | None
     rate: float
     failed: int
 
@@ -79,7 +78,6 @@ def observe(
                 lb.name,
                 at,
                 entry["role"] if entry else None,
-                entry["generation"] if entry else None,
                 sum(sample.endpoints[at].ok for sample in recent if at) / span,
                 totals[at].failed if at in totals else 0,
             )

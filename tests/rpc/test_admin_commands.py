@@ -18,7 +18,7 @@ from gale.rpc.client import ask, fetch_cluster_status, operator_link, set_drain
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Flow
 from tests.rpc.box import ADDRESS, SHARED, Box, load_balancer, node
-from tests.rpc.ctl import run_ctl
+from tests.rpc.ctl import ctl, run_ctl
 from tests.support.ctl import PROGRAM, Ctl, Finished
 from tests.support.timeouts import WAIT_S, eventually
 
@@ -204,29 +204,39 @@ async def test_a_strong_read_goes_through_the_log_and_needs_a_quorum(box: Box) -
 
 CASES = (
     ("node drain web", 0, "node web: draining"),
-    ("node undrain web", 0, "node web: routing"),
+    ("node undrain web", 0, "node web: healthy"),
     ("node drain web -o json", 0, '"phase": "draining"'),
-    ("node undrain web", 0, "node web: routing"),
+    ("node undrain web", 0, "node web: healthy"),
     ("node drain wbe", 1, "gale-ctl: SERVER: no node is called wbe"),
     ("node drain wbe --wait", 1, "gale-ctl: SERVER: no node is called wbe"),
     ("node drain ../web", 1, "gale-ctl: SERVER: refused: '../web' is not a valid node name"),
-    ("node weight web 7", 0, "node web: routing, weight 7"),
+    ("node weight web 7", 0, "node web: healthy, weight 7"),
     ("node weight web own -o json", 0, '"weight": 2'),
     ("node weight web 0", 2, "'0': write 1 to 1000, or \"own\""),
-    ("cluster transfer 10.9.9.9", 1, "'10.9.9.9' is not a load balancer: there are 127.0.0.1:9090"),
+    ("cluster transfer 10.9.9.9", 1, "'10.9.9.9' is not a load balancer: there are lb-0"),
     ("cluster transfer", 1, "there is nobody to hand over to"),
     ("events --last 1", 0, "is still the leader: it was not handed over"),
     ("cluster transfer lb-0 -o json", 0, '"leader": "127.0.0.1:9090"'),
     ("cluster transfer 127.0.0.1 -o json", 0, '"leader": "127.0.0.1:9090"'),
-    ("events --last 1", 0, "The leader was asked to hand over to 127.0.0.1:9090"),
+    ("events --last 1", 0, "The leader was asked to hand over to lb-0"),
     ("node ban web", 0, "node web: banned until unban, weight 2"),
     ("node ban web --for 10m", 0, "node web: banned until 20"),
     ("node ban web --for soon", 2, "'soon': write e.g."),
     ("node ban wbe -o json", 1, '{"error": "SERVER: no node is called wbe", "code": 1}'),
     ("node unban web -o json", 0, '"phase": "joining"'),
     ("events -o json", 0, '"subject": "node web"'),
-    ("cluster status --strong --details", 0, "of 1 nodes route"),
+    ("cluster status --strong --details", 0, "of 1 nodes healthy"),
 )
+
+
+@pytest.mark.parametrize(("command", "was_sent"), [("cluster remove 127.0.0.1", False), ("node weight web 3", True)])
+async def test_without_a_quorum_a_command_says_what_to_do(box: Box, monkeypatch, command: str, was_sent: bool) -> None:
+    monkeypatch.setattr("gale.cli.command.PATIENCE_S", 0.01)
+    box.consensus.quorum = False
+    refusal = await ctl(box, command, code=1)
+    assert refusal.startswith("gale-ctl: there is no quorum")
+    assert "gale-ctl cluster recover" in refusal
+    assert ("may still take effect" in refusal) == was_sent
 
 
 async def test_gale_ctl_prints_the_outcome_or_one_line(box: Box) -> None:

@@ -271,7 +271,7 @@ async def test_only_a_node_that_is_gone_is_removed(box):
     assert "node agent: forgotten" in await ctl(box, f"node remove {agent.address} --why scrapped")
     assert (list(box.consensus.state.nodes), box.consensus.state.mesh) == ([A, B], {})
     assert box.consensus.state.shared.by_name["default"].drained_nodes == ()
-    assert "an operator removes it: scrapped" in await ctl(box, "events")
+    assert "an operator removed it: scrapped" in await ctl(box, "events")
     assert "no node is called agent" in await ctl(box, "node remove agent")
 
     await passes(box, agent)

@@ -255,6 +255,7 @@ async def test_a_keyboard_is_enough_to_find_a_node_and_drain_it(tmp_path: Path) 
         await page.until(f"{text('#said')} === 'web-2: draining'")
         assert str(box.phase("web-2")) == "draining"
         await page.until(f"{text('#event-rows tr')}.includes('new disk')")
+        assert "routing" not in await page.value("document.body.innerText")
         assert await page.value("document.activeElement.ariaLabel") == "Undrain web-2"
         assert page.complaints == []
 
@@ -297,7 +298,7 @@ async def test_a_thousand_services_can_be_searched_sorted_and_opened_on_a_phone(
         assert await enter("search", "8050", "input") == ["x" * 64]
         assert await page.value(fits)
         assert await enter("search", "backup", "input") == ["with-backup"]
-        assert "1 healthy1 failed1 standby" in await page.value(text("#service-rows"))
+        assert "1 healthy1 failed1 backup" in await page.value(text("#service-rows"))
         await page.value("document.querySelector('#service-rows button').focus()")
         await page.press("Enter")
         await page.until(f"{text('#member-rows')}.includes('standby')")

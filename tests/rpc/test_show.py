@@ -98,7 +98,7 @@ async def test_gale_ctl_shows_services_and_nodes(box: Box) -> None:
     assert "192.0.2.1:8080/tcp" in shown
     assert "75.00 %" in next(line for line in shown.splitlines() if line.startswith(" two"))
     node = await ctl(box, "node", "show", "one")
-    for words in ("routing", "10.1.0.1, 2001:db8::1", "out of memory", "100.00 %", f"{GONE}: "):
+    for words in ("healthy", "10.1.0.1, 2001:db8::1", "out of memory", "100.00 %", f"{GONE}: "):
         assert words in node
     assert "no node is called eno" in await ctl(box, "node", "show", "eno", code=1)
     assert "no service is called eno" in await ctl(box, "service", "show", "eno", code=1)

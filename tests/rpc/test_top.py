@@ -59,10 +59,10 @@ async def box() -> AsyncIterator[Box]:
 @pytest.mark.parametrize("key", [b"q", b"\x03"], ids=["q", "Ctrl-C"])
 async def test_top_shows_the_cluster_until_the_user_quits(box: Box, key: bytes) -> None:
     async with running(box) as (terminal, program):
-        words = ("1 healthy", ADDRESS, "web", "routing", "new/s", "forwarded", "4,242", "no connection")
+        words = ("1 healthy", ADDRESS, "web", "healthy", "new/s", "forwarded", "4,242", "no connection")
         await eventually(lambda: all(word in terminal.text for word in words))
         box.dataplane.flows.all = [Flow("198.51.100.7", 1, "tcp", "default", "", 80, 1, 1, "established", 0)] * 37
-        for row in (r" default +1 healthy +37 ", r" web +routing +37 "):
+        for row in (r" default +1 healthy +37 ", r" web +healthy +37 "):
             await eventually(lambda row=row: any(re.match(row, line) for line in terminal.screen()))
         box.dataplane.counted = Counters({"forwarded": 1_000_000}, {}, {})
         await eventually(lambda: "1,000,000" in terminal.text)

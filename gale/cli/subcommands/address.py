@@ -5,6 +5,7 @@ from contextlib import suppress
 from typing import Any
 
 import click
+from rich.console import RenderableType
 from rich.markup import escape
 from rich.table import Table
 
@@ -12,7 +13,9 @@ from gale.cli.command import Session, complete_address, complete_load_balancer, 
 from gale.cli.confirm import previewed
 from gale.cli.output import CommandResult
 from gale.cli.subcommands.node import why_option
+from gale.cli.wording import Wording
 from gale.core.floating.flow_sharing import NEVER_MS
+from gale.core.status.events import describe_cause
 from gale.errors import GaleError
 from gale.rpc.patience import patiently
 from gale.rpc.to_dict import to_dict
@@ -47,20 +50,13 @@ async def address_list(session: Session) -> CommandResult:
     """
     answer = await session.ask("GetAddresses", pb.GetAddressesRequest())
     addresses = [to_dict(status) for status in answer.addresses]
-    return CommandResult(
-        addresses,
-        lambda: (
-            [
-                address_table(addresses),
-                *candidate_lines(addresses),
-                *conflict_lines(addresses),
-                *flow_sync_lines(addresses),
-            ]
-            if addresses
-            else ["no [[floating_address]] is configured"]
-        ),
-        failed=any(not status["lease_ms"] for status in addresses),
-    )
+    wording = await session.wording()
+
+    def shown() -> Iterable[RenderableType]:
+        yield address_table(addresses, wording) if addresses else "no [[floating_address]] is configured"
+        yield from map(wording, (*candidate_lines(addresses), *conflict_lines(addresses), *flow_sync_lines(addresses)))
+
+    return CommandResult(addresses, shown, failed=any(not status["lease_ms"] for status in addresses))
 
 
 @address.command()
@@ -77,10 +73,11 @@ async def move(session: Session, address: str, to: str, why: str) -> CommandResu
 
     \b
     Example:
-      gale-ctl address move 192.0.2.50 192.168.1.3
+      gale-ctl address move 192.0.2.50 lb-1
     """
     moved = to_dict(await session.ask("MoveAddress", pb.MoveAddressRequest(address=address, to=to, why=why)))
-    return CommandResult(moved, lambda: [f"address {moved['address']}: held by {moved['holder']}"])
+    lines = await session.worded([f"address {moved['address']}: held by {moved['holder']}"])
+    return CommandResult(moved, lambda: lines)
 
 
 @click.command()
@@ -99,7 +96,7 @@ async def drain(session: Session, load_balancer: str, why: str) -> CommandResult
 
     \b
     Example:
-      gale-ctl cluster drain 192.168.1.2
+      gale-ctl cluster drain lb-0
     """
     return await set_drain(session, load_balancer, True, why)
 
@@ -113,7 +110,7 @@ async def undrain(session: Session, load_balancer: str, why: str) -> CommandResu
 
     \b
     Example:
-      gale-ctl cluster undrain 192.168.1.2
+      gale-ctl cluster undrain lb-0
     """
     return await set_drain(session, load_balancer, False, why)
 
@@ -129,9 +126,10 @@ async def set_drain(session: Session, load_balancer: str, on: bool, why: str) ->
 
     with suppress(_StillHeldError):  # A load balancer that has just started can take an address a few seconds later.
         await patiently(attempt, session.patience_s, lambda error: isinstance(error, _StillHeldError))
+    (name,) = await session.worded([answer["load_balancer"]])
 
     def lines() -> Iterable[str]:
-        yield f"load balancer {answer['load_balancer']}: {'drained' if answer['drained'] else 'may hold addresses'}"
+        yield f"load balancer {name}: {'drained' if answer['drained'] else 'may hold addresses'}"
         for kept in answer["addresses"]:
             yield f"it still holds {kept}: no other load balancer can take it with its flows: see gale-ctl address list"
 
@@ -184,17 +182,21 @@ def _holder(status: Mapping[str, Any]) -> str:
     return "\n".join(status["answering"] if status["candidacy"] else [status["holder"]]) or f"[bold red]{nobody}[/]"
 
 
-def address_table(addresses: Iterable[Mapping[str, Any]]) -> Table:
+def address_table(addresses: Iterable[Mapping[str, Any]], wording: Wording) -> Table:
     table = Table("address", "holder", "since", "lease", "source", "", box=None)
     for status in addresses:
         holder = _holder(status)
         since = status["since"] if holder == status["holder"] else ""
         lease = f"{status['lease_ms']} ms" if status["lease_ms"] else "[bold red]none[/]"
-        moves = f"moves to {status['to']}: {status['cause']}" if status["to"] else ""
+        moves = (
+            f"moves to {wording(status['to'])}: {describe_cause(status['cause'], wording.names)}"
+            if status["to"]
+            else ""
+        )
         if status["holder"] not in ("", holder) and not moves:
-            moves = f"assigned to {status['holder']}"
+            moves = f"assigned to {wording(status['holder'])}"
         public = [*status["public"], *status["ranges"]]
         if status["ranges"]:
             public.append(f"({len(status['in_use'])} in use)")
-        table.add_row("\n".join(public), holder, since, lease, "\n".join(status["source"]), escape(moves))
+        table.add_row("\n".join(public), wording(holder), since, lease, "\n".join(status["source"]), escape(moves))
     return table

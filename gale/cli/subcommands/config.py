@@ -9,7 +9,7 @@ from rich.console import RenderableType
 from rich.markup import escape
 from rich.table import Column, Table
 
-from gale.cli.command import Session, error_lines, query, require_answer
+from gale.cli.command import Session, complete_load_balancer, error_lines, query, require_answer
 from gale.cli.config_check import check_lb_config
 from gale.cli.lazy import LazyCommand, LazyGroup
 from gale.cli.output import CommandResult, offline
@@ -38,22 +38,25 @@ def config() -> None:
 
 
 @config.command("show")
-@click.argument("load_balancer", required=False)
+@click.argument("load_balancer", required=False, shell_complete=complete_load_balancer)
 @query()
 async def config_show(session: Session, load_balancer: str | None) -> CommandResult:
     """Show the configuration that the load balancers are using.
 
-    With LOAD_BALANCER, an IP address, show only that one. The output includes default values and leaves out secrets.
-    Each key is marked as shared by all load balancers, or as one that may differ.
+    With LOAD_BALANCER, a name or an IP address, show only that one. The output includes default values and leaves out
+    secrets. Each key is marked as shared by all load balancers, or as one that may differ.
     """
     parts = await fetch_configurations(session)
     if load_balancer:
-        parts = [part for part in parts if load_balancer in (part["address"], host_of(part["address"]))]
+        by_name = {name: address for address, name in (await session.names()).items()}
+        wanted = by_name.get(load_balancer, load_balancer)
+        parts = [part for part in parts if wanted in (part["address"], host_of(part["address"]))]
         if not parts:
-            raise ConfigError(f"{load_balancer}: no load balancer has this address: gale-ctl cluster status lists them")
+            raise ConfigError(f"{load_balancer}: no load balancer has this address or name: gale-ctl status lists them")
         require_answer(parts)
     rows = [(kind, key) for kind in KINDS for key in sorted({key for part in parts for key in part[kind]})]
-    return CommandResult({"load_balancers": parts}, lambda: config_table(parts, rows))
+    named = await session.named(parts)
+    return CommandResult({"load_balancers": parts}, lambda: config_table(named, rows))
 
 
 @config.command("diff")
@@ -88,15 +91,17 @@ async def config_diff(session: Session, file: Path | None) -> CommandResult:
         }
         for kind, key in differences
     ]
-    errors = error_lines(parts)
+    wording = await session.wording()
+    named = wording.parts(parts)
+    errors = error_lines(named)
 
     def lines() -> Iterable[RenderableType]:
         if differences:
-            yield from config_table(parts, differences)
+            yield from config_table(named, differences)
         else:
             yield from errors
             yield "no key differs"
-        yield from preview_lines(preview) if preview else ()
+        yield from preview_lines(preview, wording.names) if preview else ()
 
     failed = bool(errors) or any(kind == "shared" for kind, _ in differences)
     return CommandResult(

@@ -18,6 +18,7 @@ from gale.cli.confirm import Confirmation, command_line, confirmed, dry_run_opti
 from gale.cli.output import CommandResult, with_options
 from gale.cli.subcommands.node import why_option
 from gale.cli.subcommands.serving import wait_until_serving
+from gale.config.limits import limited_toml
 from gale.config.reading import read_toml
 from gale.config.writing import to_toml
 from gale.core.config_change import FILE, OPERATOR, change_of
@@ -95,8 +96,8 @@ def toml_keys(context: click.Context, parameter: click.Parameter, lines: tuple[s
     for line in lines:
         name, equals, text = map(str.strip, line.partition("="))
         try:
-            value = tomli.loads(f"value = {text}")["value"]
-        except (ValueError, RecursionError):
+            value = tomli.loads(limited_toml(f"value = {text}"))["value"]
+        except ValueError:
             if not equals or re.match(r"""\[?\s*[{"]""", text):
                 example = "slow_start=30s, server_names=a.example.com,b.example.com or 'check={http=\"/up\"}'"
                 raise click.BadParameter(f"{line[:80]!r}: write e.g. {example}") from None
@@ -295,7 +296,7 @@ async def commit_change(
         messages = in_pieces(request) if isinstance(request, pb.ApplyConfigRequest) else request
         changed = await session.ask(method, messages)
         if changed.token or changed.dry_run:
-            confirmation.warn(changed.warnings, changed.differences)
+            confirmation.warn(await session.worded(changed.warnings), changed.differences)
         if not changed.token:
             return await _result(session, changed, unchanged, service)
         request.accept = changed.token
@@ -310,6 +311,7 @@ async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str, s
     if service and not changed.dry_run and not is_unfinished(pending):
         serving = await wait_until_serving(session, service)
         pending = await pending_load_balancers(session)  # The results of the checks have to reach the kernels too.
+    not_applied = await session.worded(pending_lines(pending))
 
     def lines() -> Iterable[str]:
         yield from changed.differences
@@ -321,7 +323,7 @@ async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str, s
             yield f"committed as revision {committed}"
         if changed.differences and changed.owner not in ("", FILE, OPERATOR):
             yield f"this belongs to {changed.owner}, whose next apply reverts this change unless it includes it"
-        yield from pending_lines(pending)
+        yield from not_applied
         if serving and not is_unfinished(pending):
             yield serving.summary
             yield from (f"  {reason}" for reason in serving.reasons)

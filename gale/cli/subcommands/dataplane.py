@@ -10,6 +10,7 @@ from gale.cli.command import Session, error_lines, is_port, query, require_answe
 from gale.cli.output import CommandResult
 from gale.cli.rates import with_rates
 from gale.cli.tables import explanation_table, traffic_table, unknown_name_tables, verdict_table
+from gale.cli.wording import CitingCommand
 from gale.config.reading import ip_address
 from gale.rpc.management.dataplane import client_name, explanations_to_dicts
 from gale.rpc.to_dict import parts_to_dicts
@@ -77,10 +78,11 @@ async def explain(
     answer = await session.ask("Explain", request)
     parts = explanations_to_dicts(answer.load_balancers)
     require_answer(parts)
-    return CommandResult({"load_balancers": parts}, lambda: [explanation_table(part) for part in parts])
+    named = await session.named(parts)
+    return CommandResult({"load_balancers": parts}, lambda: map(explanation_table, named))
 
 
-@click.command()
+@click.command(cls=CitingCommand)
 @click.option(
     "--interval",
     type=click.FloatRange(0, 3_600),
@@ -104,14 +106,15 @@ async def counters(session: Session, interval: float) -> CommandResult:
     before = session.last_reading or []
     session.last_reading = await read_counters(session)
     parts = with_rates(before, session.last_reading)
+    named = await session.named(parts)
     return CommandResult(
         {"load_balancers": parts},
         lambda: (
-            verdict_table(parts),
+            verdict_table(named),
             traffic_table("service", parts),
             traffic_table("node", parts),
             *unknown_name_tables(parts),
-            *error_lines(parts),
+            *error_lines(named),
         ),
     )
 
@@ -140,9 +143,10 @@ async def verify(session: Session) -> CommandResult:
     """
     answer = await session.ask("VerifyDataplane", pb.VerifyDataplaneRequest())
     parts = parts_to_dicts(answer)
+    named = await session.named(parts)
 
     def lines() -> Iterator[str]:
-        for part in parts:
+        for part in named:
             repairs = [f"repaired: {difference}" for difference in part["differences"]]
             for line in repairs or [part["error"] or "no differences"]:
                 yield f"{part['address']}: {line}"

@@ -1,8 +1,7 @@
 """Implements `gale-ctl events`, which lists and follows the cluster's events."""
 
 import asyncio
-import re
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Mapping
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -14,7 +13,9 @@ from rich.table import Column, Table
 from gale.cli.command import Session, query
 from gale.cli.output import CommandResult
 from gale.cli.times import TIME_FORMS, time_ms
+from gale.core.state import Transition
 from gale.core.status.events import describe_event
+from gale.core.status.repeats import Repeated, group_repeats, operator_of
 from gale.errors import RemoteError
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
@@ -41,6 +42,9 @@ async def events(session: Session, follow: bool, last: int | None, since_ms: int
     and address. The cluster keeps the last 1000 events. With --follow, each event is one line, also in JSON.
     A time without a zone, also in the table, is in this machine's zone.
 
+    The table shows an event that repeats within ten minutes only once, at its latest time and with a count. JSON and
+    --follow have every single event.
+
     \b
     Examples:
       gale-ctl events --last 50 --follow
@@ -48,17 +52,21 @@ async def events(session: Session, follow: bool, last: int | None, since_ms: int
     """
     if last is None:
         last = LAST if since_ms is None else 0
-    fetched = await fetch(session, 0, last)
+    is_grouped = session.is_for_people and not follow
+    fetched = await fetch(session, 0, 0 if is_grouped else last)
     if since_ms is not None and not last and fetched and fetched[0]["sequence"] > 1 and _ms(fetched[0]) > since_ms:
         click.echo(
             f"gale-ctl: the cluster keeps the last thousand events, and none before {fetched[0]['time']}", err=True
         )
+    names = (await session.wording()).names
     if follow:
         async for event in follow_events(session, fetched):
             if _ms(event) >= (since_ms or 0):
-                session.print(CommandResult(event, partial(lines, event)))
+                if event["subject"].startswith("load balancer "):  # It may be a new one.
+                    names = (await session.wording()).names or names
+                session.print(CommandResult(event, partial(lines, event, names)))
     latest = [event for event in fetched if _ms(event) >= (since_ms or 0)]
-    return CommandResult(latest, lambda: [event_table(latest)])
+    return CommandResult(latest, lambda: [event_table(group_repeats(map(_transition, latest))[-last:], names)])
 
 
 def _ms(event: dict[str, Any]) -> int:
@@ -98,19 +106,26 @@ async def follow_events(session: Session, new: list[dict[str, Any]]) -> AsyncIte
                 click.echo(f"gale-ctl: {printed_error}; retrying", err=True)
 
 
-def event_table(events: Iterable[dict[str, Any]]) -> Table:
+def event_table(groups: Iterable[Repeated], names: Mapping[str, str]) -> Table:
     table = Table(Column("time", no_wrap=True), "event", box=None)
-    for event in events:
-        time = datetime.fromisoformat(event["time"]).astimezone()
-        table.add_row(f"{time:%Y-%m-%d %H:%M:%S}", escape(_with_operator(event)))
+    for event, times, since_ms in groups:
+        first, latest = (datetime.fromtimestamp(ms / 1_000) for ms in (since_ms, event.time_ms))
+        since = f"{first:%H:%M:%S}" if first.date() == latest.date() else f"{first:%Y-%m-%d %H:%M:%S}"
+        count = f" ({times:,} times since {since})" if times > 1 else ""
+        table.add_row(f"{latest:%Y-%m-%d %H:%M:%S}", escape(_sentence(event, names) + count))
     return table
 
 
-def lines(event: dict[str, Any]) -> Iterable[str]:
-    yield f"{event['time']} {_with_operator(event)}"
+def lines(event: dict[str, Any], names: Mapping[str, str]) -> Iterable[str]:
+    yield f"{event['time']} {_sentence(_transition(event), names)}"
 
 
-def _with_operator(event: dict[str, Any]) -> str:
-    """Add the author if it is a person. Which load balancer has proposed an event matters only in JSON."""
-    is_person = event["who"] and not re.fullmatch(r"[\d.]+:\d+", event["who"])
-    return f"{event['text'].removesuffix('.')} (by {event['who']})." if is_person else str(event["text"])
+def _transition(event: dict[str, Any]) -> Transition:
+    copied = ("sequence", "subject", "before", "after", "cause", "who", "index")
+    return Transition(time_ms=_ms(event), **{key: event[key] for key in copied})
+
+
+def _sentence(event: Transition, names: Mapping[str, str]) -> str:
+    """Describe an event with its operator. Which load balancer has proposed an event matters only in JSON."""
+    text = describe_event(event.subject, event.before, event.after, event.cause, names)
+    return f"{text.removesuffix('.')} (by {event.who})." if operator_of(event) else text

@@ -15,6 +15,7 @@ from gale.cli.confirm import dry_run_option, dry_run_result
 from gale.cli.output import CommandResult, with_options
 from gale.cli.subcommands.node import why_option
 from gale.cli.times import TIME_FORMS, time_ms
+from gale.core.status.events import describe_cause
 from gale.rpc.management.flows import FLOWS_MAX, STATES, parse_client
 from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
@@ -115,15 +116,16 @@ async def flows_list(session: Session, limit: int, **choice: str) -> CommandResu
         await session.ask("GetFlows", pb.GetFlowsRequest(choice=pb.FlowChoice(**choice), limit=limit))
     )
     require_answer(parts)
+    named = await session.named(parts)
 
     def shown() -> Iterable[RenderableType]:
-        yield flow_table(parts)
+        yield flow_table(named)
         yield from (
             f"{part['address']}: there are more flows: --limit lists up to {FLOWS_MAX}"
-            for part in parts
+            for part in named
             if part["more"]
         )
-        yield from error_lines(parts)
+        yield from error_lines(named)
 
     return CommandResult({"load_balancers": parts}, shown)
 
@@ -141,7 +143,8 @@ async def flows_count(session: Session, **choice: str) -> CommandResult:
     """
     parts = parts_to_dicts(await session.ask("CountFlows", pb.CountFlowsRequest(choice=pb.FlowChoice(**choice))))
     require_answer(parts)
-    return CommandResult({"load_balancers": parts}, lambda: (count_table(parts), *error_lines(parts)))
+    named = await session.named(parts)
+    return CommandResult({"load_balancers": parts}, lambda: (count_table(parts), *error_lines(named)))
 
 
 @flows.command("resets")
@@ -164,18 +167,20 @@ async def flows_resets(session: Session, limit: int, **choice: str) -> CommandRe
     request = pb.GetFlowResetsRequest(choice=pb.FlowChoice(**choice), limit=limit)
     parts = parts_to_dicts(await session.ask("GetFlowResets", request))
     require_answer(parts)
+    wording = await session.wording()
+    named = wording.parts(parts)
 
     def shown() -> Iterable[RenderableType]:
         if any(part["resets"] for part in parts):
-            yield reset_table(parts)
+            yield reset_table(named, wording.names)
         else:
             yield "no such flow was ended recently: if a client got a reset, its server sent it or the flow was unknown"
-        for part in parts:
+        for part in named:
             if part["more"]:
                 yield f"{part['address']}: there are more: --limit lists up to {FLOWS_MAX}"
             if waiting := int(part["awaiting_server"]):
                 yield f"{part['address']}: {waiting} connections will be reset on their servers when those answer"
-        yield from error_lines(parts)
+        yield from error_lines(named)
 
     return CommandResult({"load_balancers": parts}, shown)
 
@@ -229,15 +234,16 @@ async def flows_history(
     )
     parts = parts_to_dicts(await session.ask("GetFlowHistory", request))
     require_answer(parts)
+    named = await session.named(parts)
 
     def shown() -> Iterable[RenderableType]:
         connections = [connection for part in parts for connection in part["connections"]]
-        yield history_table(parts) if connections else NOTHING
+        yield history_table(named) if connections else NOTHING
         if any(connection["resumed"] for connection in connections):
             yield RESUMED
-        for part in parts:
+        for part in named:
             yield from (escape(f"{part['address']}: {gap}") for gap in _gaps(part))
-        yield from (escape(f"{line}; its connections are missing") for line in error_lines(parts))
+        yield from (escape(f"{line}; its connections are missing") for line in error_lines(named))
 
     incomplete = any(part["error"] or part["problems"] for part in parts)
     return CommandResult({"load_balancers": parts}, shown, failed=incomplete)
@@ -272,12 +278,14 @@ async def flows_kill(session: Session, every: bool, dry_run: bool, why: str, **c
     if dry_run:
         parts = parts_to_dicts(await session.ask("CountFlows", pb.CountFlowsRequest(choice=pb.FlowChoice(**choice))))
         require_answer(parts)
+        named = await session.named(parts)
         matching = sum(count["flows"] for part in parts for count in part["counts"])
-        return dry_run_result({"load_balancers": parts}, [f"flows that match: {matching}", *error_lines(parts)])
+        return dry_run_result({"load_balancers": parts}, [f"flows that match: {matching}", *error_lines(named)])
     parts = parts_to_dicts(await session.ask("KillFlows", pb.KillFlowsRequest(choice=pb.FlowChoice(**choice), why=why)))
     require_answer(parts)
-    lines = [f"{part['address']}: {part['error'] or str(part['killed']) + ' flows killed'}" for part in parts]
-    return CommandResult({"load_balancers": parts}, lambda: lines, failed=bool(error_lines(parts)))
+    named = await session.named(parts)
+    lines = [f"{part['address']}: {part['error'] or str(part['killed']) + ' flows killed'}" for part in named]
+    return CommandResult({"load_balancers": parts}, lambda: lines, failed=bool(error_lines(named)))
 
 
 def flow_table(parts: Sequence[Part]) -> Table:
@@ -301,7 +309,16 @@ def flow_table(parts: Sequence[Part]) -> Table:
     return table
 
 
-def reset_table(parts: Sequence[Part]) -> Table:
+def _cause(reset: Mapping[str, Any], names: Mapping[str, str]) -> str:
+    """Reword the cause of a reset if an event has supplied it. Other causes may be an operator's own text."""
+    return (
+        describe_cause(reset["cause"], names)
+        if reset["reason"].startswith(("node_", "member_"))
+        else str(reset["cause"])
+    )
+
+
+def reset_table(parts: Sequence[Part], names: Mapping[str, str]) -> Table:
     """Lay out the ended flows of all load balancers together, the newest first."""
     table = Table("time", "load balancer", "client", "connected to", "service", "node", "reason", "cause", box=None)
     resets = [(part["address"], reset) for part in parts for reset in part["resets"]]
@@ -311,7 +328,8 @@ def reset_table(parts: Sequence[Part]) -> Table:
             address,
             _endpoint(reset["client"], reset["client_port"]),
             f"{_endpoint(reset['destination'], reset['destination_port'])}/{reset['protocol']}",
-            *(escape(reset[name]) for name in ("service", "node", "reason", "cause")),
+            *(escape(reset[name]) for name in ("service", "node", "reason")),
+            escape(_cause(reset, names)),
         )
     return table
 

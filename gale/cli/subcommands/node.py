@@ -19,6 +19,7 @@ from gale.cli.output import CommandResult, with_options
 from gale.core.admin_commands import WEIGHT_MAX
 from gale.core.host_port import host_of
 from gale.core.services.keys import duration
+from gale.core.status.terms import shown_state
 from gale.errors import NoAnswerError, RemoteError
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
@@ -133,6 +134,7 @@ async def wait_drained(session: Session, names: Sequence[str], within_s: float, 
         if not done:
             break
     waited = ", ".join(names) if done else name
+    wording = await session.wording()
 
     def lines() -> Iterable[str]:
         subject = f"member {waited} of {service}" if service else f"node {waited}"
@@ -145,8 +147,8 @@ async def wait_drained(session: Session, names: Sequence[str], within_s: float, 
         for part in answers:
             if part["flows"] != 0:
                 flows = "not counted yet" if part["flows"] is None else f"{part['flows']} flows left"
-                yield f"{part['address']}: {flows}"
-        yield from error_lines(parts)
+                yield f"{wording(part['address'])}: {flows}"
+        yield from error_lines(wording.parts(parts))
 
     return CommandResult({"id": name, "ended": done, "load_balancers": parts}, lines, failed=not done)
 
@@ -179,7 +181,7 @@ async def set_drain(session: Session, name: str, on: bool, why: str) -> CommandR
     later = "; it will be drained as soon as it is ready for traffic" if on and answer.phase != "draining" else ""
     return CommandResult(
         {"id": name, "phase": answer.phase, "drained": answer.drained},
-        lambda: [f"node {name}: {answer.phase}{later}"],
+        lambda: [f"node {name}: {shown_state(answer.phase)}{later}"],
     )
 
 
@@ -250,7 +252,8 @@ async def transfer(session: Session, to: str, why: str) -> CommandResult:
     if missed:  # It may have been named by its host name.
         missed = load_balancer_names((await session.cluster_status())["load_balancers"]).get(leader) != to
     instead = f": it was elected instead of {to}" if missed else ""
-    return CommandResult({"leader": leader}, lambda: [f"leader {leader}{instead}"], failed=missed)
+    wording = await session.wording()
+    return CommandResult({"leader": leader}, lambda: [f"leader {wording(leader)}{instead}"], failed=missed)
 
 
 def node_result(node: pb.NodeStatus) -> CommandResult:
@@ -261,5 +264,5 @@ def node_result(node: pb.NodeStatus) -> CommandResult:
         ban_end = f" until {until}" if until else " until unban"
     return CommandResult(
         {"id": node.id, "phase": node.phase, "weight": node.weight, "banned_until": until},
-        lambda: [f"node {node.id}: {node.phase}{ban_end}, weight {node.weight}"],
+        lambda: [f"node {node.id}: {shown_state(node.phase)}{ban_end}, weight {node.weight}"],
     )

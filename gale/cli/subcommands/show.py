@@ -13,6 +13,7 @@ from gale.cli.lazy import LazyCommand, LazyGroup
 from gale.cli.output import CommandResult
 from gale.cli.overview import service_row
 from gale.cli.tables import in_colour, members_cell, state_of, weight_text
+from gale.cli.wording import Wording
 from gale.core.host_port import with_port
 from gale.core.listing import join_some
 from gale.core.services.keys import duration_text
@@ -75,10 +76,11 @@ async def service_show(session: Session, name: str) -> CommandResult:
         }
         for part in parts
     ]
+    named = await session.named(service["load_balancers"])
 
     def shown() -> Iterable[RenderableType]:
         yield service_table([service])
-        yield endpoint_table(service["load_balancers"])
+        yield endpoint_table(named)
         if len(service["server_names"]) > NAMES_LISTED:
             yield escape(f" server names: {', '.join(service['server_names'])}")
         if service["check_summary"]:
@@ -94,7 +96,7 @@ async def service_show(session: Session, name: str) -> CommandResult:
 async def node_show(session: Session, name: str) -> CommandResult:
     """Show a node in detail.
 
-    The output has the node's phase, its share of each service, the next hop that each load balancer uses to reach it,
+    The output has the node's state, its share of each service, the next hop that each load balancer uses to reach it,
     and its traffic.
 
     Exit code 1 means that there is no such node.
@@ -104,12 +106,14 @@ async def node_show(session: Session, name: str) -> CommandResult:
         status.name: status.slots for status in (await session.ask("GetServices", pb.GetServicesRequest())).services
     }
     details = to_dict(answer)
+    wording = await session.wording()
+    named = wording.parts(details["load_balancers"])
 
     def shown() -> Iterable[RenderableType]:
-        yield facts_table(details["node"])
+        yield facts_table(details["node"], wording)
         yield share_table("service", details["shares"], slots)
-        yield next_hop_table(details["load_balancers"])
-        yield from error_lines(details["load_balancers"])
+        yield next_hop_table(named)
+        yield from error_lines(named)
 
     return CommandResult(details, shown)
 
@@ -209,7 +213,7 @@ def share_table(subject: str, shares: Iterable[Plain], slots: Mapping[str, int])
     return table
 
 
-def facts_table(node: Plain) -> Table:
+def facts_table(node: Plain, wording: Wording) -> Table:
     """Lay out a node's properties, leaving out those that are empty."""
     table = Table(Column(escape(node["id"]), no_wrap=True), in_colour(state_of(node)), box=None)
     facts = {
@@ -218,7 +222,7 @@ def facts_table(node: Plain) -> Table:
         "services": ", ".join(node["services"]) or "all",
         "weight": weight_text(node),
         "checked by": node["checked_by"],
-        "checks": " ".join(f"{lb}={count}" for lb, count in node["checks"].items()),
+        "checks": " ".join(f"{wording(lb)}={count}" for lb, count in node["checks"].items()),
         "fails": str(node["fails"]),
         "banned until": node["banned_until"],
         "reason": node["reason"],

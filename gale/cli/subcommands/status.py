@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 async def status(session: Session, strong: bool, details: bool) -> CommandResult:
     """Show whether clients are served, and what is wrong.
 
-    The first line is the verdict. Problems follow, each with its cause and the next step, and then the services and the
+    The first line is a summary. Problems follow, each with its cause and the next step, and then the services and the
     load balancers. `gale-ctl status` is short for `gale-ctl cluster status`.
 
     Exit code 1 means that there is no quorum. Forwarding continues without one, but the cluster cannot be changed.
@@ -45,9 +45,9 @@ async def status(session: Session, strong: bool, details: bool) -> CommandResult
 async def node_list(session: Session) -> CommandResult:
     """List the nodes and their health.
 
-    A node that is "routing" is healthy and receives new flows. For any other node, "reason" says what is wrong.
+    A healthy node receives new flows. For any other node, "reason" says what is wrong.
     "passes at" counts the load balancers at which it passes its checks. The column "checked by" appears when load
-    balancers check some nodes themselves.
+    balancers check some nodes themselves. In JSON, the phase of a healthy node is "routing".
 
     \b
     Example:

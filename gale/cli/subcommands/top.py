@@ -26,6 +26,7 @@ from gale.cli.rates import PACKETS, summed, with_rates
 from gale.cli.status_tables import load_balancer_table, verdict_line
 from gale.cli.subcommands.dataplane import Parts, read_counters
 from gale.cli.tables import in_colour, members_cell, state_of
+from gale.cli.wording import Wording
 from gale.errors import RemoteError
 
 TRAFFIC = {"flows": "new/s", "in_bytes": "bytes in/s", "out_bytes": "out/s"}
@@ -63,8 +64,8 @@ class Reading:
 async def top(session: Session, interval: float) -> None:
     """Show a live view of the cluster and its traffic.
 
-    The view has load balancers, services, nodes and verdicts. The busiest come first, and as many are shown as fit on
-    the terminal. A wide one also shows packet rates and bars. The first lines are those of `gale-ctl status`.
+    The view has load balancers, services, nodes and packet verdicts. The busiest come first, and as many are shown as
+    fit on the terminal. A wide one also shows packet rates and bars. The first lines are those of `gale-ctl status`.
     Open connections are counted in mode l4 only, and are "-" while there is no count. Press q or Ctrl-C to quit.
 
     This needs a terminal. For files and pipes, use `gale-ctl counters --watch`.
@@ -185,7 +186,8 @@ def all_problems(status: dict[str, Any], parts: Parts, poll_error: str) -> list[
     """Return one line for each problem, including the error of the last poll."""
     explained = {lb["address"] for lb in status["load_balancers"] if lb["reason"]}
     others = [part for part in parts if part["address"] not in explained]
-    return [*filter(None, [poll_error]), *(problem["text"] for problem in status["problems"]), *error_lines(others)]
+    lines = [*filter(None, [poll_error]), *(problem["text"] for problem in status["problems"]), *error_lines(others)]
+    return list(map(Wording.of(status), lines))
 
 
 def open_connections(parts: Parts, kind: str) -> Mapping[str, int]:

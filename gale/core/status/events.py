@@ -5,9 +5,10 @@ when they are shown. An event that no pattern fits, such as one from a later ver
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from gale.core.state import Transition
+from gale.core.status.names import with_names
 
 _CHANGES = (
     # The pattern matches "SUBJECT|BEFORE|AFTER", and the first one that fits is used.
@@ -16,8 +17,8 @@ _CHANGES = (
     (r"node (\S+)\|.*\|\w+, to be drained", r"Node \1 will stay drained when it returns"),
     (r"node (\S+)\|\w+, to be drained\|.*", r"Node \1 will no longer stay drained"),
     (r"node (\S+)\|\w+, keeps its connections\|.*", r"Node \1 lost its open connections"),
-    (r"(member \S+)\|.*\|routing", r"\1 is healthy"),
-    (r"((?:node|member) \S+)\|.*\|(routing|joining|draining)", r"\1 is \2"),
+    (r"((?:node|member) \S+)\|.*\|routing", r"\1 is healthy"),
+    (r"((?:node|member) \S+)\|.*\|(joining|draining)", r"\1 is \2"),
     (r"((?:node|member) \S+)\|.*\|(failed|left)", r"\1 has \2"),
     (r"(load balancer \S+)\|unknown\|alive", r"\1 has joined"),
     (r"(load balancer \S+)\|dead\|alive", r"\1 is reachable again"),
@@ -38,6 +39,11 @@ _CHANGES = (
     (r"reference configuration\|.*\|(.*)", r"The configuration from lb.toml now has the hash \1"),
     (r"flows\|(.*)\|killed", r"Flows were killed (\1)"),
     (r"clients\|.*\|(\w+)", r"Several clients were \1"),
+    (r"key of (node \S+)\|.*\|invited", r"\1 was invited to the WireGuard network"),
+    (r"key of (node \S+)\|.*\|new", r"\1 has a new WireGuard key"),
+    (r"key of (node \S+)\|.*\|none", r"\1 was expelled from the WireGuard network"),
+    (r"clock\|wrong\|set", "The cluster's time was corrected"),
+    (r"floating_address (\S+)\|.*\|(added|removed|changed)", r"Floating address \1 was \2"),
     (r"(.*)\|none\|valid", r"\1 was created"),
     (r"(.*)\|.*\|(added|removed|changed|forgotten|banned.*|drained|admitted|revoked|used|restored)", r"\1 was \2"),
     (r"(.*)\|(.*)\|(.*)", r"\1 changed from \2 to \3"),
@@ -70,18 +76,39 @@ _CAUSES = (
     (r"silent for", "the previous holder was silent for"),
     (r"revision (\d+), of operator", r"an operator made revision \1"),
     (r"revision (\d+), of ([^:;]+)", r"revision \1 changed the entries of \2"),
-    (r"an operator drains it", "an operator drained it"),
+    (r"(\S+ \S+ at \S+) gets a certificate", r"\1 got a certificate"),
+    (r"no load balancer says any more that its ports merely refuse new connections", "it no longer answers at all"),
     (r"an operator ended its draining", "an operator undrained it"),
-    (r"an operator bans it", "an operator banned it"),
+    (r"an operator bans", "an operator banned"),
+    (r"an operator expels", "an operator expelled"),
+    (r"an operator sets its weight", "an operator set it"),
+    (r"an operator gives", "an operator gave"),
+    (r"an operator asks for it", "an operator requested it"),
+    (r"an operator ends them", "an operator killed them"),
+    (r"an operator's ban,", "an operator banned it"),
+    (r"an operator (creat|invit|mov|remov|restor|revok)es", r"an operator \1ed"),
+    (r"an operator (drain|lift|recover)s", r"an operator \1ed"),
 )
+_OPERATORS_ACTION = re.compile(r"an operator (\w+) (?:it|them)\b")
+_ABOUT_LOAD_BALANCERS = re.compile(r"(?:load balancer|address) \S+|leader|members")
 _OPERATORS_REASON = re.compile("an operator (?:drains|bans) it(?:: (.*))?", re.DOTALL)
 
 
-def describe_event(subject: str, before: str, after: str, cause: str) -> str:
-    """Return one sentence that says what has happened, and why."""
-    change = _reworded(f"{subject}|{before}|{after}", _CHANGES, "$")
-    sentence = f"{change}: {_reworded(cause, _CAUSES)}" if cause else change
+def describe_event(subject: str, before: str, after: str, cause: str, names: Mapping[str, str] | None = None) -> str:
+    """Return one sentence that says what has happened, and why. `names` has those of load balancers, by address."""
+    change, cause = _reworded(f"{subject}|{before}|{after}", _CHANGES, "$"), describe_cause(cause, names or {})
+    if names and _ABOUT_LOAD_BALANCERS.fullmatch(subject):
+        change = with_names(change, names)
+    sentence = f"{change}: {cause}" if cause else change
+    if (action := _OPERATORS_ACTION.match(cause)) and re.search(rf" (?:was|were) {action[1]}\b", change):
+        sentence = f"{change} by an operator{cause[action.end() :]}"  # The cause would only repeat the verb.
     return f"{sentence[0].upper()}{sentence[1:].removesuffix('.')}."
+
+
+def describe_cause(cause: str, names: Mapping[str, str]) -> str:
+    """Reword a stored cause up to its first colon. An operator or a server may have written the rest."""
+    own_words, colon, reason = cause.partition(": ")
+    return with_names(_reworded(own_words, _CAUSES), names) + colon + reason
 
 
 def _reworded(text: str, rules: Sequence[tuple[str, str]], end: str = "") -> str:

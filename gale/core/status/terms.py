@@ -3,18 +3,17 @@
 gale-ctl applies them to the API's responses. This module must not import the replicated state, which is slow to load.
 """
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from gale.core.listing import join_some
-from gale.core.names import is_name
 from gale.core.phase import Phase
 
 FAILURES_MAX = 5
 HEALTHY, STANDBY, FAILED, EJECTED = "healthy", "standby", "failed", "ejected"
 UNREACHABLE, SLOW, IGNORED = "unreachable", "slow", "ignored"
 CHECKS, HEARTBEATS = "checks", "heartbeats"  # These are the values of `servers_lost` in a load balancer's status.
+SHOWN_STATES = {Phase.ROUTING.value: HEALTHY, STANDBY: "backup"}
 _ORDER = ("failed", "banned", "ejected", "joining", "draining", "left", "routing", "healthy", "standby")
 
 
@@ -31,7 +30,7 @@ class ServiceRow(NamedTuple):
 def members_text(states: Mapping[str, int]) -> str:
     """Count a service's members in words, such as "1 healthy, 2 draining"."""
     others = sorted((state for state, count in states.items() if count and state != HEALTHY), key=urgency)
-    return ", ".join(f"{states.get(state, 0):,} {state}" for state in (HEALTHY, *others))
+    return ", ".join(f"{states.get(state, 0):,} {shown_state(state)}" for state in (HEALTHY, *others))
 
 
 def urgency(state: str) -> int:
@@ -62,8 +61,9 @@ def shown_role(role: str, in_contact: bool) -> str:
     return SLOW if role == UNREACHABLE and in_contact else role
 
 
-def short_names(host_names: Mapping[str, str]) -> dict[str, str]:
-    """Map the address of each load balancer to its host name without the domain, or to itself if that is not unique."""
-    names = {address: name.partition(".")[0] for address, name in host_names.items()}
-    counts = Counter(names.values())
-    return {address: name if is_name(name) and counts[name] == 1 else address for address, name in names.items()}
+def shown_state(state: str) -> str:
+    """Return the phase or state of a node or member for people. JSON and metrics keep their released words."""
+    word, comma, rest = state.partition(", ")
+    if word == Phase.ROUTING and rest.startswith("failed in "):
+        return rest
+    return SHOWN_STATES.get(word, word) + comma + rest

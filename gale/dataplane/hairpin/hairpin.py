@@ -96,7 +96,7 @@ class Hairpin:
             return []
         self.error = ""
         self.update_servers()
-        return [f"{self._pair.near}: the hairpin was not in place"]
+        return [f"{self._pair.near}: the veth pair for local traffic was not in place"]
 
     def is_attached(self) -> bool:
         return not self.is_needed or (not self.error and self._is_running())

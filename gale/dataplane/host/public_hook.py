@@ -69,10 +69,10 @@ class PublicHook:
     def why_handover(self) -> str:
         """Return why XDP has to leave all sending to TC, or an empty string if it may redirect frames itself."""
         if self.in_tc or (self._mode is None and self.previous == "tc"):
-            return "the public side runs there"
+            return "gale receives client packets in TC"
         # A driver may still refuse XDP. Handing over works in every hook, whereas redirects would be lost in TC.
         is_open = self._mode is None and self.previous is None and "tc" in self._choice.modes
-        return "the public side may run there" if is_open else ""
+        return "gale may have to receive client packets in TC" if is_open else ""
 
     def swap(self, attach_filters: Callable[[], None]) -> str:
         """Move the traffic to these programs, and return the mode: "native", "generic" or "tc".

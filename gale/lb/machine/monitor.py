@@ -105,7 +105,10 @@ class MachineMonitor(Feature):
         if not error:
             self._conditions.clear(NO_HAIRPIN, "hairpin")
             return
-        message = f"no hairpin, so l4 serves only clients on {settings.public_interface} and nodes on other machines"
+        message = (
+            "the veth pair for local traffic is missing, so l4 serves only clients on"
+            f" {settings.public_interface} and nodes on other machines"
+        )
         condition = NO_HAIRPIN.because(message, error, subject="hairpin")
         self._conditions.report(replace(condition, blocks_readiness=bool(self._servers or settings.more_public)))
 

@@ -63,7 +63,7 @@ class CommandMethods:
 
         The load balancer that the operator calls records the command, and forwards it to the leader with `here` set.
         """
-        to = named_load_balancer(self._fanout, request.to)
+        to = await named_load_balancer(self._fanout, request.to)
         before = self._leader()
         if not before:
             raise CallError("there is no leader")
@@ -110,6 +110,8 @@ class CommandMethods:
         return self._operator.local_status().consensus.leader or ""
 
     async def GetEvents(self, request: pb.GetEventsRequest, call: Call) -> pb.GetEventsResponse:
+        if not request.after:
+            await self._fanout.learn_names()  # gale-ctl asks for them next.
         newer = [event for event in self._operator.state.transitions if event.sequence > request.after]
         return pb.GetEventsResponse(events=[_event(event) async for event in in_slices(newer[-request.most :])])
 
@@ -121,10 +123,16 @@ class CommandMethods:
         return self._operator.state.nodes[command.node]
 
 
-def named_load_balancer(fanout: Fanout, text: str) -> str:
+async def named_load_balancer(fanout: Fanout, text: str) -> str:
     """Return the Raft address for a host name, "IP" or "IP:PORT", or refuse the call. Empty stays empty."""
-    names = fanout.names
-    matches = [address for address in fanout.quorum if text in (address, host_of(address), names.get(address))]
+
+    def matching() -> list[str]:
+        names = fanout.names()
+        return [address for address in fanout.quorum if text in (address, host_of(address), names.get(address))]
+
+    if text and not matching():
+        await fanout.learn_names()
+    matches = matching()
     if text and len(matches) != 1:
         raise InvalidRequestError(f"{text[:64]!r} is not a load balancer: there are {', '.join(fanout.quorum)}")
     return matches[0] if text else ""

@@ -118,10 +118,10 @@ function showList(section, lines) {
 // gale-lb has reached the verdict and sorted the problems, with the same code as gale-ctl status.
 function showProblems(shown) {
   const count = shown.problem_count, more = $("more-problems");
-  const listed = shown.problems.slice(0, allProblems ? count : PROBLEMS_SHOWN).map((problem) => [[problem.text], [`Next: ${problem.next_step}`, "faint"]]);
+  const listed = shown.wording.problems.slice(0, allProblems ? count : PROBLEMS_SHOWN).map((problem) => [[problem.text], [`Next: ${problem.next_step}`, "faint"]]);
   if (allProblems && count > listed.length) listed.push(`There are ${formatCount(count - listed.length)} more.`);
   showList($("wrong"), listed);
-  const warnings = shown.warnings.slice(0, PROBLEMS_SHOWN), others = shown.warnings.length - warnings.length;
+  const warnings = shown.wording.warnings.slice(0, PROBLEMS_SHOWN), others = shown.warnings.length - warnings.length;
   showList($("warnings"), others ? [...warnings, `gale-ctl cluster status lists ${formatCount(others)} more.`] : warnings);
   more.hidden = count <= PROBLEMS_SHOWN;
   setContent(more, allProblems ? "Show fewer" : `Show ${formatCount(count - PROBLEMS_SHOWN)} more`);
@@ -179,16 +179,18 @@ function serverNames(service, names = service.server_names) {
 
 const chartSpan = () => `last ${chartS < 100 ? `${Math.round(chartS)} s` : `${Math.round(chartS / 60)} min`}`;
 const nameOf = (address) => now.load_balancers.find((lb) => lb.address === address)?.name ?? address;
+const stateText = (state) => now.wording.states[state] ?? state;
 const ownerOf = (service) => (service.owner === "lb.toml" ? "" : service.owner);
 
 function showServices(shown) {
   const all = shown.services, order = $("sort").value;
   const sum = (value) => (all.some((service) => value(service) !== null) ? all.reduce((total, service) => total + value(service), 0) : null);
   const down = all.filter(isDown).length, degraded = all.filter((service) => service.failed && !isDown(service)).length;
+  const total = (count, state, tone) => [`${count === 1 ? "service" : "services"} ${state}`, [formatCount(count), count ? tone : ""]];
   facts($("totals"), [
-    ["healthy", [formatCount(all.length - down - degraded), all.length > down + degraded ? "good" : ""]],
-    ["with failures", [formatCount(degraded), degraded ? "warn" : ""]],
-    ["down", [formatCount(down), down ? "bad" : ""]],
+    total(all.length - down - degraded, "fully up", "good"),
+    total(degraded, "degraded", "warn"),
+    total(down, "down", "bad"),
     ["open connections", formatCount(sum((service) => service.open)) || "–"],
     ["traffic in", formatBits(sum((service) => ratesOf(service).inbound)) || "–"],
     ["traffic out", formatBits(sum((service) => (service.mode === "l4" ? ratesOf(service).outbound : null))) || "–"],
@@ -221,7 +223,7 @@ function fillName(cell, service) {
 
 function memberCounts(service) {
   return [
-    ...service.states.map(([state, count]) => [`${formatCount(count)} ${state}`, count ? TONE[state] ?? "warn" : "bad"]),
+    ...service.states.map(([state, count]) => [`${formatCount(count)} ${stateText(state)}`, count ? TONE[state] ?? "warn" : "bad"]),
     [service.unanswered && `no answers: ${service.unanswered}`, "bad"],
     ...service.remarks.slice(0, NAMES_SHOWN).map((remark) => [remark, "faint"]),
   ];
@@ -276,7 +278,7 @@ function showDetails(shown) {
   rows($("member-rows"), details.members, (member) => member.name, [
     (member) => member.name,
     (member) => [[member.address], [member.hostnames.join(", "), "faint"]],
-    (member) => [member.state, TONE[member.state] ?? "warn"],
+    (member) => [stateText(member.state), TONE[member.state] ?? "warn"],
     (member) => formatCount(member.open),
     (member) => String(member.weight),
     (member) => [member.priority ? `backup with priority ${member.priority}` : "", member.reason].filter(Boolean).join("; "),
@@ -308,13 +310,13 @@ function showCluster(shown) {
     (lb) => [[lb.name + (lb.here ? " (this one)" : "")], [lb.name === lb.address ? "" : lb.address, "faint"]],
     (lb) => [lb.role, TONE[lb.role] ?? "warn"],
     (lb) => lb.version,
-    (lb) => [lb.reason, lb.drained ? "drained" : "", lb.holds.length ? `holds ${lb.holds.join(", ")}` : ""].filter(Boolean).join("; "),
+    (lb) => [shown.wording.reasons[lb.address], lb.drained ? "drained" : "", lb.holds.length ? `holds ${lb.holds.join(", ")}` : ""].filter(Boolean).join("; "),
   ]);
   facts($("facts"), [
     ["leader", nameOf(cluster.leader) || "none"], ["term", String(cluster.term)], ["log index", String(cluster.index)],
-    ["generation", String(cluster.generation)], ["configuration", `revision ${cluster.revision}`], ["version", shown.version],
+    ["forwarding updates", String(cluster.generation)], ["configuration", `revision ${cluster.revision}`], ["version", shown.version],
     ["programs", Object.entries(cluster.interfaces).map(([name, how]) => `${name} ${how}`).join(", ") || "not attached"],
-    ["nodes", Object.entries(shown.phases).filter(([, count]) => count).map(([phase, count]) => `${count} ${phase}`).join(", ") || "none"],
+    ["nodes", Object.entries(shown.phases).filter(([, count]) => count).map(([phase, count]) => `${count} ${stateText(phase)}`).join(", ") || "none"],
   ]);
 }
 
@@ -336,7 +338,7 @@ function showNodes(shown) {
   document.body.classList.toggle("watching", !shown.may_order);
   rows($("node-rows"), shown.nodes, (node) => node.name, [
     (node) => [[node.name], [node.addresses.filter((address) => address !== node.name).join(" "), "faint"]],
-    (node) => [node.state, TONE[node.state] ?? (node.state.startsWith("failed") ? "bad" : "warn")],
+    (node) => [node.shown_state, TONE[node.state] ?? (node.state.startsWith("failed") ? "bad" : "warn")],
     (node) => formatDuration(Date.now() - node.since_ms),
     (node) => formatCount(node.open),
     (node) => formatRate(rateOf(node, "flows")),
@@ -350,16 +352,16 @@ function showNodes(shown) {
 }
 
 function showEvents(shown) {
-  rows($("event-rows"), shown.events, (event) => event.sequence, [
+  rows($("event-rows"), shown.wording.events, (event) => event.sequence, [
     (event) => formatTime(event.time_ms),
-    (event) => event.text,
+    (event) => event.text + (event.times > 1 ? ` (${formatCount(event.times)} times since ${formatTime(event.since_ms)})` : ""),
     (event) => event.who,
   ]);
 }
 
 function phases(counts) {
   const choice = $("phase");
-  if (choice.options.length === 1) for (const phase of Object.keys(counts)) choice.add(new Option(phase, phase));
+  if (choice.options.length === 1) for (const phase of Object.keys(counts)) choice.add(new Option(stateText(phase), phase));
 }
 
 // ---- Draining nodes
@@ -391,7 +393,8 @@ async function sendDrain(name, drain, why) {
       headers: { "content-type": "application/json", "x-gale-order": "1" },
       body: JSON.stringify({ node: name, drain, why }),
     });
-    $("said").textContent = (answer.ok ? "" : "Failed: ") + (await answer.text()).trim();
+    const text = (await answer.text()).trim(); // After a success, it ends with the node's phase.
+    $("said").textContent = answer.ok ? text.replace(/\w+$/, stateText) : `Failed: ${text}`;
   } catch (error) {
     $("said").textContent = `The result is unknown: ${error.message}`;
   }

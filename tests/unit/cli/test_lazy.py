@@ -18,8 +18,8 @@ SLOW = {"asyncio", "cryptography", "google", "grpc", "msgspec", "rich", "structl
 STATUS_NEEDS = {
     *("core", "core.host_port", "core.listing", "core.names", "core.phase", "core.problems"),
     *("core.status", "core.status.causes", "core.status.facts", "core.status.findings"),
-    *("core.status.terms", "core.status.verdict"),
-    *("core.container_options", "core.installation", "installation", "linux", "linux.container"),
+    *("core.status.names", "core.status.terms", "core.status.verdict"),
+    *("core.container_options", "core.installation", "installation", "linux", "linux.container", "manual"),
     *("dataplane", "dataplane.interface_lock", "errors", "net", "net.released_texts"),
 }
 """Add a module only if it is quick to import. `python -m bench.idle --case ctl` measures the result."""

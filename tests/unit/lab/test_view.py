@@ -116,7 +116,7 @@ def test_the_scene_has_rates_of_the_last_second_and_totals_of_the_run() -> None:
     assert [lb.role for lb in scene.lbs] == ["leader", "follower", None]
     assert [(node.phases, node.rate) for node in scene.nodes] == [(("failed", "routing"), 0), (("routing",), 20)]
     assert (scene.answered, scene.failed) == (11, 0)
-    assert line(scene) == ("20 requests/s, 0 failed so far; lb-0 leads; node-0 failed/routing 0/s, node-1 routing 20/s")
+    assert line(scene) == ("20 requests/s, 0 failed so far; lb-0 leads; node-0 failed/healthy 0/s, node-1 healthy 20/s")
 
 
 @pytest.mark.parametrize(

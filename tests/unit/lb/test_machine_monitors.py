@@ -20,7 +20,9 @@ from gale.lb.machine.unanswered_flows import UnansweredFlowsMonitor
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 
 ME = "10.0.0.1:9090"
-NO_HAIRPIN = "no hairpin, so l4 serves only clients on eth0 and nodes on other machines: no veth"
+NO_HAIRPIN = (
+    "the veth pair for local traffic is missing, so l4 serves only clients on eth0 and nodes on other machines: no veth"
+)
 
 
 def test_a_service_without_replies_is_a_problem_until_a_flow_is_answered() -> None:
