@@ -19,7 +19,7 @@ class NodeInfo:
     address: str  # This identifies the machine, and gets its checks. It is `address6` if the node has no IPv4 address.
     weight: int = 1
     services: tuple[str, ...] = ()  # If this is empty, the node serves all services.
-    reports_to: int = 1  # the number of load balancers that it sends heartbeats to
+    reports_to: int = 1  # the number of load balancers that it sends heartbeats to; see also Node.is_awaited
     address6: str = ""  # This is empty if it has no IPv6 address.
     leaving: bool = False  # It is about to stop, and wants no new flows.
     agentless: bool = False  # It runs no gale-node, so the load balancers check it as its [[node]] entry says.
@@ -137,6 +137,14 @@ class Node:
     def numbers(self) -> tuple[int, ...]:
         """Return its number in the kernel, followed by those of its members' own ports."""
         return (self.number, *self.ports.values())
+
+    @property
+    def is_awaited(self) -> bool:
+        """Return whether the node comes from a backup, and its agent should have reported since then but has not.
+
+        A backup marks such a node as reporting to no load balancer, and its first heartbeat replaces that number.
+        """
+        return self.phase is Phase.LEFT and not (self.info.reports_to or self.info.agentless)
 
     @property
     def stop_reason(self) -> str:

@@ -19,6 +19,7 @@ from gale.core.backup import (
     in_use,
     why_address_is_lost,
     why_not_restorable,
+    with_awaited_nodes,
 )
 from gale.core.ban_table import shard_of
 from gale.core.bans import parse_ban_network, too_many
@@ -79,8 +80,9 @@ class StateBackups:
                 return Rejected(reason)
             if not force and (reason := why_address_is_lost(before, backup.state)):
                 return Rejected(reason)
-            if skipped := foreign_drains(before, backup.state):
-                backup = replace(backup, state=replace(backup.state, drained=backup.state.drained - skipped))
+            saved, skipped = await asyncio.to_thread(with_awaited_nodes, backup), foreign_drains(before, backup.state)
+            if skipped or saved is not backup.state:
+                backup = replace(backup, state=replace(saved, drained=saved.drained - skipped))
                 content = await asyncio.to_thread(at_once, pack_backup(backup.state, backup.origin))
             try:
                 await run_steps(self._validate(backup.state))

@@ -11,6 +11,10 @@ from gale.core.services.service import is_address
 from gale.core.state import DOWN, ClusterState, Node, Phase
 
 SILENT = "its gale-node is silent"
+AWAITED = (
+    "its gale-node has not reported since the backup was restored; if it runs, repeat gale-ctl node join there or"
+    " correct its node.toml, and if the server is gone, use gale-ctl node remove"
+)
 ABSENT = "no gale-node of this name has checked in"
 UNRESOLVED = "its host name has no address"
 ELSEWHERE = "it fails the checks of other load balancers"
@@ -37,7 +41,15 @@ class FailedMember(NamedTuple):
     def cause(self) -> str:
         """Summarise the reason in a few fixed words."""
         fixed = {SILENT: "no heartbeat from gale-node", ABSENT: "no such node", UNRESOLVED: "no address in DNS"}
-        return fixed.get(self.reason) or cause_of(self.reason)
+        return fixed.get(SILENT if self.reason == AWAITED else self.reason) or cause_of(self.reason)
+
+
+def is_missing_since_restore(state: ClusterState, node: Node) -> bool:
+    """Return whether a restored node has not reported, unless it was expelled or its machine has a new name."""
+    if not node.is_awaited:
+        return False
+    peer, successor = state.mesh.get(node.info.id), state.node_at(node.info.address) or node
+    return successor.phase is Phase.LEFT and (peer is None or bool(peer.key))
 
 
 def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[FailedMember]:
@@ -48,7 +60,7 @@ def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[Fai
     info, shared, name = node.info, state.shared, node.info.id
     limit = shared.health.black_list_after_fails
     has_failed = node.phase is Phase.FAILED or (node.phase is Phase.BANNED and 0 < limit <= node.fails)
-    has_failed = has_failed or name in reasons.removed
+    has_failed = has_failed or name in reasons.removed or is_missing_since_restore(state, node)
     is_joining = node.phase is Phase.JOINING and name in reasons.nodes
     is_failing = name in reasons.nodes or any(votes.result == DOWN for votes in node.results.values())
     if not (has_failed or is_joining or (node.phase.forwards and is_failing)):
@@ -67,9 +79,8 @@ def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[Fai
         elif member_reason and f"{name}/{key}" in reasons.removed:
             reason = member_reason
         elif has_failed:
-            reason = (
-                node_reason or member_reason or reasons.nodes.get(name) or (ELSEWHERE if info.agentless else SILENT)
-            )
+            silence = ELSEWHERE if info.agentless else AWAITED if node.is_awaited else SILENT
+            reason = node_reason or member_reason or reasons.nodes.get(name) or silence
         elif is_joining:
             reason = member_reason or node_reason or reasons.nodes[name]
         else:

@@ -107,7 +107,7 @@ class ServiceRows:
         return [
             node
             for name, node in self._state.nodes.items()
-            if node.phase is not Phase.LEFT
+            if node.phase is not Phase.LEFT or node.is_awaited
             if node.phase is not Phase.ROUTING or node.info.backup or node.number in ejected or name in removed
         ]
 

@@ -11,11 +11,13 @@ import gale
 from gale.codec.backup import pack_backup, unpack_backup
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core import commands as c
-from gale.core.backup import LEFT_OUT, OBSERVED, Origin, in_use
+from gale.core.backup import LEFT_OUT, OBSERVED, Origin, in_use, with_awaited_nodes
 from gale.core.changes.owners import undo
+from gale.core.checks.failed_members import AWAITED, Reasons
 from gale.core.config_change import FILE, change_of
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.state import ClusterState, Node, NodeInfo, Phase
+from gale.core.status.services import ServiceRows
 from gale.core.steps import at_once
 from tests.unit.core.sample_clusters import (
     ADDRESSES,
@@ -112,6 +114,35 @@ def test_a_cluster_in_use_needs_force_which_takes_later_changes_back(command: c.
     assert forced.revision == state.revision + 1
     with pytest.raises(ValueError, match="is a restore"):
         undo(forced)
+
+
+def failures(state: ClusterState) -> dict[str, str]:
+    """Return the members of the service "web" that the status lists as problems, with the reasons."""
+    rows = ServiceRows(state, Reasons({}, {}))
+    at_once(rows.find_failures())
+    return dict(rows.summary(next(service for service in state.shared.services if service.name == "web"))[0].failures)
+
+
+def reported(observation: c.Observation) -> c.Report:
+    return c.Report(NOW_MS, LOAD_BALANCERS[0], (observation,))
+
+
+def test_a_restored_node_is_a_problem_until_it_reports_unless_it_was_stopped_on_purpose() -> None:
+    before = after(installed(), *checking_in("plain", "heavy"), reported(c.Goodbye("heavy")))
+    state, _ = restored(installed(), packed(before))
+    assert failures(state) == failures(restored(installed(), packed(state))[0]) == {"plain": AWAITED}
+    assert not failures(restored(before, packed(before))[0])
+    assert not failures(after(state, *checking_in("plain")))
+    assert not failures(after(state, *checking_in("plain"), reported(c.Goodbye("plain"))))
+    assert not failures(after(state, reported(c.Passed(NodeInfo("renamed", ADDRESSES["plain"]), 1))))
+    assert not failures(after(state, c.RemoveNode(NOW_MS, "plain")))
+
+
+def test_the_nodes_of_an_older_backup_are_awaited_too_unless_they_are_banned_or_expelled() -> None:
+    state, _ = restored(installed(), packed(with_awaited_nodes(at_once(unpack_backup(SAMPLE.read_bytes())))))
+    assert failures(state).keys() == {"plain", "heavy", "drained"}
+    assert "plain" not in failures(after(state, c.Expel(NOW_MS, "plain")))
+    assert not failures(restored(installed(), SAMPLE.read_bytes())[0]), "a restore in an older log replays as it did"
 
 
 def test_a_node_keeps_the_key_that_it_has_changed_to_since_the_backup() -> None:
