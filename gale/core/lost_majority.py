@@ -32,6 +32,23 @@ def continues(birth: str, earlier: str) -> bool:
     return birth.startswith(earlier + SEPARATOR)
 
 
+def supersedes(birth: str, other: str) -> bool:
+    """Return whether the log `birth` was founded or recovered after the `other` one.
+
+    Clocks decide only if neither log came from the other.
+    """
+    if continues(birth, other) or continues(other, birth):
+        return continues(birth, other)
+    return _named_at_ms(birth) > _named_at_ms(other)
+
+
+def _named_at_ms(birth: str) -> int:
+    try:
+        return int(birth.rpartition(SEPARATOR)[2].partition(" ")[0])
+    except ValueError:
+        return 0
+
+
 @dataclass(frozen=True, slots=True)
 class LogStatus:
     """A LogStatus describes one load balancer's copy of the log."""

@@ -4,6 +4,7 @@ It runs one session with each load balancer (session.py). Before it stops, it dr
 """
 
 import asyncio
+import itertools
 import signal
 import socket
 from collections.abc import Callable, Sequence
@@ -40,6 +41,8 @@ from gale.web.server import create_listeners, resolve_web_addresses, start_liste
 
 log = structlog.get_logger()
 
+CONTACT_CHECK_S = 3.0  # The load balancers count as silent if none answers at two such checks in a row.
+
 
 class NodeAgent:
     """A NodeAgent is one gale-node process. `run` calls its steps in order."""
@@ -55,16 +58,19 @@ class NodeAgent:
         self._weight: int | None = None
         self._conditions = ConditionTracker()
 
-    async def run(self) -> None:
+    async def run(self, obstacles: Sequence[str] = ()) -> None:
         """Send checks until SIGTERM or SIGINT arrives, then drain and say goodbye.
 
-        Raises HostError if the certificate or an address cannot be used.
+        The `obstacles` are only logged, because a route or an address may still appear. Raises HostError if the
+        certificate or an address cannot be used.
         """
         with self._cleanup:
             self.handle_signals()
             self.open_wireguard()
             self.bind_ports()
             self.start()
+            for obstacle in obstacles:
+                log.warning("gale-node may not work on this machine", reason=obstacle)
             await self.work_until_stopped()
             await self.drain()
             await self.say_goodbye()
@@ -91,7 +97,7 @@ class NodeAgent:
         self._credentials = credentials(config.tls, Role.NODE, [config.name])
         private = ""
         if config.web_address == "private":
-            private = config.address or local_address(self._load_balancers.addresses)
+            private = config.address or local_address((*self._load_balancers.listed, *self._load_balancers.fallbacks))
         self._refusals = Refusals("web connection refused")
         self._web_listeners = list(
             create_listeners(resolve_web_addresses(config.web_address, private), config.web_port, self._refusals, None)
@@ -121,6 +127,7 @@ class NodeAgent:
             asyncio.create_task(self._prober.run()),
             asyncio.create_task(self._weight_command.run()),
             asyncio.create_task(self._preparation.keep()),
+            asyncio.create_task(self._watch_contact()),
             asyncio.create_task(keep_renewed(self._renew_if_due, self._conditions)),
             *([asyncio.create_task(self._wireguard.keep())] if self._wireguard else []),
         ]
@@ -152,6 +159,21 @@ class NodeAgent:
                 session.weight = self._weight
                 self._sessions.append(session)
                 self._session_tasks[session] = asyncio.create_task(session.run())
+
+    async def _watch_contact(self) -> None:
+        """Fall back to node.toml while the cluster is silent, and say what to do if nobody answers after the start."""
+        silent_checks, known = 0, self._load_balancers
+        for check in itertools.count(1):
+            await asyncio.sleep(CONTACT_CHECK_S)
+            answering = {session.server for session in self._sessions if session.phase and session.has_list}
+            silent_checks = silent_checks + 1 if answering.isdisjoint(known.listed) else 0
+            known.fall_back(silent_checks >= 2)
+            if check == 3 and not any(session.counted.answers for session in self._sessions):
+                log.warning(
+                    "no load balancer has answered since the start, and gale-node keeps trying",
+                    remedy="list your own load balancers in load_balancer.addresses, each with [private_interface] in"
+                    " its lb.toml, or join a cluster with gale-ctl node join",
+                )
 
     async def work_until_stopped(self) -> None:
         """Follow the list of load balancers until the first signal to stop."""

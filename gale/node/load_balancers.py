@@ -1,6 +1,10 @@
 """Learns the list of load balancers from a cluster that manages it, and remembers it across restarts.
 
 The addresses in node.toml are then only the first contacts. All of them may have been removed by the next start.
+
+While no load balancer on the list answers, the agent reports to those addresses as well, because the cluster may have
+been rebuilt there. The machine at such an address may also have been removed or given up, so its list is taken only if
+it is newer than the known one. A machine of an unrelated cluster fails at TLS, which a managed list requires.
 """
 
 import asyncio
@@ -12,6 +16,8 @@ from pathlib import Path
 import msgspec
 import structlog
 
+from gale.config.limits import limited_json
+from gale.core.lost_majority import supersedes
 from gale.core.membership import MEMBERS_MAX
 from gale.errors import HostError
 from gale.files import make_directory, read_bounded, write_durably
@@ -51,9 +57,10 @@ class LoadBalancerList:
     def __init__(self, configured: tuple[str, ...], directory: Path) -> None:
         self._path = directory / FILE
         self._record = _Record(FORMAT, configured, configured)
+        self._falls_back = False
         self.changed = asyncio.Event()
         try:
-            stored = msgspec.json.decode(read_bounded(self._path), type=_Record)
+            stored = msgspec.json.decode(limited_json(read_bounded(self._path)), type=_Record)
         except (FileNotFoundError, PermissionError):
             return
         except (OSError, msgspec.DecodeError) as error:
@@ -64,7 +71,27 @@ class LoadBalancerList:
 
     @property
     def addresses(self) -> tuple[str, ...]:
+        """Return the load balancers to report to now."""
+        return (*self.listed, *self.fallbacks) if self._falls_back else self.listed
+
+    @property
+    def listed(self) -> tuple[str, ...]:
+        """Return the cluster's list, or that of node.toml if no cluster has sent one."""
         return self._record.addresses
+
+    @property
+    def fallbacks(self) -> tuple[str, ...]:
+        """Return the addresses of node.toml that are not on the list."""
+        return tuple(address for address in self._record.configured if address not in self.listed)
+
+    def fall_back(self, is_needed: bool) -> None:
+        """Start or stop reporting to the fallbacks as well."""
+        if not self.fallbacks or is_needed == self._falls_back:
+            return
+        self._falls_back = is_needed
+        self.changed.set()
+        if is_needed:
+            log.warning("no known load balancer answers: also trying node.toml", addresses=",".join(self.fallbacks))
 
     def learn(self, source: str, cluster: str, version: int, ips: Sequence[str]) -> None:
         """Take the list that the load balancer at `source` has sent, unless it is empty or older than the known one.
@@ -74,6 +101,8 @@ class LoadBalancerList:
         known = self._record
         if not 1 <= len(ips) <= MEMBERS_MAX or (cluster == known.cluster and version <= known.version):
             return
+        if source not in known.addresses and cluster != known.cluster and not supersedes(cluster, known.cluster):
+            return
         port = source.rpartition(":")[2]
         try:
             addresses = tuple(f"{ip}:{port}" for ip in sorted(set(map(ipaddress.IPv4Address, ips))))
@@ -82,6 +111,7 @@ class LoadBalancerList:
             return
         self._record = _Record(FORMAT, known.configured, addresses, cluster, version)
         if addresses != known.addresses:
+            self._falls_back = False
             log.info("the list of load balancers has changed", load_balancers=",".join(addresses))
             self.changed.set()
         try:

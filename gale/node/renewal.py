@@ -7,7 +7,7 @@ from datetime import datetime
 from gale.config.node import NodeTls
 from gale.core.host_port import host_of
 from gale.errors import RemoteError
-from gale.net.certificate_files import read_certificates
+from gale.net.certificate_files import read_certificates, why_unusable
 from gale.net.certificates import DAYS
 from gale.net.joining import RenewalRequest, ask
 from gale.net.renewal import extends, is_due, replace_certificate, require_replaceable
@@ -33,6 +33,9 @@ async def renew_if_due(tls: NodeTls, own: Credentials, load_balancers: Iterable[
             continue
         if not extends(reply.certificate.encode(), present, now):
             errors.append(f"{address}: its new certificate is no better: compare the clocks of both machines")
+            continue
+        if reason := why_unusable(reply.authority.encode(), reply.certificate.encode(), own.pem()[2], now):
+            errors.append(f"{address}: its new certificate was not stored, because {reason}")
             continue
         await asyncio.to_thread(replace_certificate, tls.ca, reply.authority.encode())
         await asyncio.to_thread(replace_certificate, tls.cert, reply.certificate.encode())

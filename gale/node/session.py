@@ -11,6 +11,7 @@ import structlog
 import gale
 from gale.config import NodeConfig
 from gale.core.backoff import backoff_s
+from gale.core.membership import MEMBERS_MAX
 from gale.core.node_counters import CheckCounters
 from gale.core.state import Phase
 from gale.errors import ErrorKind, RemoteError
@@ -71,6 +72,7 @@ class LoadBalancerSession:
         self._attempt = 0  # This counts the connections that have failed since the last reply.
         self._retry_max_s = RETRY_MAX_S
         self._logged_failures = set[str]()
+        self.has_list = False  # The load balancer has sent a list. One that has lost its log sends none.
         self.failure = ""  # This says why the last connection has failed.
         self.weight: int | None = None  # node.weight_command sets this to override the configured weight.
         self.goodbye_taken = False  # It is set once the load balancer has committed the goodbye.
@@ -148,6 +150,7 @@ class LoadBalancerSession:
             async with node_link(self._server) as link:
                 config = await link.get_config(gale.__version__, CONNECT_S)
                 self._revision = config.revision
+                self.has_list = bool(config.load_balancers)
                 if self._load_balancers:
                     self._load_balancers.learn(
                         self.server, config.cluster, config.roster_version, config.load_balancers
@@ -199,11 +202,12 @@ class LoadBalancerSession:
 
     def _check(self, condition: pb.Condition.ValueType, reason: str = "") -> pb.Check:
         self.counted.sent += 1
+        addresses = self._load_balancers.addresses if self._load_balancers else self._config.load_balancers
         return pb.Check(
             node=self._config.name,
             weight=self.weight or self._config.weight,
             services=self._config.services,
-            reports_to=len(self._load_balancers.addresses if self._load_balancers else self._config.load_balancers),
+            reports_to=min(len(addresses), MEMBERS_MAX),
             condition=condition,
             address6=self._preparation.address6,
             reason=reason,

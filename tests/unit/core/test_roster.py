@@ -3,6 +3,8 @@
 import shutil
 from pathlib import Path
 
+import pytest
+
 from gale.codec.state import StateAssembler, encode_head
 from gale.core.apply import apply
 from gale.core.backup import select_for_backup
@@ -63,3 +65,26 @@ def test_a_node_takes_only_newer_lists_and_forgets_them_when_its_file_changes(tm
     known.learn("10.0.0.2:7070", "a new cluster", 1, ["10.0.0.2"])
     assert LoadBalancerList(("10.0.0.1:7070",), tmp_path).addresses == ("10.0.0.2:7070",)
     assert LoadBalancerList(("10.0.0.9:7070",), tmp_path).addresses == ("10.0.0.9:7070",)
+
+
+@pytest.mark.parametrize(
+    ("cluster", "version", "is_taken"),
+    [
+        pytest.param("100 a;200 b", 4, False, id="removed, with an old list"),
+        pytest.param("100 a;200 b", 6, True, id="joined again"),
+        pytest.param("100 a", 9, False, id="given up"),
+        pytest.param("50 a", 9, False, id="an earlier cluster"),
+        pytest.param("100 a;300 a", 1, True, id="recovered later"),
+        pytest.param("100 a;200 b;7 a", 1, True, id="recovered again, with a wrong clock"),
+        pytest.param("300 a", 1, True, id="rebuilt"),
+    ],
+)
+def test_a_fallback_can_only_bring_a_newer_list(tmp_path: Path, cluster: str, version: int, is_taken: bool) -> None:
+    configured, learnt = "10.0.0.1:7070", "10.0.0.2:7070"
+    LoadBalancerList((configured,), tmp_path).learn(configured, "100 a;200 b", 5, ["10.0.0.2"])
+    known = LoadBalancerList((configured,), tmp_path)
+    known.fall_back(True)
+    known.learn(configured, cluster, version, ["10.0.0.1"])
+    assert known.addresses == ((configured,) if is_taken else (learnt, configured))
+    known.fall_back(False)
+    assert known.addresses == (configured if is_taken else learnt,)
