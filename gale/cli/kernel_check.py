@@ -31,8 +31,11 @@ class KernelReport(NamedTuple):
     obstacles: Sequence[str] = ()
 
 
-def check_kernel(config: LbConfig | None) -> KernelReport:
-    """Try the programs that a configuration needs. Without one, try those of a cluster with floating addresses."""
+def check_kernel(config: LbConfig | None, may_compile: bool = True) -> KernelReport:
+    """Try the programs that a configuration needs. Without one, try those of a cluster with floating addresses.
+
+    Without `may_compile`, programs that are not compiled yet are left out, because compiling may take a minute.
+    """
     if os.geteuid() != 0:
         return KernelReport("kernel: not tried, because only root may do that: sudo gale-lb --check")
     floating = config is None or bool(config.shared.floating)
@@ -41,10 +44,12 @@ def check_kernel(config: LbConfig | None) -> KernelReport:
         require_capabilities()
     except HostError as error:
         return KernelReport("kernel: not tried, because BPF cannot be used here", [str(error), *_lockdown()])
-    if not is_compiled(trial_settings(floating=floating, routed=routed)) and not why_no_bcc():
+    must_compile = not is_compiled(trial_settings(floating=floating, routed=routed)) and not why_no_bcc()
+    if must_compile and may_compile:
         click.echo("kernel: compiling the BPF programs first, because gale-lb has not cached them yet", err=True)
     try:
-        obstacles = [why_refused(floating=floating, routed=routed), why_unmountable(BPF_FS)]
+        refusal = why_refused(floating=floating, routed=routed) if may_compile or not must_compile else ""
+        obstacles = [refusal, why_unmountable(BPF_FS)]
     except GaleError as error:
         return KernelReport("kernel: not tried, because gale's BPF programs are not available", [str(error)])
     untried = ""

@@ -3,18 +3,22 @@
 import faulthandler
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 import click
 
 import gale
 from gale.cli.errors import OneLineCommand, debug_option, one_line_errors
 from gale.cli.log_options import log_format_option
-from gale.errors import ConfigError
+from gale.errors import ConfigError, GaleError, HostError
 from gale.hangup import hangup_deferred
 from gale.imports import hidden
 from gale.installation import installation
+
+if TYPE_CHECKING:
+    from gale.config import LbConfig
 
 DEFAULT_CONFIG = Path("/etc/gale/lb.toml")
 
@@ -82,8 +86,13 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     if installation().is_image and config == DEFAULT_CONFIG and not os.path.exists(config):
         _explain_missing_file()
     settings = load_lb(config)
-    if not ahead:
-        require_capabilities(folders=[] if detach else [settings.state_directory])
+    try:
+        if not ahead:
+            require_capabilities(folders=[] if detach else [settings.state_directory])
+    except HostError as error:
+        if detach or debug or installation().is_image:  # A container's missing options cause most other obstacles.
+            raise
+        _explain_failed_start(settings, error, lacks_capabilities=True)
     configure("debug" if debug else "info", log_format)
     from gale.lb import load_balancer  # loads Raft and gRPC, which only a running load balancer needs
     from gale.lb.addresses import NewAddressError
@@ -101,13 +110,40 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     manager = ServiceManager.of(os.environ)
     if "NOTIFY_SOCKET" in os.environ:
         await_interfaces(settings, manager)
-    validate_placement(settings)
     running = load_balancer.LoadBalancerDaemon(settings, lambda: validate_placement(load_lb(config)), manager)
     try:
+        validate_placement(settings)
         uvloop.run(running.run())
     except NewAddressError:
         with hangup_deferred():
             os.execv(sys.executable, sys.orig_argv)
+    except GaleError as error:
+        if debug:
+            raise
+        _explain_failed_start(settings, error, with_ports=not running.found_ports_free)
+
+
+def _explain_failed_start(
+    settings: "LbConfig", error: GaleError, with_ports: bool = True, lacks_capabilities: bool = False
+) -> NoReturn:
+    """List all the obstacles that --check lists, if one of them has stopped the start. Raise any other error as it is.
+
+    A lack of capabilities counts too, although --check accepts it from users other than root.
+    """
+    with suppress(Exception):  # A failure to examine the machine must not hide the error.
+        from gale.cli.first_start import single_load_balancer_advice
+        from gale.cli.kernel_check import check_kernel
+        from gale.cli.preflight import exit_with_obstacles, lb_obstacles, missing_interfaces
+        from gale.linux.netlink.interfaces import NoInterfaceError
+
+        obstacles = list(lb_obstacles(settings, check_kernel(settings, may_compile=False).obstacles, with_ports))
+        if lacks_capabilities and str(error) not in obstacles:
+            obstacles.append(str(error))
+        if str(error) in obstacles or (isinstance(error, NoInterfaceError) and missing_interfaces(settings)):
+            # systemctl status shows only the last ten lines, which must be the obstacles.
+            advice = "" if "NOTIFY_SOCKET" in os.environ else single_load_balancer_advice(settings)
+            exit_with_obstacles("gale-lb", error, obstacles, advice)
+    raise error
 
 
 def _explain_missing_file() -> NoReturn:
@@ -123,6 +159,7 @@ def _explain_missing_file() -> NoReturn:
 def _check(file: Path) -> None:
     """Print the result of --check. Raises ConfigError also for an edit that the running gale-lb would refuse."""
     from gale.cli.config_check import check_lb_config
+    from gale.cli.first_start import single_load_balancer_advice
     from gale.cli.kernel_check import check_kernel
     from gale.cli.preflight import check_summary, lb_cautions, lb_obstacles, print_warnings
     from gale.cli.reload_preview import preview_here, preview_lines
@@ -144,8 +181,7 @@ def _check(file: Path) -> None:
                 f"{file}: is valid, but gale-lb would refuse a reload, which cannot change {keys}: {then}"
             )
     kernel = check_kernel(settings)
-    obstacles = list(lb_obstacles(settings))
-    obstacles += [obstacle for obstacle in kernel.obstacles if obstacle not in obstacles]
+    obstacles = list(lb_obstacles(settings, kernel.obstacles))
     click.echo(f"{check_summary(file, obstacles)}; hash of the shared keys: {settings.shared.hash}")
     for warning in settings.warnings:
         click.echo(f"{file}: warning: {warning}", err=True)
@@ -153,6 +189,8 @@ def _check(file: Path) -> None:
     click.echo(kernel.summary, err=True)
     for line in preview_lines(preview) if preview else ():
         click.echo(line)
+    if obstacles and (advice := single_load_balancer_advice(settings)):
+        click.echo(advice, err=True)
 
 
 if __name__ == "__main__":

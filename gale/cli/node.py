@@ -2,6 +2,7 @@
 
 import faulthandler
 import os
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -46,7 +47,7 @@ def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: b
     # These imports take a second, so they come after SIGHUP is deferred.
     import uvloop
 
-    from gale.cli.preflight import check_summary, node_obstacles, print_warnings
+    from gale.cli.preflight import check_summary, exit_with_obstacles, node_obstacles, print_warnings
     from gale.config import load_node
     from gale.log import configure
     from gale.net.identities import Role
@@ -75,7 +76,15 @@ def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: b
     configure("debug" if debug else "info", log_format)
     faulthandler.enable()  # prints a traceback when the watchdog ends a stuck process with SIGABRT
     node_agent = agent.NodeAgent(settings, partial(load_node, config), ServiceManager.of(os.environ))
-    uvloop.run(node_agent.run())
+    obstacles = []
+    with suppress(Exception):  # A failure to examine the machine is no reason to refuse the start.
+        obstacles = list(node_obstacles(settings))
+    try:
+        uvloop.run(node_agent.run(obstacles))
+    except HostError as error:
+        if debug:
+            raise
+        exit_with_obstacles("gale-node", error, dict.fromkeys((*obstacles, str(error))))
 
 
 if __name__ == "__main__":

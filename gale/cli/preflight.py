@@ -1,6 +1,7 @@
-"""Collects and prints the warnings of --check, about a configuration that is valid but may not work on this machine.
+"""Finds out why a valid configuration may not work on this machine, for --check and for a start that has failed.
 
-An obstacle keeps the daemon from starting or working. A caution is something that works, but may surprise.
+An obstacle keeps the daemon from starting or working. A caution is something that works, but may surprise. Nothing
+here decides whether a daemon starts, because many obstacles pass by themselves, such as a link without a carrier.
 """
 
 import os
@@ -8,16 +9,22 @@ import pwd
 import shutil
 import socket
 import subprocess
-from collections.abc import Iterable, Iterator, Sequence
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
 from os import geteuid
 from pathlib import Path
+from typing import NoReturn
 
 import click
 
+from gale.cli.errors import print_error
 from gale.config import LbConfig, NodeConfig, TlsFiles
 from gale.core.host_port import host_of
 from gale.core.redaction import program_of
 from gale.errors import GaleError
+from gale.manual import with_manual_paths
 
 USER = "gale"
 UNIT_FOLDERS = ("/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system")
@@ -40,17 +47,32 @@ def warning_lines(obstacles: Iterable[str], cautions: Iterable[str] = ()) -> Ite
 def print_warnings(obstacles: Iterable[str], cautions: Iterable[str] = ()) -> None:
     """Print obstacles and cautions. They are not errors, because the file may be meant for another machine."""
     for line in warning_lines(obstacles, cautions):
-        click.echo(line, err=True)
+        click.echo(with_manual_paths(line), err=True)
 
 
-def lb_obstacles(config: LbConfig) -> Iterator[str]:
-    """Yield a line for everything on this machine that would keep gale-lb from working."""
+def exit_with_obstacles(program: str, error: GaleError, obstacles: Iterable[str], advice: str = "") -> NoReturn:
+    """End a failed start with one line for each obstacle, and with the exit code of the error that has stopped it."""
+    for obstacle in obstacles:
+        print_error(program, obstacle)
+    if advice:
+        click.echo(advice, err=True)
+    sys.exit(error.exit_code)
+
+
+def lb_obstacles(config: LbConfig, kernel: Iterable[str] = (), with_ports: bool = True) -> Iterator[str]:
+    """Yield a line for everything on this machine that would keep gale-lb from working.
+
+    `kernel` has the obstacles from kernel_check.py. A process that holds the ports itself must leave them out.
+    """
+    yield from dict.fromkeys((*_machine_obstacles(config, with_ports), *kernel))
+
+
+def _machine_obstacles(config: LbConfig, with_ports: bool) -> Iterator[str]:
     user = _user_of("gale-lb")
-    missing = _missing_interfaces(config)
-    yield from missing
+    yield from missing_interfaces(config)
     yield from _installation_obstacles(config)
-    if not missing and not config.wireguard:
-        yield from _address_obstacles(config)
+    if not config.wireguard:
+        yield from _address_obstacles(config, with_ports)
     if config.wireguard:
         from gale.lb.wireguard import LoadBalancerWireGuard
 
@@ -81,8 +103,37 @@ def node_obstacles(config: NodeConfig) -> Iterator[str]:
         from gale.node.wireguard import NodeWireGuard
 
         yield from filter(None, [NodeWireGuard(config.wireguard).tunnel.refusal()])
+    else:
+        yield from _route_obstacles(config)
     yield from _unreadable(config.tls, user)
     yield from _unrunnable("health.command", [config.probe.command] if config.probe else [], user)
+    yield from _unrunnable("node.weight_command", [config.weight_command], user)
+
+
+def _route_obstacles(config: NodeConfig) -> Iterator[str]:
+    """Yield a line if the agent lacks its own address, or a route to any load balancer. Nothing is sent."""
+    from gale.core.services.service import is_address
+    from gale.node.load_balancers import LoadBalancerList, state_directory
+
+    known = LoadBalancerList(config.load_balancers, state_directory())
+    hosts = [host_of(address) for address in (*known.listed, *known.fallbacks)]
+
+    def has_route(ip: str) -> bool:
+        with socket.socket(type=socket.SOCK_DGRAM) as probe:
+            with suppress(OSError):
+                probe.bind((config.address, 0))
+            return probe.connect_ex((ip, 1)) == 0
+
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        try:
+            probe.bind((config.address, 0))
+        except OSError:
+            yield f"node.address: this machine does not have {config.address}: write one of its own addresses"
+    if all(map(is_address, hosts)) and not any(map(has_route, hosts)):
+        yield (
+            f"load_balancer.addresses: there is no route to {' or '.join(hosts)}: list your own load balancers, or join"
+            " a cluster with gale-ctl node join"
+        )
 
 
 def _unrunnable(key: str, commands: list[tuple[str, ...]], user: str | None) -> Iterator[str]:
@@ -94,7 +145,7 @@ def _unrunnable(key: str, commands: list[tuple[str, ...]], user: str | None) -> 
             yield f"{key}: {program_of([program])}: {why}"
 
 
-def _missing_interfaces(config: LbConfig) -> list[str]:
+def missing_interfaces(config: LbConfig) -> list[str]:
     """Return a line for each configured interface that this machine does not have."""
     present = [name for _, name in socket.if_nameindex()]
     wanted = {
@@ -129,48 +180,41 @@ def _installation_obstacles(config: LbConfig) -> Iterator[str]:
         yield f"api.socket: {config.api_socket} is not a socket: use a path that does not exist"
 
 
-def _address_obstacles(config: LbConfig) -> Iterator[str]:
+def _address_obstacles(config: LbConfig, with_ports: bool) -> Iterator[str]:
     """Yield a line for each address that this machine lacks, and for each port that is already in use.
 
     Ports are not checked while gale-lb runs here, because it holds them itself.
     """
     from gale.dataplane.interface_lock import is_gale_lb_running
     from gale.dataplane.services import listeners, require_unassigned
-    from gale.lb.addresses import api_listen_addresses, node_listen_addresses, own_address, own_public_addresses
-    from gale.lb.load_balancer import require_free  # loads Raft and gRPC
-    from gale.linux.netlink.interfaces import interface_addresses
-    from gale.web.server import resolve_web_addresses
+    from gale.lb.addresses import own_address, own_public_addresses, unlisted_remedy
+    from gale.lb.load_balancer import needed_ports, require_free  # loads Raft and gRPC
+    from gale.linux.netlink.interfaces import NoInterfaceError, interface_addresses, local_addresses
 
-    try:
-        listeners(config.shared.services, own_public_addresses(config), config.public_interface)
-    except GaleError as error:
-        yield str(error)
-    try:
-        require_unassigned(config.shared.floating, config.public_interface, config.private_interface)
-    except GaleError as error:
-        yield str(error)
-    try:
-        address = own_address(config, interface_addresses(config.private_interface))
-    except GaleError as error:
-        yield str(error)
-        return
-    if is_gale_lb_running():
-        return
-    ip = host_of(address)
-    ports = [
-        *(("private_interface.node_port", endpoint) for endpoint in node_listen_addresses(config, ip)),
-        *(("private_interface.api_port", endpoint) for endpoint in api_listen_addresses(config, ip)),
-        *([("load_balancer_quorum.addresses", address)] if config.quorum else []),
-        *(
-            ("web.address", f"{endpoint}:{config.file.web.port}")
-            for endpoint in resolve_web_addresses(config.file.web.address, ip)
-        ),
-    ]
-    for key, endpoint in ports:
+    def failure_of(require: Callable[[], object]) -> Iterator[str]:
         try:
-            require_free([endpoint], key)
+            require()
+        except NoInterfaceError:
+            pass  # missing_interfaces reports it with its key.
         except GaleError as error:
             yield str(error)
+
+    shared, public, private = config.shared, config.public_interface, config.private_interface
+    yield from failure_of(lambda: listeners(shared.services, own_public_addresses(config), public))
+    yield from failure_of(lambda: require_unassigned(shared.floating, public, private))
+    address = f"127.0.0.1:{config.raft_port}"  # This still reveals the programs that listen on all addresses.
+    try:
+        address = own_address(config, interface_addresses(private))
+    except NoInterfaceError:
+        present = {ip for addresses in local_addresses().values() for ip in addresses}
+        if config.quorum and present.isdisjoint(map(host_of, config.quorum)):
+            listed = ", ".join(config.quorum)
+            yield f"load_balancer_quorum.addresses: none of {listed} is on this machine: {unlisted_remedy(config)}"
+    except GaleError as error:
+        yield str(error)
+    if with_ports and not is_gale_lb_running():
+        for key, endpoint in needed_ports(config, address):
+            yield from failure_of(partial(require_free, [endpoint], key))
 
 
 def _unreadable(files: TlsFiles | None, user: str) -> Iterator[str]:

@@ -41,8 +41,15 @@ def own_address(config: LbConfig, addresses: Sequence[str]) -> str:
     raise ConfigError(
         f"load_balancer_quorum.addresses: none of {', '.join(quorum)} is on {interface}, which has"
         f" {', '.join(addresses) or 'no IPv4 address'}",
-        remedy=KEEPS_ADDRESS if config.managed else "list this load balancer too, by its private address",
+        remedy=unlisted_remedy(config),
     )
+
+
+def unlisted_remedy(config: LbConfig) -> str:
+    """Say what to do if this machine has none of the addresses in the list of load balancers."""
+    if config.managed:
+        return KEEPS_ADDRESS
+    return "if those are your machines, list this load balancer too, by its private address"
 
 
 def own_public_addresses(config: LbConfig) -> tuple[str, ...]:

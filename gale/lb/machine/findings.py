@@ -81,6 +81,7 @@ def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
             require()
         except GaleError as error:
             yield True, str(error)
+    yield from ((True, line) for line in _interface_obstacles(config))
     try:
         settings = detect_settings(config)
     except DataplaneError as error:
@@ -88,7 +89,6 @@ def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
         return
     except GaleError:
         return  # An interface or an address is missing, which --check reports with its configuration key.
-    yield from ((True, line) for line in _interface_obstacles(settings))
     nodes = nodes_at({assigned.address for assigned in dumps.addresses()}, ClusterState(), config.shared)
     servers = servers_of(nodes, config.shared, settings)
     yield from ((True, line) for line in loopback_only_warnings(servers))
@@ -107,13 +107,13 @@ def detect_settings(config: LbConfig) -> DataplaneSettings:
     return initial_settings(config, source, next(iter(interface_addresses(config.private_interface, 6)), None), public)
 
 
-def _interface_obstacles(settings: DataplaneSettings) -> Iterator[str]:
+def _interface_obstacles(config: LbConfig) -> Iterator[str]:
     """Yield a line for each interface that is down, or that another program or another gale-lb uses."""
-    public, private = settings.public_interface, settings.private_interface
+    public, private = config.public_interface, config.private_interface
     for link in dumps.interfaces().values():
         if link.name in (public, private) and not link.flags & _LOWER_UP:
             yield f"{link.name} is down, or has no carrier: ip link show {link.name}"
-        uses_xdp = not choose_hook(settings.hook, link.name, link.kind).prefers_tc
+        uses_xdp = not choose_hook(config.file.public_interface.hook, link.name, link.kind).prefers_tc
         if link.name == public and uses_xdp and os.geteuid() == 0:
             for name in set(map(program_name, link.xdp.values())) - {PUBLIC_PROGRAM, PASS_PROGRAM}:
                 yield f"{public}: another XDP program is attached, {name!r}: detach it first"
