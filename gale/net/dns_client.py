@@ -3,20 +3,23 @@
 import asyncio
 import os
 import socket
-from collections.abc import Collection, Mapping
-from contextlib import closing, suppress
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, closing, suppress
+from functools import cache, partial
 from ipaddress import ip_address
 
 import dns.exception
 import dns.message
 from dns.flags import AA, RA, TC
 from dns.rcode import Rcode
+from dns.rdataclass import IN
+from dns.rdatatype import CNAME
+from dns.rrset import RRset
 
 from gale.core.dns.tracking import RECORD_TYPES, RECORDS_MAX, Reply
 from gale.net.resolver_files import ResolvConf
 
 EDNS_BYTES = 1_232
-SILENT_SERVER_S = 0.25  # A server that did not reply last time gets this long, so that it does not delay every lookup.
 NO_SUCH_NAME = Reply(error="DNS says that there is no such name", is_negative=True)
 
 
@@ -29,17 +32,10 @@ class QueryFailed(Exception):
 
 
 class DnsClient:
-    """A DnsClient carries out one lookup. `was_silent` is the attribute `silent` of the previous one."""
+    """A DnsClient carries out lookups. Like the C library, it remembers nothing about a server between them."""
 
-    def __init__(self, conf: ResolvConf, was_silent: Collection[str]) -> None:
+    def __init__(self, conf: ResolvConf) -> None:
         self._conf = conf
-        self._was_silent = was_silent
-        self._asked, self._replied = set[str](), set[str]()
-
-    @property
-    def silent(self) -> set[str]:
-        """Return the servers that have replied to none of their queries."""
-        return self._asked - self._replied
 
     async def search(self, name: str, versions: Collection[int]) -> Reply:
         """Return the addresses of the first full name that has one of these IP versions."""
@@ -50,10 +46,11 @@ class DnsClient:
                 results = dict(zip(versions, await asyncio.gather(*queries), strict=True))
                 errors = {version: error for version, error in results.items() if isinstance(error, QueryFailed)}
                 messages = [message for message in results.values() if not isinstance(message, QueryFailed)]
-                if any(message.answer for message in messages):
+                # An alias whose target is gone comes with NXDOMAIN, and does not end the search.
+                if any(message.answer and message.rcode() == Rcode.NOERROR for message in messages):
                     return _reply(messages, errors)
                 if failure.is_negative and (errors or any(message.rcode() == Rcode.NOERROR for message in messages)):
-                    failure = _reply(messages, errors)
+                    failure = _reply((), errors)
                 if not messages and all(error.ends_search for error in errors.values()):
                     break
         return failure
@@ -64,58 +61,69 @@ class DnsClient:
             query = dns.message.make_query(full_name, record_type)
         except (dns.exception.DNSException, ValueError):
             return QueryFailed(f"with its search domain, it is not a valid name: {full_name[:300]!r}")
-        causes, last_code = dict[str, str](), Rcode.NOERROR
-        for server in self._conf.servers * self._conf.attempts:
-            self._asked.add(server)
+        with ExitStack() as sockets:
+            # Each server keeps its socket, so that a late reply to one attempt counts in the next.
+            return await self._ask_in_turn(query, cache(partial(_udp_socket, sockets)))
+
+    async def _ask_in_turn(
+        self, query: dns.message.Message, socket_for: Callable[[str], socket.socket]
+    ) -> dns.message.Message | QueryFailed:
+        causes, last_code, has_reply = dict[str, str](), Rcode.NOERROR, False
+        for server, timeout_s in self._conf.turns:
             try:
-                message = await self._exchange(query, server)
+                message = await self._exchange(query, server, socket_for(server), timeout_s)
             except (dns.exception.DNSException, OSError, EOFError) as error:
                 number = getattr(error, "errno", None)
                 causes[server] = os.strerror(abs(number)) if number else str(error)[:100] or "timed out"
                 continue
-            self._replied.add(server)
+            has_reply = True
             last_code = message.rcode()
             is_referral = last_code == Rcode.NOERROR and not (message.answer or message.flags & (AA | RA))
             if last_code in (Rcode.NOERROR, Rcode.NXDOMAIN) and not is_referral:
                 return message
             causes[server] = "it does not offer recursion" if is_referral else Rcode.to_text(last_code)
-        summary = "all DNS servers fail" if self._replied & causes.keys() else "no DNS server replies"
+        summary = "all DNS servers fail" if has_reply else "no DNS server replies"
         details = ", ".join(f"{server}: {cause}" for server, cause in causes.items())
         # After a FORMERR, the C library asks no other server, so it never sees a later SERVFAIL.
         ends_search = last_code != Rcode.SERVFAIL or "FORMERR" in causes.values()
         return QueryFailed(f"{summary} ({details})", ends_search)
 
-    async def _exchange(self, query: dns.message.Message, server: str) -> dns.message.Message:
+    async def _exchange(
+        self, query: dns.message.Message, server: str, udp: socket.socket, timeout_s: float
+    ) -> dns.message.Message:
         """Return one server's whole reply. EDNS is the last resort, because some servers reject or drop it."""
-        timeout_s = SILENT_SERVER_S if server in self._was_silent else self._conf.timeout_s
         if "use-vc" in self._conf.options:
-            return await _over_tcp(query, server, timeout_s)
-        message = await _over_udp(query, server, timeout_s)
+            return await _over_tcp(query, server, self._conf.timeout_s)
+        message = await _over_udp(query, udp, timeout_s)
         if not message.flags & TC:
             return message
         with suppress(dns.exception.DNSException, OSError, EOFError):
             return await _over_tcp(query, server, self._conf.timeout_s)
         question = query.question[0]
         message = await _over_udp(
-            dns.message.make_query(question.name, question.rdtype, payload=EDNS_BYTES), server, self._conf.timeout_s
+            dns.message.make_query(question.name, question.rdtype, payload=EDNS_BYTES), udp, self._conf.timeout_s
         )
         if message.flags & TC:
             raise ConnectionError("its reply is too large for UDP, and TCP fails")
         return message
 
 
-async def _over_udp(query: dns.message.Message, server: str, timeout_s: float) -> dns.message.Message:
-    """Send a query and wait for its reply. The socket is connected, so that a closed port fails at once."""
-    loop = asyncio.get_running_loop()
+def _udp_socket(sockets: ExitStack, server: str) -> socket.socket:
+    """Return a socket that is connected to the server, so that a closed port fails at once."""
     family, *_, address = socket.getaddrinfo(server, 53, flags=socket.AI_NUMERICHOST)[0]
-    with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as connection:
-        connection.connect(address)
-        connection.send(query.to_wire())
-        async with asyncio.timeout(timeout_s):
-            while True:
-                if message := _parse_reply(query, await loop.sock_recv(connection, 65_535)):
-                    return message
-                await asyncio.sleep(0)  # A flood of stray datagrams must not block the event loop.
+    connection = sockets.enter_context(socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK))
+    connection.connect(address)
+    return connection
+
+
+async def _over_udp(query: dns.message.Message, connection: socket.socket, timeout_s: float) -> dns.message.Message:
+    """Send a query and wait for its reply."""
+    connection.send(query.to_wire())
+    async with asyncio.timeout(timeout_s):
+        while True:
+            if message := await _parsed(query, await asyncio.get_running_loop().sock_recv(connection, 65_535)):
+                return message
+            await asyncio.sleep(0)  # A flood of stray datagrams must not block the event loop.
 
 
 async def _over_tcp(query: dns.message.Message, server: str, timeout_s: float) -> dns.message.Message:
@@ -124,9 +132,14 @@ async def _over_tcp(query: dns.message.Message, server: str, timeout_s: float) -
         with closing(writer):
             writer.write(query.to_wire(prepend_length=True))
             size = int.from_bytes(await reader.readexactly(2))
-            if message := _parse_reply(query, await reader.readexactly(size)):
+            if message := await _parsed(query, await reader.readexactly(size)):
                 return message
     raise ConnectionError("its reply is malformed")
+
+
+async def _parsed(query: dns.message.Message, data: bytes) -> dns.message.Message | None:
+    """Parse a reply. One with thousands of records takes too long for the event loop."""
+    return _parse_reply(query, data) if len(data) <= EDNS_BYTES else await asyncio.to_thread(_parse_reply, query, data)
 
 
 def _parse_reply(query: dns.message.Message, data: bytes) -> dns.message.Message | None:
@@ -138,9 +151,22 @@ def _parse_reply(query: dns.message.Message, data: bytes) -> dns.message.Message
     return None
 
 
+def _own_records(message: dns.message.Message) -> Iterator[RRset]:
+    """Yield the aliases that lead on from the name in the question, and the records of their target."""
+    for question in message.question:
+        name = question.name
+        for records in message.answer:
+            if records and records.rdclass == IN:
+                if records.rdtype == CNAME:
+                    name = records[0].target
+                    yield records
+                elif (records.name, records.rdtype) == (name, question.rdtype):
+                    yield records
+
+
 def _reply(messages: Collection[dns.message.Message], errors: Mapping[int, QueryFailed]) -> Reply:
     """Combine the results for one full name. `errors` has the IP versions whose query has failed."""
-    answers = [records for message in messages for records in message.answer]
+    answers = [records for message in messages for records in _own_records(message)]
     addresses = list[str]()
     for record_type in RECORD_TYPES.values():
         # The order must not depend on the reply's, so that the same addresses are cut off each time.

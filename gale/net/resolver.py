@@ -5,6 +5,7 @@ tests/packet/test_resolver.py compares the two.
 """
 
 import asyncio
+import errno
 import os
 import socket
 from collections.abc import Collection, Mapping
@@ -15,7 +16,8 @@ from pathlib import Path
 
 from gale.core.dns.tracking import RECORDS_MAX, Reply
 from gale.core.services.service import ip_version
-from gale.net.resolver_files import parse_hosts, parse_resolv_conf
+from gale.files import read_bounded
+from gale.net.resolver_files import HOSTS_MIB, RESOLV_CONF_MIB, HostsFile, parse_resolv_conf
 
 HOSTS_TTL_S = 5  # A name from /etc/hosts is looked up again after this time.
 
@@ -34,48 +36,50 @@ class Resolver:
         )
         self._lock = asyncio.Lock()
         self._versions: object = None  # of the files that were read last
-        self._hosts: dict[str, list[str]] = {}
+        self._hosts = HostsFile(b"")
         self._conf = parse_resolv_conf(b"", {}, "")
         self._unreadable: list[str] = []  # These are the reasons why files count as empty.
-        self._silent: dict[str, set[str]] = {}  # the name servers that did not reply in a name's last lookup
 
     async def look_up(self, name: str, versions: Collection[int]) -> Reply:
         """Return the name's addresses of these IP versions, or the reason why there are none."""
         async with self._lock:
-            await asyncio.to_thread(self._read_files)
-        listed = [address for address in self._hosts.get(name.removesuffix("."), ()) if ip_version(address) in versions]
+            addresses = await asyncio.to_thread(self._listed, name)
+        listed = [address for address in addresses if ip_version(address) in versions]
         from_hosts = Reply(tuple(listed[:RECORDS_MAX]), HOSTS_TTL_S)
         # Debian lists the machine's own name at 127.0.1.1, which is of no use to a load balancer.
         if not all(ip_address(address).is_loopback for address in listed):
             return from_hosts
         from gale.net.dns_client import DnsClient
 
-        client = DnsClient(self._conf, self._silent.pop(name, set()))
-        reply = await client.search(name, versions)
+        reply = await DnsClient(self._conf).search(name, versions)
         if reply.addresses:
-            if client.silent:
-                self._silent[name] = client.silent
             return reply
         if listed:
             return from_hosts
         return replace(reply, error="; ".join((reply.error, *self._unreadable))) if reply.error else reply
 
+    def _listed(self, name: str) -> list[str]:
+        self._read_files()
+        return self._hosts.addresses(name)
+
     def _read_files(self) -> None:
         """Read the files if they have changed. The DNS library is imported only here, because it slows a start down."""
         import_module("gale.net.dns_client")
         versions = *map(_version, self._paths), socket.gethostname()
-        if versions == self._versions and not self._unreadable:
+        if versions == self._versions:
             return
         contents, unreadable = [], []
-        for path in self._paths:
+        must_retry = False
+        for path, mebibytes in zip(self._paths, (HOSTS_MIB, RESOLV_CONF_MIB), strict=True):
             try:
-                contents.append(path.read_bytes())
+                contents.append(read_bounded(path, mebibytes))
             except OSError as error:
                 contents.append(b"")
+                must_retry |= error.errno not in (errno.EFBIG, errno.ENOENT)
                 unreadable.append(f"{path} cannot be read: {error.strerror}")
-        self._hosts = parse_hosts(contents[0])
+        self._hosts = HostsFile(contents[0])
         self._conf = parse_resolv_conf(contents[1], self._environment, socket.gethostname())
-        self._versions, self._unreadable = versions, unreadable
+        self._versions, self._unreadable = None if must_retry else versions, unreadable
 
 
 def _version(path: Path) -> object:

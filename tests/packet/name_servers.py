@@ -30,7 +30,8 @@ SERVERS = (
 RECORDS = (
     *["A", "A and AAAA", "NXDOMAIN", "empty"] * 3,
     *("AAAA", "alias", "alias without address", "many", "SERVFAIL", "REFUSED", "FORMERR", "silent"),
-    *("SERVFAIL for A", "SERVFAIL for AAAA", "NXDOMAIN for AAAA"),
+    *("SERVFAIL for A", "SERVFAIL for AAAA", "NXDOMAIN for AAAA", "NXDOMAIN for A"),
+    *("alias to a removed name", "A of another name", "A of another class too", "address with NXDOMAIN", "only TXT"),
 )
 ODD_LINES = (
     *(b"# f\xfcr das Labor", b"; nameserver 127.0.0.9", b"", b"nameserver", b"search", b"domain", b"options"),
@@ -52,6 +53,7 @@ class Machine:
     hosts: bytes | None = b""
     own_name: str = "lb"
     environment: dict[str, str] = field(default_factory=dict)
+    delays_s: dict[str, float] = field(default_factory=dict)  # These servers take so long to reply over UDP.
 
 
 def generate(seed: int) -> Machine:
@@ -60,7 +62,7 @@ def generate(seed: int) -> Machine:
     servers = {address: chance.choice(SERVERS) for address in SPELLINGS}
     lines = [
         "nameserver" + chance.choice(" \t") + chance.choice((address, address, SPELLINGS[address], f"{address} # main"))
-        for address in chance.sample(list(servers), chance.choice((0, 1, 1, 2, 2, 3)))
+        for address in chance.sample(list(servers), chance.choice((0, 1, 1, 2, 2, 3, 4)))
     ]
     for _ in range(chance.choice((0, 1, 1, 1, 2))):
         domains = chance.sample((*DOMAINS, *DOMAINS, "a.test.", "B.Test", ".", "#", "x..test"), chance.randint(1, 5))
@@ -120,7 +122,21 @@ def _respond(machine: Machine, query: dns.message.Message) -> dns.message.Messag
     if records.startswith("alias"):
         reply.answer.append(dns.rrset.from_text(owner, TTL_S, "IN", "CNAME", "target.test."))
         owner = "target.test."
-    if records not in ("empty", "alias without address", "AAAA" if kind == "A" else "A"):
+    if records in ("alias to a removed name", "address with NXDOMAIN"):
+        reply.set_rcode(dns.rcode.NXDOMAIN)
+    elif records == "A of another name":
+        owner = "other.test."
+    elif records == "A of another class too":
+        reply.answer.append(dns.rrset.from_text(owner, TTL_S, "CH", "A", "chaos.test. 7"))
+    elif records == "only TXT":
+        reply.answer.append(dns.rrset.from_text(owner, TTL_S, "IN", "TXT", "text"))
+    if records not in (
+        "empty",
+        "alias without address",
+        "alias to a removed name",
+        "only TXT",
+        "AAAA" if kind == "A" else "A",
+    ):
         prefix = ("10.9.{}." if kind == "A" else "fd09:{}::").format(1 + list(machine.zone).index(name))
         addresses = [f"{prefix}{1 + host}" for host in range(36 if records == "many" else 1)]
         reply.answer.append(dns.rrset.from_text(owner, TTL_S * (1 + len(reply.answer)), "IN", kind, *addresses))
@@ -139,6 +155,8 @@ def _replies(machine: Machine, address: str, wire: bytes, over_tcp: bool) -> lis
     if behaviour in ("lame", "SERVFAIL", "REFUSED", "NOTIMP"):
         reply = dns.message.make_response(query, recursion_available=behaviour != "lame")
         reply.set_rcode(dns.rcode.NOERROR if behaviour == "lame" else dns.rcode.from_text(behaviour))
+    if behaviour == "another view":
+        reply.answer = [dns.rrset.from_text(query.question[0].name, TTL_S, "IN", "A", "10.6.0.1")]
     if not over_tcp and (behaviour == "truncates" or len(reply.to_wire(max_size=65_535)) > max(512, query.payload)):
         reply.answer.clear()
         reply.flags |= dns.flags.TC
@@ -157,7 +175,10 @@ async def serving(machine: Machine) -> AsyncIterator[None]:
     def on_datagram(server: socket.socket, address: str) -> None:
         wire, client = server.recvfrom(2_000)
         for reply in _replies(machine, address, wire, over_tcp=False):
-            server.sendto(reply, client)
+            if address in machine.delays_s:
+                stack.callback(loop.call_later(machine.delays_s[address], server.sendto, reply, client).cancel)
+            else:
+                server.sendto(reply, client)
 
     async def on_connection(address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(EOFError, OSError, asyncio.CancelledError):

@@ -14,7 +14,7 @@ import gale.net.dns_client  # noqa: F401 - It is imported before /etc is hidden.
 from gale.core.dns.tracking import Reply
 from gale.core.services.service import ip_version
 from gale.net.resolver import HOSTS_TTL_S, Resolver
-from tests.packet.name_servers import TTL_S, Machine, enter, generate, serving
+from tests.packet.name_servers import RECORDS, TTL_S, Machine, enter, generate, serving
 
 T = TypeVar("T")
 DATABASES = {(4,): "ahostsv4", (6,): "ahostsv6", (4, 6): "ahosts"}
@@ -36,8 +36,11 @@ def look_up(machine: Machine, folder: Path) -> Reply:
 
 
 def compare(seed: int, folder: Path) -> tuple[set[str], set[str]]:
+    return compare_on(generate(seed), folder / str(seed), list(DATABASES)[seed % 3])
+
+
+def compare_on(machine: Machine, folder: Path, versions: tuple[int, ...] = (4,)) -> tuple[set[str], set[str]]:
     """Return the addresses that getent finds, and those that gale finds."""
-    machine, versions = generate(seed), list(DATABASES)[seed % 3]
     if b"no-aaaa" in (machine.resolv_conf or b""):  # gale asks for AAAA records whenever a service needs them.
         versions = (4,)
 
@@ -50,7 +53,7 @@ def compare(seed: int, folder: Path) -> tuple[set[str], set[str]]:
         printed = {line.split()[0].removeprefix("::ffff:") for line in lines}
         return {address for address in printed if ip_version(address) in versions}, set(reply.addresses)
 
-    expected, found = run_on(machine, folder / str(seed), ask_both)
+    expected, found = run_on(machine, folder, ask_both)
     if versions == (4, 6) and "drops AAAA" in machine.servers.values():
         # Over TCP, the C library settles for such a server's A records. gale gets the same name's AAAA records from
         # the next server, which is no fault.
@@ -109,17 +112,49 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.parametrize("records", sorted(set(RECORDS) - {"silent"}))
+def test_the_search_ends_where_that_of_the_c_library_does(records: str, tmp_path: Path) -> None:
+    resolv_conf = b"nameserver 127.0.0.2\nsearch a.test b.test\n"
+    machine = replace(PLAIN, resolv_conf=resolv_conf, zone={"db.a.test": records, "db.b.test": "A and AAAA"})
+    for versions in ((4,), (4, 6)):
+        expected, found = compare_on(machine, tmp_path, versions)
+        assert found == expected, versions
+
+
+def with_servers(*behaviours: str, options: str) -> Machine:
+    servers = {f"127.0.0.{number}": behaviour for number, behaviour in enumerate(behaviours, 1)}
+    lines = [*(f"nameserver {address}" for address in servers), "search a.test", f"options {options}"]
+    return replace(PLAIN, resolv_conf="\n".join(lines).encode(), servers=servers)
+
+
+def test_a_fourth_name_server_is_ignored(tmp_path: Path) -> None:
+    machine = with_servers(*["SERVFAIL"] * 3, "ordinary", options="")
+    assert compare_on(machine, tmp_path) == (set(), set())
+
+
+@pytest.mark.thorough("waits for slow name servers")
+@pytest.mark.parametrize(
+    "machine",
+    [
+        replace(with_servers("ordinary", options="timeout:1 attempts:5"), delays_s={"127.0.0.1": 1.3}),
+        replace(
+            with_servers("REFUSED", "REFUSED", "ordinary", options="timeout:3 attempts:1"), delays_s={"127.0.0.3": 3.1}
+        ),
+    ],
+    ids=["in the next attempt", "from the third server"],
+)
+def test_a_reply_after_the_timeout_can_still_count(machine: Machine, tmp_path: Path) -> None:
+    assert compare_on(machine, tmp_path) == ({"10.9.1.1"}, {"10.9.1.1"})
+
+
 @pytest.mark.thorough("waits for a silent name server")
-def test_a_dead_name_server_delays_only_the_first_lookup(tmp_path: Path) -> None:
-    servers = {"127.0.0.3": "silent", "127.0.0.2": "ordinary"}
-    machine = replace(PLAIN, resolv_conf=b"nameserver 127.0.0.3\n" + PLAIN.resolv_conf, servers=servers)
-    environment = {"RES_OPTIONS": "timeout:1"}
+def test_a_name_server_that_was_silent_gets_the_whole_timeout_again(tmp_path: Path) -> None:
+    machine = replace(with_servers("silent", "another view", options="timeout:2"), delays_s={"127.0.0.1": 0.3})
 
-    async def look_up_twice() -> Reply:
-        resolver = Resolver(environment)
-        await resolver.look_up("db", [4])
-        environment.clear()
-        (tmp_path / "etc/resolv.conf").write_bytes(machine.resolv_conf + b"options timeout:30\n")
-        return await asyncio.wait_for(resolver.look_up("db", [4]), 29)
+    async def look_up_twice() -> tuple[str, ...]:
+        resolver = Resolver({})
+        first = await resolver.look_up("db", [4])
+        machine.servers["127.0.0.1"] = "ordinary"
+        return first.addresses + (await resolver.look_up("db", [4])).addresses
 
-    assert run_on(machine, tmp_path / "etc", look_up_twice).addresses == ("10.9.1.1",)
+    assert run_on(machine, tmp_path / "etc", look_up_twice) == ("10.6.0.1", "10.9.1.1")
