@@ -166,13 +166,16 @@ class MySQL(Server):
         client = ["mariadb", "--no-defaults", "-Nn", "--skip-reconnect", "--ssl", "-h", ADDRESS, "-u", "admin"]
         return Session(client, "select 'here';", "here")
 
+    def ask(self, query: str) -> str:
+        return self.run("mariadb", "--no-defaults", "-NS", "socket", "-u", "root", "-e", query)
+
     def counters(self) -> Counter[str]:
         """Count broken handshakes, which lead to a block, and sessions that ended without a goodbye."""
         query = (
             "select 'handshakes', coalesce(sum(count_handshake_errors), 0)"
             " from performance_schema.host_cache; show global status like 'Aborted_clients'"
         )
-        lines = self.run("mariadb", "--no-defaults", "-NS", "socket", "-u", "root", "-e", query).splitlines()
+        lines = self.ask(query).splitlines()
         return Counter({name: int(count) for name, count in map(str.split, lines)})
 
 

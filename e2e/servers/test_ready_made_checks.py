@@ -8,6 +8,7 @@ import shutil
 import signal
 import socket
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -130,6 +131,57 @@ def mysql(server: Server) -> None:
     rounds(server, alive("is blocked"), ".", count=1)
 
 
+def delaying_mysql(server: MySQL) -> None:
+    """connection_control delays a user's fourth failed login by a second, and each further one by a second more."""
+    start(server, "--plugin-load-add=connection_control.so", user="watch")
+
+    async def problem(**keys: object) -> str:
+        await asyncio.sleep(0.02)
+        return (await probe(from_table(Check, {"protocol": "mysql", **keys}).on(server.port), 0.9, ADDRESS)).problem
+
+    async def keep_checking(name: str, expected: str, **keys: object) -> None:
+        end_s = time.monotonic() + 11
+        while time.monotonic() < end_s:
+            assert search(expected, await problem(**keys))
+            assert int(server.ask(f"select count(*) from information_schema.processlist where user = '{name}'")) <= 1
+
+    async def run() -> None:
+        await keep_checking("gale", PASSES)
+        await keep_checking("locked", alive(f"{DENIED}|connection_control"), user="locked")
+        assert int(server.ask("show global status like 'Connection_control_delay_generated'").split()[1]) >= 6
+        assert (
+            len(server.ask("select * from information_schema.connection_control_failed_login_attempts").split()) <= 10
+        )
+        assert not +server.counters()
+        assert server.open_session()
+        async with asyncio.timeout(STARTS_WITHIN_S):
+            server.ask("alter user locked identified by ''")
+            while await problem(user="locked"):
+                pass
+            assert not await problem()
+            server.process.send_signal(signal.SIGSTOP)
+            while not (hung := await problem()):
+                pass
+            assert hung.startswith("no answer")
+            server.process.send_signal(signal.SIGCONT)
+            while await problem():
+                pass
+        server.process.kill()
+        server.process.wait()
+        assert cause_of(await problem()) == REFUSED
+
+    asyncio.run(run())
+
+
+def delaying_postgresql(server: Server) -> None:
+    """auth_delay begins only when the check has its answer and leaves, and it does not grow."""
+    start(server, "--shared_preload_libraries=auth_delay", "--auth_delay.milliseconds=1200")
+    for keys in ({}, {"user": "watch"}, {"user": "trusted"}):
+        rounds(server, PASSES, count=12, timeout_s=1, **keys)
+        assert server.open_session()
+        server.close_sessions()
+
+
 def postgresql(server: Server) -> None:
     start(server)
     for keys in ({}, {"user": "trusted"}, {"user": "watch"}):
@@ -221,6 +273,9 @@ def postfix(server: Server) -> None:
 SERVERS = {
     "MySQL 8.4": (mysql, MySQL, CONDA / "mysql-server-8.4/bin/mysqld"),
     "MySQL 9": (mysql, MySQL, CONDA / "mysql-server-9/bin/mysqld"),
+    "MySQL 8.4 with delays": (delaying_mysql, MySQL, CONDA / "mysql-server-8.4/bin/mysqld"),
+    "MySQL 9 with delays": (delaying_mysql, MySQL, CONDA / "mysql-server-9/bin/mysqld"),
+    "PostgreSQL with delays": (delaying_postgresql, PostgreSQL, CONDA / "postgresql-18/bin/postgres"),
     "MariaDB": (mysql, MariaDB, Path("/usr/sbin/mariadbd")),
     "Debian's PostgreSQL": (postgresql, PostgreSQL, Path(f"{POSTGRESQL}/postgres")),
     "PostgreSQL 18": (postgresql, PostgreSQL, CONDA / "postgresql-18/bin/postgres"),

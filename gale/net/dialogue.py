@@ -36,17 +36,21 @@ _slow_searcher = ThreadPoolExecutor(1, "slow-check-patterns")
 
 
 class Dialogue:
-    """A Dialogue is one run of a check's steps. `start_tls` selects those that switch to TLS on the way."""
+    """A Dialogue is one run of a check's steps. `start_tls` selects those that switch to TLS on the way.
 
-    def __init__(self, check: Check, start_tls: bool = False) -> None:
+    `steps` replaces those of the check.
+    """
+
+    def __init__(self, check: Check, start_tls: bool = False, steps: tuple[Step, ...] = ()) -> None:
         self._check = check
-        self._steps = list(check.steps_to_run(start_tls))  # those that are left
+        self._steps = list(steps or check.steps_to_run(start_tls))  # those that are left
         self._number = 0  # the number of the current step, from 1
         self._answer = b""
         self._ended = False  # The server has closed the connection, or the answer is a datagram.
         self.connected = False  # The caller sets it once the server's kernel has accepted the connection.
         self.said_goodbye = False  # The last step has only sent something, such as QUIT.
         self.wants_tls = False  # The server has refused a login that it may accept over TLS.
+        self.may_be_delayed = False  # The current step waits for an answer that the server may hold back on purpose.
 
     async def run(
         self,
@@ -63,7 +67,9 @@ class Dialogue:
                 self._answer = b""
                 self._ended = False
                 send(data)
+            self.may_be_delayed = extras.may_be_delayed
             problem = await self._expect(step, receive) if step.expects else ""
+            self.may_be_delayed = False
             self.said_goodbye = not step.expects and not self._steps
             self.wants_tls |= bool(extras.wants_tls) and self._matches(extras.wants_tls)
             if problem:

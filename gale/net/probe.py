@@ -8,9 +8,11 @@ import asyncio
 import errno
 import os
 import re
+import secrets
 import socket
 import ssl
 import struct
+import time
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
@@ -20,18 +22,23 @@ from http import HTTPStatus
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
 
 import h11
+import structlog
 
 from gale.config.text import printable
 from gale.core.checks.causes import ALIVE, COMMAND_FAILED, NO_ANSWER, cause_of
 from gale.core.redaction import REDACTED, program_of
 from gale.core.services.check import ADDRESS, Check, has_status, header_table
+from gale.core.services.check_protocols import mysql
 from gale.net.dialogue import ANSWER_MAX, Dialogue, body_problem
 from gale.net.ping import ping
 from gale.net.source_ports import SourcePorts
 from gale.net.subprocesses import run_command
 
+log = structlog.get_logger()
+
 HERE = "127.0.0.1"
 LINE_MAX, RESPONSE_MAX = 64 * 1024, 1 << 20
+INTERIM_LINES_MAX = 1_000
 SENT_AS_WRITTEN = "!$%&'()*+,/:;=?@[]~"
 SECRET_MIN = 4  # Shorter values are not redacted, because they would also match ordinary words.
 CLOSE_TIMEOUT_S = 0.25  # This limits reading the rest of a response, and the TLS shutdown.
@@ -39,7 +46,13 @@ ICMP_WAIT_S = 0.02  # A report of a closed UDP port may arrive this much later t
 RESET_AT_CLOSE, ORDERLY_CLOSE = struct.pack("ii", 1, 0), struct.pack("ii", 0, 0)  # for SO_LINGER
 # This header of PROXY protocol version 2 says that the connection has no client behind it.
 PROXY_LOCAL = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"
-TLS_SERVERS_MAX = 10_000
+SERVERS_MAX = 10_000  # gale remembers this many databases that need TLS, and as many that delay logins.
+LOGIN_PATIENCE_S = 15.0  # A delayed login may take this much longer than expected.
+LOGIN_DELAY_MIN_S = 1.0  # connection_control allows no shorter delay.
+KEEPALIVE_S = 5
+LOGIN_DELAYED = (
+    "MySQL delays this user's login, as connection_control does after failed ones: it must work without a password"
+)
 LOCAL_ERRORS = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN, errno.EPERM}
     | {errno.EADDRNOTAVAIL, errno.EADDRINUSE, errno.EAFNOSUPPORT}
@@ -73,6 +86,20 @@ class Result:
         return self.has_run and not is_silence and self.error_number not in NO_ROUTE_ERRORS
 
 
+@dataclass(slots=True)
+class _DelayedLogin:
+    """A _DelayedLogin is a login that has outlasted its check at a MySQL server that works."""
+
+    task: asyncio.Task[Result]
+    started_s: float
+    took_s: float = 0.0
+    was_answered: bool = False  # The delay has ended with the server's answer, and not with a timeout or a reset.
+
+
+# The keys are the source address, the server's address, and the check.
+_delayed_logins: dict[tuple[str, str, Check], _DelayedLogin] = {}
+
+
 async def probe(
     check: Check, timeout_s: float, address: str = HERE, source: SourcePorts | None = None, proxy_version: int = 0
 ) -> Result:
@@ -87,29 +114,91 @@ async def probe(
 
     async def attempt(dialogue: Dialogue) -> Result:
         run = _Probe(check, str(address), source, proxy_version, AsyncExitStack(), dialogue)
-        result = await _result_of(run, check.timeout_ms / 1_000 or timeout_s)
-        if result.problem and dialogue.was_turned_away(result.error_number == errno.ETIMEDOUT):
+        result_of = _mysql_result_of if check.protocol == "mysql" else _result_of
+        result = await result_of(run, check.timeout_ms / 1_000 or timeout_s)
+        was_turned_away = result.problem and dialogue.was_turned_away(result.error_number == errno.ETIMEDOUT)
+        if was_turned_away or result.problem == LOGIN_DELAYED:
             return replace(result, problem=f"{ALIVE}: {result.problem}")
         return result
 
     server = address, check
     with_tls = bool(check.protocol) and server in _tls_servers
     result = await attempt(first := Dialogue(check, with_tls))
-    if with_tls and result.problem:
+    if with_tls and result.problem and LOGIN_DELAYED not in result.problem:
         _tls_servers.discard(server)
     elif first.wants_tls and not (with_tls or check.tls or (await attempt(Dialogue(check, True))).problem):
-        if len(_tls_servers) >= TLS_SERVERS_MAX:
+        if len(_tls_servers) >= SERVERS_MAX:
             _tls_servers.clear()
         _tls_servers.add(server)
         return Result()
     return result
 
 
-async def _result_of(run: "_Probe", timeout_s: float) -> Result:
-    """Run a probe within its time, and word whatever goes wrong."""
+async def _mysql_result_of(run: "_Probe", timeout_s: float) -> Result:
+    """Run a MySQL check, and allow for connection_control, which delays each failed login of a user by a second more.
+
+    The server keeps such a connection until the delay is over, even if the client has left. So the login stays open,
+    and until it is answered, checks only test the port. They cannot read the greeting, because that counts as a failed
+    login too. A server that hangs differs in that it does not answer the login of a new user either.
+    """
+    key = run.source.address if run.source else "", run.address, run.check
+    while_delayed = Result(LOGIN_DELAYED if run.check.user else "")
+    last = _delayed_logins.get(key)
+    if last and not last.task.done():
+        port = await probe(Check(tcp=run.check.probed_port), timeout_s, run.address, run.source)
+        return port if port.problem else while_delayed
+    _delayed_logins.pop(key, None)
+
+    deadline = asyncio.timeout(None)
+    login = _DelayedLogin(asyncio.create_task(_result_of(run, timeout_s, deadline)), time.monotonic())
+
+    def expire_in(seconds: float) -> None:
+        with suppress(RuntimeError):  # The login has ended already.
+            deadline.reschedule(asyncio.get_running_loop().time() + seconds)
+
+    def record(task: asyncio.Task[Result]) -> None:
+        login.took_s = time.monotonic() - login.started_s
+        if not (task.cancelled() or run.dialogue.may_be_delayed) and login.took_s >= LOGIN_DELAY_MIN_S:
+            login.was_answered = bool(run.check.user) or not task.result().problem
+        if run.dialogue.wants_tls and _delayed_logins.get(key) is login and not run.check.tls:
+            _tls_servers.add((run.address, run.check))  # Only a login that succeeds ends the delays.
+
+    login.task.add_done_callback(record)
+    try:
+        await asyncio.wait([login.task], timeout=timeout_s)
+        is_late = run.dialogue.may_be_delayed and not login.task.done()
+        is_delayed = is_late and ((last and last.was_answered) or await _answers_new_user(run, timeout_s))
+        if not is_delayed:
+            expire_in(0)
+            return await login.task
+    except asyncio.CancelledError:
+        login.task.cancel()
+        raise
+    # After a start of gale, the delay may be hours already. Each login that is given up leaves a connection behind.
+    expire_in(LOGIN_PATIENCE_S + (last.took_s * (1.25 if last.was_answered else 8) if last else 0))
+    if len(_delayed_logins) >= SERVERS_MAX:
+        _delayed_logins.pop(next(iter(_delayed_logins))).task.cancel()
+    _delayed_logins[key] = login
+    if not last and not run.check.user:
+        log.warning(
+            "MySQL delays the check's login, as connection_control does: gale notices late if it hangs or is full",
+            address=run.address,
+            remedy="set the check's user to an account without a password",
+        )
+    return while_delayed
+
+
+async def _answers_new_user(run: "_Probe", timeout_s: float) -> bool:
+    """Return whether MySQL answers a login in time if the user is new. It remembers each name, so this must be rare."""
+    dialogue = Dialogue(run.check, steps=mysql("", False, f"gale-{secrets.token_hex(4)}"))
+    return not (await _result_of(replace(run, cleanup=AsyncExitStack(), dialogue=dialogue), timeout_s)).problem
+
+
+async def _result_of(run: "_Probe", timeout_s: float, deadline: asyncio.Timeout | None = None) -> Result:
+    """Run a probe within its time, or until the caller's deadline, and word whatever goes wrong."""
     check, error_number = run.check, 0
     try:
-        async with run.cleanup, asyncio.timeout(timeout_s):
+        async with run.cleanup, deadline or asyncio.timeout(timeout_s):
             return await run.run()
     except TimeoutError:
         problem = run.dialogue.unfinished() or f"no answer within {timeout_s:.3g} s"
@@ -216,6 +305,10 @@ class _Probe:
             # blocks this address. It cannot learn the address of a connection that was reset.
             if bare or self.check.protocol == "mysql":
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_AT_CLOSE)
+            if self.check.protocol == "mysql":  # A delayed login must outlast firewalls, and notice a reboot.
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
+                    connection.setsockopt(socket.IPPROTO_TCP, option, KEEPALIVE_S)
             if self.source:
                 self.source.bind(connection)
             await _connect_socket(connection, self.address, port)
@@ -256,6 +349,7 @@ class _Probe:
         reader, writer = await self._open(url.port or (443 if secure else 80), url.hostname or "", secure)
         request = self._request(url)
         writer.write(http.send(request) + http.send(h11.EndOfMessage()))
+        interim_lines = 0
         while True:
             try:
                 line = await reader.readline()
@@ -268,8 +362,10 @@ class _Probe:
                 return Result(f"not an HTTP answer: {text!r}")
             if (code := int(status[2])) >= HTTPStatus.OK:
                 break
-            while (await reader.readline()).strip():
-                pass
+            while line.strip():
+                if (interim_lines := interim_lines + 1) > INTERIM_LINES_MAX:
+                    return Result(f"not an HTTP answer: its interim responses have more than {INTERIM_LINES_MAX} lines")
+                line = await reader.readline()
         http.receive_data(line)
         self.cleanup.push_async_callback(_with_close_timeout, partial(_read_rest, http, reader))
         drain = has_status(self.check.drain_status, code)

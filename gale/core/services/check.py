@@ -80,7 +80,9 @@ def _command(value: object) -> tuple[str, ...]:
 
 
 def _host(value: object) -> str:
-    if not re.fullmatch(r"(?a)([\w-]{1,63}(\.[\w-]{1,63})*\.?|\[[0-9a-fA-F:]+\])(:\d{1,5})?", string(value)):
+    match = re.fullmatch(r"(?a)(?:(?P<name>[\w-][\w.-]*)|\[[0-9a-fA-F:]+\])(:\d{1,5})?", string(value))
+    # A repeated group for the labels would need memory for each of them.
+    if not match or re.search(r"\.\.|[^.]{64}", match["name"] or ""):
         raise ValueError('not a host name; write e.g. "www.example.com"')
     return str(value)
 
@@ -116,7 +118,7 @@ def _user(value: object) -> str:
 def _statuses(value: object) -> str:
     text = str(value).replace(" ", "")
     span = r"[2-5][0-9]{2}(-[2-5][0-9]{2})?"
-    if not re.fullmatch(rf"{span}(,{span})*", text) or any(part[:3] > part[-3:] for part in text.split(",")):
+    if not all(re.fullmatch(span, part) and part[:3] <= part[-3:] for part in set(text.split(","))):
         raise ValueError('write one status or a range, e.g. "200-399", or several: "200-299,401"')
     return text
 
@@ -187,8 +189,14 @@ class Check:
     reads the greeting. MySQL blocks an address after 100 such connections in a row, and in mode `l4` your clients may
     come from the same address as the checks.
 
+    Set `user` if MySQL runs `connection_control`, which delays each failed login a second longer than the last. Without
+    `user`, the check still passes and logs a warning: it keeps one delayed login open, and only tests the port
+    meanwhile. So it notices a hung or full server only after the delay, which reaches minutes within a day. To
+    distinguish a delay from a hang, it tries a login under a random name that begins with `gale-`.
+
     `"postgresql"` passes if PostgreSQL or PgBouncer answers a login, and is not starting, stopping or full. A database
-    that keeps its last connections for administrators passes until those are taken too.
+    that keeps its last connections for administrators passes until those are taken too. With `auth_delay`, each
+    check that is asked for a password occupies a connection for that delay, so use a `user` whom `pg_hba.conf` trusts.
 
     With `tls`, the connection starts with the handshake, as Redis and SMTP on port 465 expect. MySQL and PostgreSQL
     need no such key: if they require TLS for a login, the check switches to it, without verifying the certificate.

@@ -29,6 +29,7 @@ class ProtocolStep(Step):
     then: Callable[[bytes], tuple[Step, ...]] = lambda _: ()  # It takes the answer, and returns the next steps.
     starts_tls: bool = False  # The TLS handshake follows this step.
     wants_tls: str = ""  # If the answer matches this pattern, the server may accept the same login over TLS.
+    may_be_delayed: bool = False  # The server may hold its answer back, because earlier logins have failed.
 
 
 def redis(role: str, user: str, password: str) -> tuple[Step, ...]:
@@ -48,7 +49,7 @@ def redis(role: str, user: str, password: str) -> tuple[Step, ...]:
     return (*steps, Step(send="PING\r\n", until=reply, expect_regex=r"(?m)^\+PONG"))
 
 
-def mysql(user: str, start_tls: bool) -> tuple[Step, ...]:
+def mysql(user: str, start_tls: bool, unknown_user: str = "gale") -> tuple[Step, ...]:
     """Read the greeting, log in without a password, and quit. Without `user`, a refused login passes too.
 
     The greeting alone would be enough to know. But MySQL blocks an address after 100 handshakes that a client has not
@@ -58,19 +59,19 @@ def mysql(user: str, start_tls: bool) -> tuple[Step, ...]:
         ProtocolStep(
             until=rf"{_MYSQL_ERROR}|^.{{5}}[^\x00]*\x00.{{15}}|^.{{4}}[^\x0a\xff]",
             expect_regex=r"(?s)^.{3}\x00\x0a",
-            then=partial(_mysql_login, user, start_tls),
+            then=partial(_mysql_login, user, start_tls, unknown_user),
         ),
     )
 
 
-def _mysql_login(user: str, start_tls: bool, greeting: bytes) -> tuple[Step, ...]:
+def _mysql_login(user: str, start_tls: bool, unknown_user: str, greeting: bytes) -> tuple[Step, ...]:
     """Return the steps that follow the greeting."""
     version, _, rest = greeting[5:].partition(b"\0")
     offers_tls = bool(int.from_bytes(rest[13:15], "little") & _CLIENT_SSL)
     start_tls &= offers_tls
     capabilities = _CLIENT_BASICS | _CLIENT_SSL * start_tls
     head = struct.pack("<IIB23x", capabilities, 1 << 24, 33)  # The character set is utf8.
-    login = head + (user or "gale").encode() + b"\0\0caching_sha2_password\0"
+    login = head + (user or unknown_user).encode() + b"\0\0caching_sha2_password\0"
     # These are the errors 1045 and 1698 (access denied), 1251 and 1524 (no such plugin), and 3159 (TLS is required).
     denied = r"\x15\x04|\xa2\x06|\xe3\x04|\xf4\x05|\x57\x0c"
     # A MariaDB that requires TLS does not say so, and just denies access.
@@ -83,6 +84,7 @@ def _mysql_login(user: str, start_tls: bool, greeting: bytes) -> tuple[Step, ...
             expect_regex=r"(?s)^.{4}[\x00\xfe]" if user else rf"(?s)^.{{4}}(?:[^\xff]|\xff(?:{denied}))",
             then=after,
             wants_tls=needs_tls if user and offers_tls else "",
+            may_be_delayed=True,
         )
 
     def after(answer: bytes) -> tuple[Step, ...]:
@@ -143,7 +145,7 @@ def smtp(hello: str = "HELO localhost") -> tuple[Step, ...]:
 def dns_query(value: object) -> str:
     """Read a name with an optional record type, such as "example.com SOA"."""
     name, _, kind = string(value).partition(" ")
-    is_name = re.fullmatch(r"(?a)\.|[\w-]{1,63}(\.[\w-]{1,63})*\.?", name) and len(name.rstrip(".")) <= 253
+    is_name = len(name.rstrip(".")) <= 253 and re.fullmatch(r"(?a)\.|[\w-]{1,63}(\.[\w-]{1,63})*\.?", name)
     if not is_name or (kind or "A") not in RECORD_TYPES:
         raise ValueError(f'write a name, and optionally one of {", ".join(RECORD_TYPES)}, e.g. "example.com SOA"')
     return str(value)

@@ -30,7 +30,7 @@ def short_text(value: object) -> str:
 
 def _hexadecimal(value: object) -> str:
     digits = string(value).replace(" ", "").lower()
-    if not re.fullmatch(r"([0-9a-f]{2})+", digits) or len(digits) > 2 * DATA_MAX:
+    if len(digits) > 2 * DATA_MAX or not re.fullmatch(r"([0-9a-f]{2})+", digits):
         raise ValueError(f'write 1 to {DATA_MAX} bytes as pairs of hexadecimal digits, e.g. "00 ff"')
     return digits
 
