@@ -11,11 +11,13 @@ from dataclasses import asdict
 from hashlib import sha256
 
 import gale
+from gale.codec.memory import MemoryEstimate
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core.backup import Backup, Origin, select_for_backup
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.core.versions import parse_version
+from gale.rpc.v1.state_pb2 import SnapshotRecord
 
 FORMAT = 1
 NAME = b"galebak"
@@ -23,6 +25,8 @@ HEAD_BYTES = len(NAME) + 1
 CHECKSUM_BYTES = 32
 PIECE_BYTES = 8 << 10
 SNAPSHOT_MAX = 256 << 20  # bytes after decompression
+STATE_MIB = 384  # This is enough for a million members of services.
+ORIGIN_MAX = 64 << 10  # bytes
 NO_ENTRY = (b"", 0, 0)
 
 
@@ -53,7 +57,7 @@ def checked(content: bytes) -> tuple[Origin, bytes]:
         raise ValueError("it is damaged or incomplete, because its checksum is wrong: use another copy")
     line, _, snapshot = content[HEAD_BYTES:-CHECKSUM_BYTES].partition(b"\n")
     try:
-        keys = json.loads(line)
+        keys = json.loads(line[:ORIGIN_MAX])
         origin = Origin(
             int(keys["time_ms"]), ascii(keys["load_balancer"])[1:-1][:64], ascii(keys["version"])[1:-1][:32]
         )
@@ -64,23 +68,19 @@ def checked(content: bytes) -> tuple[Origin, bytes]:
     return origin, snapshot
 
 
-def unpack_backup(content: bytes) -> Steps[Backup]:
-    """Read a backup file. Raises ValueError, which says what is wrong with it."""
+def unpack_backup(content: bytes, committed: bool = False) -> Steps[Backup]:
+    """Read a backup file. Raises ValueError, which says what is wrong with it.
+
+    A file that is `committed` to the log is exempt from STATE_MIB, because all versions must apply it alike.
+    """
     origin, compressed = checked(content)
     if parse_version(origin.version) > parse_version(gale.__version__):  # This version would drop the newer keys.
         raise ValueError(f"gale {origin.version} made it, and this is gale {gale.__version__}: upgrade first")
-    decompressor = zlib.decompressobj()
     reader = SnapshotReader()
-    size = 0
     try:
-        for start in range(0, len(compressed), PIECE_BYTES):
-            piece = decompressor.decompress(compressed[start : start + PIECE_BYTES], PIECE_BYTES)
-            while piece:
-                if (size := size + len(piece)) > SNAPSHOT_MAX:
-                    raise ValueError(f"it is larger than {SNAPSHOT_MAX >> 20} MiB")
-                reader.feed(piece)
-                yield
-                piece = decompressor.decompress(decompressor.unconsumed_tail, PIECE_BYTES)
+        if not committed:
+            yield from _feed(SnapshotReader(MemoryEstimate(SnapshotRecord.DESCRIPTOR, STATE_MIB).add), compressed)
+        yield from _feed(reader, compressed)
         state, _, _ = reader.finish()
         if not state.owners:
             raise ValueError("it has no configuration")
@@ -89,3 +89,18 @@ def unpack_backup(content: bytes) -> Steps[Backup]:
             f"its content is not a valid state ({error}): use a file written by gale-ctl backup"
         ) from error
     return Backup(origin, state)
+
+
+def _feed(reader: SnapshotReader, compressed: bytes) -> Steps[None]:
+    decompressor = zlib.decompressobj()
+    size = 0
+    for start in range(0, len(compressed), PIECE_BYTES):
+        piece = decompressor.decompress(compressed[start : start + PIECE_BYTES], PIECE_BYTES)
+        while piece:
+            if (size := size + len(piece)) > SNAPSHOT_MAX:
+                raise ValueError(f"it is larger than {SNAPSHOT_MAX >> 20} MiB")
+            reader.feed(piece)
+            yield
+            piece = decompressor.decompress(decompressor.unconsumed_tail, PIECE_BYTES)
+        if decompressor.eof:  # zlib would copy all that follows again for each piece.
+            return

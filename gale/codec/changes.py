@@ -27,6 +27,7 @@ from gale.rpc.v1 import state_pb2 as pb
 PART_BYTES = ENTRY_MAX - 2_048  # The rest is for the surrounding command, with its audit info.
 
 LOADED_VERSION = 1
+LOADED_FILES_MAX = 100  # gale keeps only a few, but every four zero bytes would read as another one.
 LOADED_MAGIC = b"galeldd" + bytes([LOADED_VERSION])
 LENGTH = struct.Struct("<I")
 
@@ -64,9 +65,11 @@ def decode_loaded(content: bytes) -> tuple[FileVersion, ...]:
     """Parse the file `loaded`. Raises ValueError for damage, and for another version of the format."""
     if not content.startswith(LOADED_MAGIC):
         raise ValueError(f"it does not have version {LOADED_VERSION} of the format")
-    versions, start = [], len(LOADED_MAGIC)
+    versions, start = list[FileVersion](), len(LOADED_MAGIC)
     try:
         while start < len(content):
+            if len(versions) == LOADED_FILES_MAX:
+                raise ValueError("it is damaged")
             (length,) = LENGTH.unpack_from(content, start)
             start += LENGTH.size + length
             if start > len(content):

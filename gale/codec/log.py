@@ -1,5 +1,7 @@
 """Bundles the encoders and decoders that gale.raft needs, which may not import this package itself."""
 
+from functools import partial
+
 from gale.codec.backup import pack_backup, unpack_backup
 from gale.codec.commands import decode as decode_command
 from gale.codec.commands import encode as encode_command
@@ -19,4 +21,4 @@ class LogCodec:
     encode_snapshot = staticmethod(encode_snapshot)
     snapshot_reader = SnapshotReader
     pack_backup = staticmethod(pack_backup)
-    unpack_backup = staticmethod(unpack_backup)
+    unpack_backup = staticmethod(partial(unpack_backup, committed=True))

@@ -10,7 +10,7 @@ detected too.
 
 import struct
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import TypeVar
 
@@ -88,10 +88,12 @@ def _batches(items: Iterable[T], size: int = BATCH) -> Iterator[Sequence[T]]:
 class SnapshotReader:
     """A SnapshotReader reads a snapshot in pieces of any size.
 
-    It raises ValueError for damage, and for another version of the format.
+    It raises ValueError for damage, and for another version of the format. With `inspect`, it passes each record to
+    that function instead of decoding it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, inspect: Callable[[bytes], None] | None = None) -> None:
+        self._inspect = inspect
         self._pending = bytearray()
         self._begun = False
         self._ended = False
@@ -142,6 +144,10 @@ class SnapshotReader:
         crc = zlib.crc32(body, zlib.crc32(length, self._crc))
         if CRC.unpack_from(self._pending, start + 4)[0] != crc:
             raise ValueError("its checksum is wrong")
+        (self._inspect or self._decode)(body)
+        self._crc = crc
+
+    def _decode(self, body: bytes) -> None:
         try:
             record = pb.SnapshotRecord.FromString(body)
         except DecodeError as error:
@@ -150,4 +156,3 @@ class SnapshotReader:
             self._ended = True
         else:
             self._parts.take(record)
-        self._crc = crc

@@ -44,7 +44,7 @@ def limited_toml(text: str) -> str:
     names = set[tuple[str, ...]]()
     table: tuple[str, ...] = ()
     key: tuple[str, ...] = ()
-    depth = containers = 0
+    depth = containers = values = 0
     in_header, previous = False, None
     for token in _TOML_TOKEN.finditer(plain):
         kind, problem = token.lastgroup, ""
@@ -59,6 +59,7 @@ def limited_toml(text: str) -> str:
                 table, in_header = key, False
         elif kind:
             key = (*key, token["part"]) if previous == "dot" else (token["part"],)
+            values += 1
             containers += kind == "dot"
             if in_header or kind != "part":
                 names.add(key if in_header else table + key)
@@ -69,6 +70,8 @@ def limited_toml(text: str) -> str:
             problem = TOO_DEEP
         elif containers > CONTAINERS_MAX:
             problem = _TOO_MANY_CONTAINERS
+        elif values > VALUES_MAX:
+            problem = f"it has more than {VALUES_MAX} keys and values"
         elif len(names) > TABLE_NAMES_MAX:
             problem = f"its tables and arrays have more than {TABLE_NAMES_MAX} different names"
         if problem:

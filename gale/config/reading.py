@@ -13,6 +13,7 @@ import msgspec
 import tomli
 from msgspec import inspect
 
+from gale.config.limits import DEPTH_MAX, TOO_DEEP, LimitError, limited_toml
 from gale.config.text import decode, printable, toml_remedy
 from gale.core.names import NAME_PATTERN
 from gale.core.redaction import redact_value
@@ -22,8 +23,6 @@ from gale.errors import ConfigError
 from gale.files import read_bounded
 
 FILE_MAX_MIB = 8
-DEPTH_MAX = 16
-_TOO_DEEP = f"tables and arrays are nested more than {DEPTH_MAX} deep"
 _TOO_LONG = "a number has more than 64 bits"
 _SHOWN_MAX = 200  # characters of a value in a message
 
@@ -133,11 +132,11 @@ def read_text(path: Path) -> str:
 def parse_toml(path: Path, text: str) -> dict[str, Any]:
     """Parse the text of a file. `path` names it in messages. Raises ConfigError."""
     try:
-        values = tomli.loads(text)
+        values = tomli.loads(limited_toml(text))
     except tomli.TOMLDecodeError as error:
         raise ConfigError(": ".join(filter(None, (f"{path}: not TOML: {error}", toml_remedy(error))))) from error
-    except RecursionError as error:
-        raise ConfigError(f"{path}: {_TOO_DEEP}") from error
+    except LimitError as error:
+        raise ConfigError(f"{path}: {error}") from error
     except ValueError as error:  # Python limits the number of digits in an integer.
         raise ConfigError(f"{path}: {_TOO_LONG}") from error
     _require_limits(path, values)
@@ -147,7 +146,7 @@ def parse_toml(path: Path, text: str) -> dict[str, Any]:
 def _require_limits(path: Path, value: object, key_path: tuple[str | int, ...] = ()) -> None:
     """Raise ConfigError for nesting that is too deep, numbers that are too large, and NUL characters."""
     if len(key_path) > DEPTH_MAX:
-        problem = _TOO_DEEP
+        problem = TOO_DEEP
     elif isinstance(value, int) and value.bit_length() > 63:
         problem = _TOO_LONG
     elif isinstance(value, str) and "\0" in value:

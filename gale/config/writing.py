@@ -7,7 +7,9 @@ import tomlkit
 from tomlkit.items import AoT, Array
 
 from gale.config.text import printable
+from gale.errors import ConfigError
 
+EDITED_KIB_MAX = 256  # tomlkit needs hundreds of bytes for each line, even an empty comment.
 WIDTH = 100  # A longer array gets one line for each value.
 
 
@@ -28,6 +30,9 @@ def to_toml(tables: Mapping[str, Mapping[str, Any] | list[Mapping[str, Any]]], c
 
 def with_values(text: str, values: Mapping[tuple[str, str], Any]) -> str:
     """Set keys, each named by its table, in a TOML text. All other keys and the comments stay as they are."""
+    if len(text) > EDITED_KIB_MAX << 10:
+        keys = " and ".join(map(".".join, values))
+        raise ConfigError(f"{keys}: the file is too large for gale to edit: shorten it to {EDITED_KIB_MAX} KiB")
     document: Any = tomlkit.parse(text)
     for (table, key), value in values.items():
         if document[table].get(key) != value:

@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
+from functools import partial
+from io import BytesIO
 from math import inf
 from typing import Any
 
@@ -19,6 +21,7 @@ from lightkube.resources.coordination_v1 import Lease
 from lightkube.resources.core_v1 import Event, Service
 from lightkube.types import PatchType
 
+from gale.config.limits import LimitError, limited_json
 from gale.errors import NoAnswerError, RefusedError
 from gale.kubernetes.config import PROGRAM
 from gale.kubernetes.kubeconfig import Kubeconfig, KubeCredentials
@@ -28,6 +31,8 @@ LEASES = "gale-system"  # The Lease is in this namespace, which kubernetes-rbac.
 REOPEN_S = 1.0  # Two watches of one kind are opened at least this far apart.
 SHORT_WATCHES = 3  # The server counts as failed after this many watches have ended sooner, without an event.
 PAGE = 100  # One response has at most this many objects.
+RESPONSE_MIB = 128  # This limits a page, and one event of a watch.
+VALUES_MAX = 5_000_000  # A page of EndpointSlices can have 100,000 endpoints.
 HEARTBEAT_S = 5.0
 LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
 REMEDIES = {401: ": renew the kubeconfig's credentials", 403: ": apply kubernetes-rbac.yaml"}
@@ -53,20 +58,28 @@ RIGHTS += [("patch", "", "services/status"), ("create", "", "events")]
 LEASE_RIGHTS = [(verb, "coordination.k8s.io", "leases") for verb in ("get", "create", "patch")]
 
 
-async def _split_at_newlines(response: Any) -> None:
-    """Make a response split its lines at newlines only.
+async def _read_within_limits(response: Any) -> None:
+    """Make a response refuse JSON that is too large, and split its lines at newlines only.
 
     httpx also ends a line at U+0085, so a single annotation with that character would break the watch.
     """
+    chunks = response.aiter_bytes
 
-    async def lines() -> AsyncIterator[bytes]:
-        rest = b""
-        async for chunk in response.aiter_bytes():
-            *whole, rest = (rest + chunk).split(b"\n")
-            for line in whole:
-                yield line
+    async def documents(by_line: bool) -> AsyncIterator[bytes]:
+        pending = bytearray()
+        async for chunk in chunks():
+            for piece in BytesIO(chunk) if by_line else (chunk,):
+                pending += piece
+                if len(pending) > RESPONSE_MIB << 20:
+                    raise LimitError(f"the response is larger than {RESPONSE_MIB} MiB")
+                if by_line and piece.endswith(b"\n"):
+                    yield limited_json(bytes(pending[:-1]), VALUES_MAX)
+                    pending.clear()
+        if not by_line:
+            yield limited_json(bytes(pending), VALUES_MAX)
 
-    response.aiter_lines = lines
+    response.aiter_lines = partial(documents, by_line=True)
+    response.aiter_bytes = partial(documents, by_line=False)
 
 
 class ForbiddenError(RefusedError):
@@ -108,7 +121,7 @@ class KubeApi:
         self._client: Any = lightkube.AsyncClient(config, field_manager=PROGRAM, trust_env=False, transport=transport)
         http = self._client._client._client
         http.headers = [*http.headers.raw, *((name.encode(), value.encode()) for name, value in credentials.headers)]
-        http.event_hooks = {"request": [self._pace_watches], "response": [_split_at_newlines]}
+        http.event_hooks = {"request": [self._pace_watches], "response": [_read_within_limits]}
         self.objects = KubeObjects({}, {}, {})
         self._versions: dict[str, str] = {}
         self._opened_s: dict[str, float] = {}  # This and the next dictionary use the plural of the kind as their key.

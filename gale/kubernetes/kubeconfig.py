@@ -16,11 +16,14 @@ import msgspec
 import yaml
 from msgspec import Struct, field
 
+from gale.config.limits import LimitError, limited_json, load_yaml_as_text
 from gale.config.text import decode
 from gale.errors import ConfigError
 from gale.files import read_bounded
 from gale.kubernetes.config import is_url
 
+VALUES_MAX = 200_000
+PLUGIN_OUTPUT_MIB = 1
 PLUGIN_TIMEOUT_S = 30.0
 PLUGIN_VERSIONS = tuple(f"client.authentication.k8s.io/{version}" for version in ("v1", "v1beta1", "v1alpha1"))
 T = TypeVar("T")
@@ -119,11 +122,14 @@ class Kubeconfig:
         except (OSError, ValueError) as error:
             raise self._error(f"cannot be read: {getattr(error, 'strerror', error)}") from None
         try:
-            whole = yaml.safe_load(text)
+            load_yaml_as_text(text, VALUES_MAX)  # This enforces the limits.
+            whole = yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
             context = _named(whole, "context", whole["current-context"])
             cluster = _named(whole, "cluster", context["cluster"])
             user = _named(whole, "user", context["user"]) if context.get("user") else {}
-        except (yaml.YAMLError, LookupError, TypeError, AttributeError, ValueError, RecursionError):
+        except LimitError as error:
+            raise self._error(f"not a kubeconfig: {error}") from None
+        except (yaml.YAMLError, LookupError, TypeError, AttributeError, ValueError, OverflowError):
             rule = "it must be YAML with a current-context that names one of its clusters and one of its users"
             raise self._error(f"not a kubeconfig: {rule}") from None
         self._cluster, self._user = self._read("cluster", cluster, _Cluster), self._read("user", user, _User)
@@ -243,16 +249,21 @@ class Kubeconfig:
         except (OSError, ValueError) as error:
             raise self._error(f"{called} cannot be started: {getattr(error, 'strerror', error)}") from None
         try:
-            output, _ = await asyncio.wait_for(process.communicate(), PLUGIN_TIMEOUT_S)
+            output = b""
+            async with asyncio.timeout(PLUGIN_TIMEOUT_S):
+                while process.stdout and (more := await process.stdout.read(1 << 16)):
+                    if len(output := output + more) > PLUGIN_OUTPUT_MIB << 20:
+                        raise self._error(f"{called} printed more than {PLUGIN_OUTPUT_MIB} MiB")
+                await process.wait()
         except TimeoutError:
             raise self._error(f"{called} has not ended within {PLUGIN_TIMEOUT_S:g} s") from None
         finally:
-            if process.returncode is None:
-                process.kill()
+            # This kills the plugin, and also closes a pipe that is still full. asyncio has no public method for that.
+            process._transport.close()  # type: ignore[attr-defined]
         if process.returncode:
             raise self._error(f"{called} ended with code {process.returncode}: run it as the user gale to see why")
         try:
-            issued = msgspec.convert(_without_nulls(json.loads(output)["status"]), _Issued)
+            issued = msgspec.convert(_without_nulls(json.loads(limited_json(decode(output)))["status"]), _Issued)
         except (ValueError, LookupError, TypeError, msgspec.ValidationError):
             issued = _Issued()
         if not issued.token and not issued.client_certificate_data:

@@ -9,6 +9,7 @@ import structlog
 from cryptography import x509
 
 from gale.config import LbConfig
+from gale.config.limits import limited_json
 from gale.contracts import Operator
 from gale.core.commands import AuditInfo, Noted
 from gale.core.held_addresses import held_addresses
@@ -81,7 +82,7 @@ class JoinPort(Feature):
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
         line = await asyncio.wait_for(reader.readline(), REQUEST_WITHIN_S)
         try:
-            request: Request = msgspec.json.decode(line, type=Request)
+            request: Request = msgspec.json.decode(limited_json(line), type=Request)
             if isinstance(request, AuthorityRequest) and request.token_id:
                 reply = await self._describe_networks(request)
             elif isinstance(request, AuthorityRequest):
@@ -90,7 +91,7 @@ class JoinPort(Feature):
                 reply = await self._join(request, source)
             else:
                 reply = self._renew(request, writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError:
             reply = Reply(refusal="the request is not understood: do both machines run the same version of gale?")
         except ConsensusError as error:
             refusal = f"the cluster cannot be changed now ({error}): see gale-ctl status, and try again"

@@ -7,7 +7,7 @@ import structlog
 
 from gale.codec.changes import decode_loaded, encode_loaded
 from gale.core.changes.file_edits import FileVersion
-from gale.files import write_durably
+from gale.files import read_bounded, write_durably
 
 log = structlog.get_logger()
 
@@ -27,7 +27,7 @@ class LoadedFiles:
         self.versions: tuple[FileVersion, ...] = ()
         try:
             if self._path and self._path.exists():
-                self.versions = decode_loaded(self._path.read_bytes())
+                self.versions = decode_loaded(read_bounded(self._path, mebibytes=128))
         except (OSError, ValueError) as error:
             log.warning("the copy of the last loaded lb.toml cannot be read", file=str(self._path), reason=str(error))
 

@@ -25,6 +25,7 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from gale.config.limits import limited_json
 from gale.core.held_addresses import HeldAddresses
 from gale.core.host_port import split_host_port
 from gale.errors import ConfigError, ErrorKind, NoAnswerError, RefusedError, RemoteError
@@ -128,7 +129,7 @@ async def ask(address: str, context: ssl.SSLContext, request: Request, source: s
                 line = await reader.readuntil(b"\n")
             finally:
                 writer.transport.abort()
-        reply = msgspec.json.decode(line, type=Reply)
+        reply = msgspec.json.decode(limited_json(line), type=Reply)
     except ssl.SSLCertVerificationError as error:
         remedy = "give a load balancer's own private address, and check this machine's clock"
         raise RemoteError(f"{address}: its certificate is not accepted ({error.verify_message}): {remedy}") from error

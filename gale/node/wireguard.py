@@ -15,6 +15,7 @@ import msgspec
 import structlog
 
 from gale.conditions import ConditionTracker
+from gale.config.limits import limited_json
 from gale.config.wireguard import NodeWireGuardConfig
 from gale.core.conditions import Condition, Severity
 from gale.core.wireguard.peers import (
@@ -181,7 +182,7 @@ class NodeWireGuard:
 
 def _read(path: Path) -> _Keys:
     try:
-        keys = msgspec.json.decode(read_bounded(path), type=_Keys)
+        keys = msgspec.json.decode(limited_json(read_bounded(path)), type=_Keys)
         if not is_key(keys.private) or (keys.next and not is_key(keys.next)):
             raise ValueError("a key in it is damaged: remove it, and invite the node again")
     except FileNotFoundError:

@@ -11,17 +11,20 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from gale.config.limits import LimitError, limited_json, load_yaml_as_text
 from gale.config.text import decode
 from gale.core.bans import parse_ban_network, time_ms, too_many, validate_ban_owner
 from gale.errors import ConfigError
 from gale.files import read_bounded
 
 FILE_MIB = 48  # This is enough for a full list as JSON.
+LINES_MAX = 1_000_000  # A full list as JSON has eight lines for each ban.
 ALIGNED_MAX = 1_000  # A list with more rows is printed with tabs between its columns, and without a heading.
 COLUMNS = ("network", "since", "until", "who", "why", "owner")
 FOR_EVER, NOTHING = "unban", "-"
 NO_BANS = "no client is banned"
 
+_NETWORK_MAX = 1_000  # Longer text is no network, and parsing all of it would take much memory.
 _ROW = re.compile(r"\S+\s+\d{4}-\d\d-\d\d")
 _HEADING = re.compile(rf"network\s+since\s+until\b.*|{NO_BANS}|\S+ is not banned")
 _INCOMPLETE = re.compile(r"\d+ of (\d+) bans: .*")
@@ -60,15 +63,22 @@ def read_bans(file: Path) -> BanFile:
     bans = BanFile()
     where = ""
     try:
-        text = decode(read_bounded(file, FILE_MIB), b"#;").lstrip(" ")
+        data = read_bounded(file, FILE_MIB)
+        if max(data.count(b"\n"), data.count(b"\r")) > LINES_MAX:
+            raise ValueError(f"it has more than {LINES_MAX} lines: split it")
+        text = decode(data, b"#;").lstrip(" ")
         is_document = text.lstrip().startswith("{") or _YAML.match(text)
-        entries = list(_document(text, bans) if is_document else _lines(text, bans))
-        if reason := too_many(len({entry if isinstance(entry, str) else position for position, entry in entries})):
+        entries, different = [], set[str]()
+        for position, entry in _document(text, bans) if is_document else _lines(text, bans):
+            different.add(entry if isinstance(entry, str) else position)
+            if not too_many(len(different)):  # The rest is only counted.
+                entries.append((position, entry))
+        if reason := too_many(len(different)):
             raise ValueError(reason)
         for position, entry in entries:
             where = f", {position}"
             if isinstance(entry, str):
-                bans.networks.append(parse_ban_network(entry))
+                bans.networks.append(parse_ban_network(entry[:_NETWORK_MAX]))
             else:
                 bans.listed.append(_validated(entry))
     except (OSError, ValueError) as error:
@@ -86,7 +96,7 @@ def _lines(text: str, result: BanFile) -> Iterator[tuple[str, str | Listed]]:
         elif _HEADING.fullmatch(line):
             result.is_list = True
         elif _ROW.match(line):
-            cells = line.split("\t") if "\t" in line else re.split(" {2,}", line)
+            cells = line.split("\t", len(COLUMNS)) if "\t" in line else re.split(" {2,}", line, maxsplit=len(COLUMNS))
             yield (
                 f"line {number}",
                 dict(zip(COLUMNS, ("" if cell == NOTHING else cell for cell in cells), strict=False)),
@@ -97,17 +107,14 @@ def _lines(text: str, result: BanFile) -> Iterator[tuple[str, str | Listed]]:
 
 def _document(text: str, result: BanFile) -> Iterator[tuple[str, str | Listed]]:
     """Yield the position and content of each ban in a JSON or YAML list, and record the list's total in `result`."""
-    import yaml  # slow to import, and other commands do not need it
-
     try:
-        if _YAML.match(text):
-            document = yaml.load(text, getattr(yaml, "CBaseLoader", yaml.BaseLoader))  # every value stays text
-        else:
-            document = json.loads(text)
+        document = load_yaml_as_text(text) if _YAML.match(text) else json.loads(limited_json(text))
         bans, result.total, result.is_list = document["bans"], int(document.get("total", 0)), True
         for number, ban in enumerate(bans, 1):
             yield f"ban {number}", {name: ban[name] for name in COLUMNS if ban.get(name) is not None}
-    except (yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError, RecursionError, OverflowError):
+    except LimitError:
+        raise
+    except (ValueError, LookupError, TypeError, AttributeError, OverflowError):
         raise ValueError("the file is not the complete JSON or YAML output of `gale-ctl client list`") from None
 
 
@@ -122,7 +129,7 @@ def _validated(ban: Listed) -> Listed:
             time_ms(time)
     return {
         **cells,
-        "network": parse_ban_network(cells["network"]),
+        "network": parse_ban_network(cells["network"][:_NETWORK_MAX]),
         "until": until,
         "owner": validate_ban_owner(cells["owner"]),
     }

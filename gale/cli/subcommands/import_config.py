@@ -15,8 +15,10 @@ from pathlib import Path
 
 import click
 
+from gale.cli.budget import budget
 from gale.cli.errors import debug_option, one_line_errors
 from gale.cli.subcommands.import_programs import program_at, unit_of
+from gale.cli.wording import CitingCommand
 from gale.config import load_lb
 from gale.config.text import decode, printable
 from gale.core.listing import join_some
@@ -28,8 +30,10 @@ from gale.importers.machine import Machine
 from gale.importers.model import LINE_MAX, TEXT_MAX, Effect, Note, spans
 from gale.importers.plan import plan
 from gale.linux.netlink.interfaces import local_addresses
+from gale.manual import with_manual_paths
 
 STDIN = "-"
+CPU_MAX_S, MEMORY_MAX_MIB = 120, 384  # The largest import that gale accepts needs about a quarter of each.
 _HEADINGS = {
     Effect.LOST: "not taken over",
     Effect.DIFFERS: "different with gale",
@@ -37,7 +41,7 @@ _HEADINGS = {
 }
 
 
-@click.command("import")
+@click.command("import", cls=CitingCommand)
 @click.argument("files", metavar="FILE...", nargs=-1, required=True)
 @click.option(
     "--from", "kind", type=click.Choice(KINDS), help="Format of the files, if gale-ctl does not recognise it."
@@ -81,14 +85,18 @@ def import_(
     Example:
       gale-ctl import /etc/haproxy/haproxy.cfg > lb.toml
     """
-    texts = [_text(file) for path in files for file in _files_in(path)]
-    context = ImportContext(os.environ, socket.gethostname().partition(".")[0], _included)
-    imported = read([InputFile(name, text, kind or recognise(name, text)) for name, text in texts], context)
-    addresses = {name: own for name, own in local_addresses().items() if name != "lo"}
-    resolve6 = cache(partial(_address_of, family=socket.AF_INET6))
-    routes: list[tuple[IPv4Network | IPv6Network, str]] = [*_routes(), *_routes6()]
-    machine = Machine(cache(_address_of), addresses, routes, "127.0.0.1", resolve6, cache(program_at), cache(unit_of))
-    planned = plan(imported, machine, [_source(address) for address in sources], interface or "")
+    # Includes, ranges, defaults and shared backends multiply each other, so a small file can describe a huge result.
+    with budget(f"{join_some(files, 3)}: the conversion", CPU_MAX_S, MEMORY_MAX_MIB, "import a part of it"):
+        texts = [_text(file) for path in files for file in _files_in(path)]
+        context = ImportContext(os.environ, socket.gethostname().partition(".")[0], _included)
+        imported = read([InputFile(name, text, kind or recognise(name, text)) for name, text in texts], context)
+        addresses = {name: own for name, own in local_addresses().items() if name != "lo"}
+        resolve6 = cache(partial(_address_of, family=socket.AF_INET6))
+        routes: list[tuple[IPv4Network | IPv6Network, str]] = [*_routes(), *_routes6()]
+        machine = Machine(
+            cache(_address_of), addresses, routes, "127.0.0.1", resolve6, cache(program_at), cache(unit_of)
+        )
+        planned = plan(imported, machine, [_source(address) for address in sources], interface or "")
     _print_notes(note for note in planned.notes if verbose or note.effect is not Effect.NOTHING)
     if not verbose:
         _print_unneeded(planned.notes)
@@ -104,13 +112,18 @@ def import_(
         )
     if planned.services:
         click.echo(
-            'this machine\'s firewall will not protect these services: read "Before you switch" in docs/MIGRATING.md',
+            with_manual_paths(
+                "this machine's firewall will not protect these services:"
+                ' read "Before you switch" in docs/MIGRATING.md'
+            ),
             err=True,
         )
     if planned.opens_control_plane:
         click.echo(
-            f"warning: every machine that reaches this one on {planned.private_interface} can reconfigure gale at port"
-            " 5555: filter that port, or use TLS (docs/SECURITY.md)",
+            with_manual_paths(
+                f"warning: every machine that reaches this one on {planned.private_interface} can reconfigure gale"
+                " at port 5555: filter that port, or use TLS (docs/SECURITY.md)"
+            ),
             err=True,
         )
     click.echo(text.encode(), nl=False)
@@ -191,7 +204,7 @@ def _print_notes(notes: Iterable[Note]) -> None:
             lines = ",".join(spans(line for note in same for line in note.lines))
             texts = list(dict.fromkeys(_short(note.text) for note in same))
             subjects = join_some(texts, 3)
-            click.echo(printable(f"  {file}:{lines}: {subjects}: {advice}"), err=True)
+            click.echo(printable(f"  {file}:{lines}: {subjects}: {with_manual_paths(advice)}"), err=True)
 
 
 def _print_unneeded(notes: Iterable[Note]) -> None:

@@ -19,12 +19,17 @@ def span(text: str) -> range:
 
 def ranges(ports: Iterable[int]) -> tuple[str, ...]:
     """Return the shortest list of ranges that covers these ports, in ascending order."""
+    return merged(range(port, port + 1) for port in sorted(set(ports)))
+
+
+def merged(spans: Iterable[range]) -> tuple[str, ...]:
+    """Return the shortest list of ranges that covers these, which must be ascending and must not overlap."""
     bounds: list[list[int]] = []
-    for port in sorted(set(ports)):
-        if bounds and bounds[-1][1] == port - 1:
-            bounds[-1][1] = port
+    for ports in filter(None, spans):
+        if bounds and bounds[-1][1] == ports[0] - 1:
+            bounds[-1][1] = ports[-1]
         else:
-            bounds.append([port, port])
+            bounds.append([ports[0], ports[-1]])
     return tuple(str(first) if first == last else f"{first}-{last}" for first, last in bounds)
 
 

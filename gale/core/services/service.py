@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from hashlib import sha256
+from itertools import pairwise
 from typing import NamedTuple
 
 from gale.core.host_port import with_port
@@ -39,7 +40,7 @@ from gale.core.services.keys import (
     to_table,
 )
 from gale.core.services.networks import AccessList, allowed_networks, networks, summary
-from gale.core.services.ports import PORT_MAX, port_range, ranges, span
+from gale.core.services.ports import PORT_MAX, merged, port_range, span
 from gale.core.services.server_names import WILDCARD, read_server_names
 
 NODES_MAX = 1_000  # One service may list this many nodes.
@@ -420,15 +421,18 @@ class Service:
 
         Without the key `port`, the main port is the lowest of `ports`.
         """
-        count = sum(len(span(text)) for text in self.ports)
-        listed = {port for text in self.ports for port in span(text)} if count <= PORT_MAX else set()
-        require(len(listed) == count, "ports", self.ports, "lists a port twice")
+        listed = sorted(map(span, self.ports), key=lambda ports: ports.start)
+        require(
+            all(low.stop <= high.start for low, high in pairwise(listed)), "ports", self.ports, "lists a port twice"
+        )
         alone = "applies only to `port`, which is not set; `ports` are forwarded unchanged"
         require(self.port or not self.target_port, "target_port", self.target_port, alone)
-        port = self.port or min(listed)
+        port = self.port or min(ports.start for ports in listed)
         twice = f"lists {port} too, which nodes serve on {self.target_port}: leave it out here"
-        require(port not in listed or self.target_port in (0, port), "ports", self.ports, twice)
-        return port, ranges(listed - {port})
+        require(all(port not in ports for ports in listed) or self.target_port in (0, port), "ports", self.ports, twice)
+        below = (range(ports.start, min(ports.stop, port)) for ports in listed)
+        above = (range(max(ports.start, port + 1), ports.stop) for ports in listed)
+        return port, merged((*below, *above))
 
     def _require_members(self, target_port: int, has_ports: bool) -> None:
         seen = set[tuple[str, int]]()

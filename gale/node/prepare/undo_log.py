@@ -10,8 +10,9 @@ from pathlib import Path
 
 import msgspec
 
+from gale.config.limits import limited_json
 from gale.errors import HostError
-from gale.files import write_durably
+from gale.files import read_bounded, write_durably
 from gale.linux.host.plan import HostChange
 from gale.linux.netlink.namespace import cookie
 from gale.node.prepare.plan import NodeChange
@@ -36,7 +37,7 @@ class UndoFile:
     def read(self) -> tuple[NodeChange, ...]:
         """Return the changes in the order in which they were made. Raises HostError if the file cannot be read."""
         try:
-            file = msgspec.json.decode(self._path.read_bytes(), type=_File)
+            file = msgspec.json.decode(limited_json(read_bounded(self._path, mebibytes=16)), type=_File)
         except FileNotFoundError:
             return ()
         except (OSError, msgspec.DecodeError) as error:
