@@ -1,26 +1,35 @@
 """Runs measurements of bench/ in their shortest form, and checks that their figures are plausible."""
 
 import os
+import signal
+import time
 from functools import partial
+from pathlib import Path
 
 import pytest
 
 from bench import cpu, failover, load_generators, packages
 from bench.clusters import CLUSTERS, HAProxyCluster, stopped_lab
 from bench.forwarder_lab import FORWARDER_CORE, LOAD_CORE, forwarder_lab
+from bench.large_lab import SimulatedNodes, large_lab, pid_of
+from bench.node_simulator import name_of
 from bench.records import Records
+from gale_lab.options import LabOptions
 from tests.support.labs import lab_prefix
+from tests.support.waiting import until
 
-pytestmark = [
-    pytest.mark.release,
-    pytest.mark.skipif(bool(packages.missing()), reason=f"no {', '.join(packages.missing())}: bench.cpu installs it"),
-    pytest.mark.skipif(
-        not {LOAD_CORE, FORWARDER_CORE} <= os.sched_getaffinity(0), reason="the forwarder needs a core of its own"
-    ),
-]
+pytestmark = pytest.mark.release
+needs_packages = pytest.mark.skipif(
+    bool(packages.missing()), reason=f"no {', '.join(packages.missing())}: bench.cpu installs it"
+)
+needs_two_cores = pytest.mark.skipif(
+    not {LOAD_CORE, FORWARDER_CORE} <= os.sched_getaffinity(0), reason="the forwarder needs a core of its own"
+)
 KEPT = "requests, kept"
 
 
+@needs_packages
+@needs_two_cores
 def test_gale_and_haproxy_are_measured_in_turn_on_one_testbed() -> None:
     records = Records()
     with forwarder_lab(lab_prefix("gale-bench"), cpu.OPTIONS) as testbed:
@@ -35,6 +44,8 @@ def test_gale_and_haproxy_are_measured_in_turn_on_one_testbed() -> None:
         assert 0 < cores < 1.3, f"{product}: more than the forwarder's core"
 
 
+@needs_packages
+@needs_two_cores
 def test_haproxy_keeps_its_connections_in_a_reload_but_not_in_a_crash() -> None:
     """The comparison must be fair to HAProxy, and must notice connections that are lost."""
     with stopped_lab(lab_prefix("gale-bench")) as lab:
@@ -44,3 +55,41 @@ def test_haproxy_keeps_its_connections_in_a_reload_but_not_in_a_crash() -> None:
             failover.watch(lab, 10, partial(event, active)) for event in (cluster.restart, cluster.crash)
         )
     assert (reloaded[failover.BROKEN], crashed[failover.BROKEN]) == (0, 100)
+
+
+AGENTS, TIMEOUT_S = 2_000, 5
+JOINING_S = 180
+
+
+def starve(pid: int, for_s: float) -> None:
+    """Let a process run for a tenth of the time. Each stop is far too short to count as a suspension."""
+    end_s = time.monotonic() + for_s
+    while time.monotonic() < end_s:
+        os.kill(pid, signal.SIGSTOP)
+        time.sleep(0.045)
+        os.kill(pid, signal.SIGCONT)
+        time.sleep(0.005)
+
+
+@pytest.mark.timeout(4 * JOINING_S)
+def test_a_slow_restart_with_many_agents_takes_only_the_dead_one_out(tmp_path: Path) -> None:
+    """This tests gale-lb itself. It is here because it needs the benchmarks' simulated agents."""
+    options = LabOptions(load_balancers=1, nodes=1, checks_timeout=f"{TIMEOUT_S}s")
+    with (
+        large_lab(options, tmp_path, lab_prefix("gale-load")) as lab,
+        SimulatedNodes(lab, lab.topology.lbs, AGENTS, TIMEOUT_S / 3) as agents,
+    ):
+
+        def logged(text: str) -> list[str]:
+            return [line for line in lab.store.log("lb-0").read_text().splitlines() if text in line]
+
+        agents.wait_routing(JOINING_S)
+        lab.kill("lb-0")
+        agents.silence(name_of(1))
+        lab.start("lb-0")
+        until(lambda: None if len(logged("event=forwarding ")) > 1 else "gale-lb to start again", JOINING_S)
+        starve(pid_of(lab, "lb-0"), 3 * TIMEOUT_S)
+        until(lambda: None if agents.not_routing() == 1 else f"all others to return: {agents.line}", JOINING_S, 0.2)
+        until(lambda: None if logged("to=failed") else "the dead node to be taken out", JOINING_S, 0.2)
+        (failure,) = logged("to=failed")
+        assert f"node={name_of(1)} " in failure

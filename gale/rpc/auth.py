@@ -220,7 +220,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
 
 def _is_plain(context: grpc.aio.ServicerContext) -> bool:
-    """Return whether a call came without TLS through the relay. A server with TLS has no other such port."""
+    """Return whether a call came without TLS through the relay. A server with TLS serves no other such call."""
     return context.peer() in relayed_peers and not context.auth_context().get("ssl_tls_version")
 
 

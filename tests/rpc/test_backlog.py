@@ -4,6 +4,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -21,6 +22,7 @@ from gale.rpc.server import listen
 from gale.rpc.v1 import node_pb2 as pb
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from tests.rpc.box import ADDRESS, Box, load_balancer
+from tests.rpc.certificates import Folder
 from tests.support.timeouts import WAIT_S
 
 
@@ -63,14 +65,16 @@ async def test_a_silent_node_is_taken_out_only_when_the_queue_moves() -> None:
             await lb.stepped()
 
 
-async def test_the_socket_answers_self_calls_and_admits_no_node() -> None:
+@pytest.mark.parametrize(("tls", "refusal"), [(False, "IPv4 only"), (True, "TLS 1.3 only")])
+async def test_the_socket_answers_self_calls_and_admits_no_node(tmp_path: Path, tls: bool, refusal: str) -> None:
     async def checks() -> AsyncIterator[pb.Check]:
         yield pb.Check(node="web", weight=1, reports_to=1, condition=pb.CONDITION_SERVING)
 
-    async with load_balancer() as box, serving(box, await listen([], NODE_LIMITS)) as self_call:
+    credentials = Folder(tmp_path).load_balancer() if tls else None
+    async with load_balancer() as box, serving(box, await listen([], NODE_LIMITS, credentials)) as self_call:
         await self_call()
         async with node_link(self_call.socket) as link:
-            with pytest.raises(RemoteError, match="IPv4 only"):
+            with pytest.raises(RemoteError, match=refusal):
                 await anext(link.checks(checks()))
 
 
