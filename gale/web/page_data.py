@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -13,7 +13,7 @@ from gale.core.status.events import describe_event
 from gale.core.status.facts import Problem
 from gale.core.status.names import short_names, with_names, without_replaced
 from gale.core.status.nodes import NodeRow
-from gale.core.status.repeats import group_repeats
+from gale.core.status.repeats import Repeated, group_repeats
 from gale.core.status.services import ServiceRows
 from gale.core.status.terms import IGNORED, SHOWN_STATES, node_state, shown_role, shown_state, urgency
 from gale.linux.bpf.headers import Verdict, verdicts
@@ -69,6 +69,7 @@ class PageData:
     def __init__(self) -> None:
         self._verdicts = verdicts()
         self._lock = asyncio.Lock()
+        self._grouped: dict[bool, tuple[Sequence[Transition], list[Repeated]]] = {}
 
     async def draw(
         self, snapshot: Snapshot, wanted: NodeFilter, with_clients: bool = False, service: str = "", search: str = ""
@@ -93,7 +94,7 @@ class PageData:
         host_names = {lb["address"]: lb["host_name"] for lb in cluster["load_balancers"]}
         verdict = cluster_verdict(state, local, snapshot.peers, snapshot.unheld, [health for health, _ in services])
         problems = verdict.problems[:PROBLEMS_MAX]
-        events = [redact_event(event, with_clients=with_clients) async for event in in_slices(state.transitions)]
+        events = await self._grouped_events(state.transitions, with_clients)
         with_former = short_names(without_replaced({**local.consensus.host_names, **host_names}, host_names))
         return {
             **verdict._replace(problems=problems).as_dict(),
@@ -125,8 +126,21 @@ class PageData:
             "phases": {phase.value: phases[phase] for phase in Phase},
             "found": matching,
             "nodes": [_node(node, snapshot, rows.nodes.row(node)) for node in shown],
-            "events": [_event(event) for event in reversed(events[-EVENTS_MAX:])],
+            "events": [
+                _event(redact_event(event, with_clients=with_clients))
+                for event in reversed(state.transitions[-EVENTS_MAX:])
+            ],
         }
+
+    async def _grouped_events(self, events: Sequence[Transition], with_clients: bool) -> list[Repeated]:
+        """Return the latest groups of equal events. That reads all events, so the result is kept until they change."""
+        async with self._lock:
+            known, groups = self._grouped.get(with_clients, ((), []))
+            if known is not events:
+                redacted = (redact_event(event, with_clients=with_clients) for event in events)
+                groups = (await run_steps(group_repeats(redacted)))[-EVENTS_MAX:]
+                self._grouped[with_clients] = events, groups
+        return groups
 
     async def _nodes(
         self, snapshot: Snapshot, wanted: NodeFilter, rows: ServiceRows
@@ -171,7 +185,7 @@ def _wording(
     problems: Iterable[Problem],
     warnings: Iterable[str],
     load_balancers: Iterable[Mapping[str, Any]],
-    events: Iterable[Transition],
+    events: Sequence[Repeated],
     names: Mapping[str, str],
 ) -> dict[str, Any]:
     """Return the texts as the page shows them. The other keys keep the Raft addresses and the stored states."""
@@ -193,7 +207,7 @@ def _wording(
                 "times": times,
                 "since_ms": since_ms,
             }
-            for event, times, since_ms in reversed(group_repeats(events)[-EVENTS_MAX:])
+            for event, times, since_ms in reversed(events)
         ],
     }
 

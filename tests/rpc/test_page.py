@@ -301,7 +301,7 @@ async def test_a_thousand_services_can_be_searched_sorted_and_opened_on_a_phone(
         assert "1 healthy1 failed1 backup" in await page.value(text("#service-rows"))
         await page.value("document.querySelector('#service-rows button').focus()")
         await page.press("Enter")
-        await page.until(f"{text('#member-rows')}.includes('standby')")
+        await page.until(f"{text('#member-rows')}.includes('backup0')")
         assert HOSTILE in await page.value(text("#member-rows tr"))
         assert "balanceleast_connections" in await page.value(text("#settings"))
         assert await page.value(f"{fits} && document.images.length === 0")

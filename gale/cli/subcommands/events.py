@@ -16,6 +16,7 @@ from gale.cli.times import TIME_FORMS, time_ms
 from gale.core.state import Transition
 from gale.core.status.events import describe_event
 from gale.core.status.repeats import Repeated, group_repeats, operator_of
+from gale.core.steps import at_once
 from gale.errors import RemoteError
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
@@ -66,7 +67,7 @@ async def events(session: Session, follow: bool, last: int | None, since_ms: int
                     names = (await session.wording()).names or names
                 session.print(CommandResult(event, partial(lines, event, names)))
     latest = [event for event in fetched if _ms(event) >= (since_ms or 0)]
-    return CommandResult(latest, lambda: [event_table(group_repeats(map(_transition, latest))[-last:], names)])
+    return CommandResult(latest, lambda: [event_table(at_once(group_repeats(map(_transition, latest)))[-last:], names)])
 
 
 def _ms(event: dict[str, Any]) -> int:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from gale.core.state import Transition
 from gale.core.status.names import RAFT_ADDRESS
+from gale.core.steps import Steps
 
 REPEATS_WITHIN_MS = 600_000
 """After a longer pause, the same event belongs to another incident, and is listed again."""
@@ -20,7 +21,7 @@ class Repeated(NamedTuple):
     since_ms: int
 
 
-def group_repeats(events: Iterable[Transition]) -> list[Repeated]:
+def group_repeats(events: Iterable[Transition]) -> Steps[list[Repeated]]:
     """Group equal events, even if others lie between them. Both the events and the groups are oldest first.
 
     A group takes the place of its latest event, so the last line about a subject always has its present state.
@@ -35,6 +36,7 @@ def group_repeats(events: Iterable[Transition]) -> list[Repeated]:
         else:
             closed += [group] if group else []
             growing[key] = Repeated(event, 1, event.time_ms)
+        yield
     return sorted((*closed, *growing.values()), key=lambda group: group.latest.sequence)
 
 

@@ -7,6 +7,7 @@ from gale.core.status.events import describe_event
 from gale.core.status.names import with_names
 from gale.core.status.repeats import REPEATS_WITHIN_MS, group_repeats
 from gale.core.status.terms import members_text, shown_state
+from gale.core.steps import at_once
 
 A, B = "10.0.0.2:9090", "10.0.0.3:9090"
 NAMES = {A: "lb-0", B: "lb-1"}
@@ -47,7 +48,7 @@ def test_states_are_translated_but_the_names_in_them_are_not() -> None:
 def grouped(*events: str, pause_ms: int = 1_000) -> list[tuple[int, int, int]]:
     """Group events of the form "SUBJECT|BEFORE|AFTER|CAUSE|WHO", and return each sequence number, count and start."""
     stored = (Transition(number, number * pause_ms, *event.split("|"), number) for number, event in enumerate(events))
-    return [(latest.sequence, times, since_ms) for latest, times, since_ms in group_repeats(stored)]
+    return [(latest.sequence, times, since_ms) for latest, times, since_ms in at_once(group_repeats(stored))]
 
 
 def test_a_flapping_node_takes_two_lines_and_the_last_has_its_state() -> None:
