@@ -1,12 +1,14 @@
 """Writes the result of an import as the text of an lb.toml."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
+from gale.config.reading import FILE_MAX_MIB
 from gale.config.writing import to_toml
 from gale.core.services.keys import duration_text
 from gale.core.services.service import Service
 from gale.core.shared_config import table_of
+from gale.errors import ConfigError
 from gale.importers.addresses import milliseconds
 from gale.importers.plan import ImportPlan
 
@@ -16,7 +18,6 @@ GALE_PORTS = {"node_port": 7070, "api_port": 5555, "load_balancer_port": 9090}
 
 def lb_toml(plan: ImportPlan) -> str:
     """Return the text of the file. A comment names the origin of each service."""
-    services = [_in_large_units(table_of(service)) for service in plan.services]
     private = {"net_interface_private": plan.private_interface, **_other_ports(plan.services)}
     public = {"net_interface_public": plan.public_interface, "clients_port": False}
     public["address_command"] = plan.address_command or None
@@ -30,10 +31,20 @@ def lb_toml(plan: ImportPlan) -> str:
         to_toml({"private_interface": private}) if plan.opens_control_plane else "",
         to_toml({"public_interface": public}),
         to_toml({"local_check": plan.local_check}) if plan.local_check else "",
-        *(to_toml({"service": [table]}, plan.origins[table["name"]]) for table in services),
+        *_service_tables(plan),
         to_toml(rest),
     ]
     return "\n".join(filter(None, blocks))
+
+
+def _service_tables(plan: ImportPlan) -> Iterator[str]:
+    """Yield the text of each service. Raises ConfigError as soon as gale-lb would refuse a file of that size."""
+    size = 0
+    for service in plan.services:
+        text = to_toml({"service": [_in_large_units(table_of(service))]}, plan.origins[service.name])
+        if (size := size + len(text)) > FILE_MAX_MIB << 20:
+            raise ConfigError(f"the lb.toml would be larger than {FILE_MAX_MIB} MiB: import a part of the services")
+        yield text
 
 
 def _in_large_units(value: Any, key: str = "") -> Any:

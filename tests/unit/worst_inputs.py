@@ -504,6 +504,14 @@ PARSERS: dict[str, tuple[Callable[[Path], object], dict[str, tuple[Content, str]
     "haproxy.cfg with the usual CPU time": (
         imported("haproxy", import_config.CPU_MAX_S),
         {
+            "a long check for each server": (
+                lambda: (
+                    f"backend b\n option httpchk GET /{'a' * 12_000}\n"
+                    + numbered(" server s%d 10.0.0.%d:80 check port %d\n", 200)
+                    + numbered("frontend a%d\n bind :%d\n default_backend b\n", 150)
+                ),
+                "would be larger",
+            ),
             "chained defaults": (
                 lambda: doubling("defaults a0\n", "defaults NEW from OLD\n log global\n", 20_000) + LISTEN,
                 "MiB of memory",
