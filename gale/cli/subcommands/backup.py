@@ -99,6 +99,7 @@ async def restore(session: Session, file: Path, force: bool, dry_run: bool, why:
     answer = await session.ask("RestoreBackup", pieces)
     pending = {} if dry_run else await pending_load_balancers(session)
     summary = answer.summary
+    not_applied = await session.worded(pending_lines(pending))
 
     def lines() -> Iterable[str]:
         yield f"backup of {summary.time} from {summary.load_balancer}: {_contents(summary)}"
@@ -108,7 +109,7 @@ async def restore(session: Session, file: Path, force: bool, dry_run: bool, why:
         yield "dry run: nothing was changed" if dry_run else f"restored as revision {answer.revision}"
         if answer.kept:
             yield f"to undo it, run on the load balancer that answered: gale-ctl restore --force {answer.kept}"
-        yield from pending_lines(pending)
+        yield from not_applied
 
     return CommandResult(
         {**to_dict(answer), "pending": pending}, list, is_unfinished(pending), document=lambda: _text(lines())

@@ -37,7 +37,8 @@ async def recover(session: Session, dry_run: bool, yes: bool, why: str) -> Comma
     """
     confirmation = Confirmation(dry_run, yes)
     answer = to_dict(await session.ask("RecoverCluster", pb.RecoverClusterRequest(dry_run=True)))
-    confirmation.warn(answer["warnings"])
+    wording = await session.wording()
+    confirmation.warn(list(map(wording, answer["warnings"])))
     if not dry_run:
         if not (yes or confirmation.asks):
             raise GaleError("not confirmed: nothing was changed; run this on a terminal, or add --yes")
@@ -58,4 +59,4 @@ async def recover(session: Session, dry_run: bool, yes: bool, why: str) -> Comma
         elif answer["given_up"]:
             yield "to replace the lost load balancers, start gale-lb on machines with the same addresses and lb.toml"
 
-    return CommandResult(answer, lines, failed=bool(answer["behind"]))
+    return CommandResult(answer, lambda: map(wording, lines()), failed=bool(answer["behind"]))

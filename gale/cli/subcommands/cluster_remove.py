@@ -30,8 +30,9 @@ async def remove(session: Session, load_balancer: str, why: str) -> CommandResul
 
     \b
     Example:
-      gale-ctl cluster remove 192.168.1.4 --why "replaced by new hardware"
+      gale-ctl cluster remove lb-2 --why "replaced by new hardware"
     """
+    wording = await session.wording()  # The cluster forgets the name of a load balancer that is removed.
     request = pb.RemoveLoadBalancerRequest(load_balancer=load_balancer, why=why)
     answer = to_dict(await session.ask("RemoveLoadBalancer", request))
 
@@ -49,4 +50,4 @@ async def remove(session: Session, load_balancer: str, why: str) -> CommandResul
         )
         yield f"these load balancers vote: {', '.join(answer['voters'])}"
 
-    return CommandResult(answer, lines, failed=not answer["removed"])
+    return CommandResult(answer, lambda: map(wording, lines()), failed=not answer["removed"])

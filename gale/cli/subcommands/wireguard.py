@@ -90,7 +90,8 @@ async def status(session: Session, config: Path | None) -> CommandResult:
         parts = parts_to_dicts(await session.ask("GetWireGuardPeers", pb.GetWireGuardPeersRequest()))
         require_answer(parts)
     failed = any(part["error"] or not all(map(_is_alive, part["peers"])) for part in parts)
-    return CommandResult(parts, lambda: [_peer_table(parts), *error_lines(parts)], failed)
+    named = parts if config else await session.named(parts)
+    return CommandResult(parts, lambda: [_peer_table(named), *error_lines(named)], failed)
 
 
 def _node_peers(config: NodeConfig) -> pb.WireGuardPeers:
