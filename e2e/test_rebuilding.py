@@ -93,7 +93,7 @@ def test_a_mistaken_start_a_wrong_clock_and_a_total_loss(
     first, second, node = machines
     network = first.ip.rpartition(".")[0]
     address, server = f"{network}.50", lab.topology.node_instances[0].private
-    words = {"192.168.1.50": address, "192.168.1.51": f"{network}.51", "192.168.1.2": first.ip, "/root": str(tmp_path)}
+    words = {"192.168.1.50": address, "192.168.1.2": first.ip, "/root": str(tmp_path)}
     first.type(f"gale-ctl cluster init --address {address}")
     await_voters(first, first)
     first.ctl(f"service set web --port 80 --node {server} --owner team --timeout 120")
@@ -106,8 +106,9 @@ def test_a_mistaken_start_a_wrong_clock_and_a_total_loss(
             return dict(counts.failures)
 
         began_s = await_answers(traffic)
-        first.ctl(f"backup {tmp_path}/gale.backup")
-        reset, init = procedure("Starting over", words)
+        backup, reset, init, *_ = procedure("Starting over", words)
+        init += f" --address {address} --source {network}.51"
+        first.type(backup)
         first.type(reset)
         reset_s = time.monotonic()
         first.type(init)
@@ -161,7 +162,7 @@ def test_a_mistaken_start_a_wrong_clock_and_a_total_loss(
         for machine in (first, second):
             machine.power_off()
             machine.replace_disk()
-        unpack, init, join = procedure("All load balancers are lost", words)
+        unpack, _, init, join = procedure("All load balancers are lost", words)
         first.type(unpack)
         assert "stay valid" in first.type(init)
         served_s = await_answers(traffic)

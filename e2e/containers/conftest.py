@@ -15,6 +15,7 @@ from e2e.containers.base import CACHE_DIRECTORY, SUITES, inside, make_base
 from e2e.containers.clone import CLONE, copy_clone, copy_commit, digest
 from e2e.containers.doc_commands import GETTING_STARTED, blocks
 from e2e.containers.machines import Machine
+from e2e.containers.tutorial_cluster import TutorialCluster, tutorial_cluster
 from tests.support.released import COMMITS, PREVIOUS
 
 
@@ -54,6 +55,13 @@ def released_package(suite: str) -> Path:
     commit = COMMITS[PREVIOUS]
     folder = CACHE_DIRECTORY / "released" / suite / commit
     return _built(folder, suite, partial(copy_commit, commit), "PIP_NO_DEPS=1 scripts/deb --no-lintian")
+
+
+@pytest.fixture(scope="module")
+def cluster(suite: str, package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[TutorialCluster]:
+    """Provide the tutorial's cluster to all tests of a module. Each test leaves it complete and healthy."""
+    with tutorial_cluster(suite, package, tmp_path_factory.mktemp("clients")) as made:
+        yield made
 
 
 def _built(folder: Path, suite: str, copy: Callable[[Machine], Path], build: str) -> Path:

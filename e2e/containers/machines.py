@@ -196,12 +196,8 @@ class Machine:
 
         With `check`, a failure raises RuntimeError with the end of that output.
         """
-        init_pid = self._init_pid()
-        if init_pid is None:
-            raise RuntimeError(f"{self.name} is off: {script}")
-        nsenter = ["nsenter", f"--target={init_pid}", "--mount", "--uts", "--ipc", "--net", "--pid", "--root", "--wd"]
         result = subprocess.run(
-            [*nsenter, "/bin/bash", "-c", script],
+            self._inside("/bin/bash", "-c", script),
             check=False,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -213,6 +209,32 @@ class Machine:
         if check and result.returncode:
             raise RuntimeError(f"{self.name}: {script}: ended with {result.returncode}: {result.stdout[-4000:]}")
         return result.stdout
+
+    def type(self, script: str, user: str) -> str:
+        """Run a shell script on a terminal in a user's home, answer its questions with yes, and return its output.
+
+        Raises RuntimeError if one of its commands fails.
+        """
+        terminal = ("script", "--quiet", "--return", "--command", f"set -e; stty cols 200; cd\n{script}", "/dev/null")
+        command = self._inside("runuser", "--user", user, "--", *terminal)
+        environment, printed = {**ENVIRONMENT, "TERM": "dumb", "SYSTEMD_PAGER": ""}, b""
+        with subprocess.Popen(command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as process:
+            while more := process.stdout.read(4096):
+                printed += more
+                if printed.endswith(b"[y/N] "):
+                    process.stdin.write(b"y\n")
+        text = printed.decode().replace("\r", "")
+        if process.returncode:
+            raise RuntimeError(f"{self.name}: {script}: ended with {process.returncode}: {text[-4000:]}")
+        return text
+
+    def _inside(self, *command: str) -> list[str]:
+        """Wrap a command so that it runs in the machine. Raises RuntimeError if that is off."""
+        init_pid = self._init_pid()
+        if init_pid is None:
+            raise RuntimeError(f"{self.name} is off: {command}")
+        namespaces = ("--mount", "--uts", "--ipc", "--net", "--pid")
+        return ["nsenter", f"--target={init_pid}", *namespaces, "--root", "--wd", *command]
 
     def _in_machine_network(self, *command: str) -> list[str]:
         """Wrap one of the host's programs so that it runs in the machine's network. The machine may not have it."""

@@ -217,6 +217,24 @@ def test_the_ten_lines_of_the_readme_with_a_server_and_a_client_on_the_load_bala
         alone.destroy()
 
 
+def test_the_advice_for_a_sample_that_does_not_fit_starts_a_load_balancer(suite, package, node) -> None:
+    alone = Machine("lb-1", 11, make_base(suite))
+    try:
+        alone.make()
+        alone.boot()
+        add_package(alone, package)
+        advice = alone.run("! gale-lb --config /etc/gale/lb.toml.sample")
+        *lines, start = re.findall(r"(?m)^  (.*)", advice)
+        alone.write(
+            "/etc/gale/lb.toml", re.sub("nodes = .*", f'nodes = ["{node.addresses["eth1"]}"]', "\n".join(lines))
+        )
+        alone.run(start)
+        request = f"curl -sS -m 2 http://{alone.addresses['eth1']}/"
+        until(lambda: None if "node-0" in node.run(request, check=False) else advice, SERVES_WITHIN_S)
+    finally:
+        alone.destroy()
+
+
 def test_gale_kubernetes_runs_in_its_unit_and_names_a_missing_api_server(lb: Machine, package: Path) -> None:
     def unnamed() -> str | None:
         said = lb.run("curl -sS http://127.0.0.1:5558/readyz", check=False)
@@ -238,11 +256,12 @@ def test_gale_kubernetes_runs_in_its_unit_and_names_a_missing_api_server(lb: Mac
 def test_removed_it_leaves_the_machine_as_it_was_and_comes_back(machines: dict[str, Machine], package: Path) -> None:
     try:
         for machine in reversed(machines.values()):
-            machine.run("apt-get remove -y -q gale")
+            machine.write("/var/lib/gale-old/earlier/ca.key", "")
+            assert "/var/lib/gale-old/earlier/ca.key is the key" in machine.run("apt-get remove -y -q gale")
             assert "prog/xdp" not in machine.run("ip link")
             assert machine.run("test -e /etc/gale/*.toml && echo kept").strip() == "kept"
             machine.run("apt-get purge -y -q gale")
-            places = "/etc/gale /var/lib/gale /var/cache/gale /usr/lib/gale /run/gale* /sys/fs/bpf/gale"
+            places = "/etc/gale /var/lib/gale* /var/cache/gale /usr/lib/gale /run/gale* /sys/fs/bpf/gale"
             assert machine.run(f"ls -d {places} 2>/dev/null; getent passwd gale", check=False) == ""
             assert "gale" not in machine.run("systemctl list-units --all --no-legend 'gale*'")
     finally:

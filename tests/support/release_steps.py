@@ -128,6 +128,8 @@ STEPS = {
     **_containers("build", "e2e/containers/test_package.py::test_what_an_operator_expects_is_installed"),
     **_containers("package", "e2e/containers/test_package.py"),
     **_containers("guide", "e2e/containers/test_getting_started.py"),
+    **_containers("operating", _files("e2e/containers", "operating_guide security_guide")),
+    **_containers("recovery", "e2e/containers/test_recovery_guide.py"),
     **_containers("upgrade", "e2e/containers/test_upgrade.py"),
     **_containers("pipx", "e2e/containers/test_pipx.py", parts=1),
     **_containers("tests", "e2e/containers/test_clone.py::test_the_tests_of_the_readme_pass"),
