@@ -17,6 +17,7 @@ from gale.dataplane.settings import Listener
 from gale.linux.host.interfaces import ClsactQdisc
 from gale.linux.host.reconcile import HostState, reconcile
 from gale.linux.host.sysctls import Sysctl, read_sysctl
+from gale.linux.netlink import attach
 from gale.linux.netlink.tc_hook import TcHook
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, started
@@ -93,6 +94,20 @@ def test_the_host_is_unchanged_after_detach(net: Network) -> None:
     started(net, EVERYTHING).close()
     detach("public", "private")
     assert host_configuration() == before
+
+
+def test_detach_removes_the_floating_addresses_before_the_program(net: Network, monkeypatch) -> None:
+    """Otherwise a local program on a service's port would answer that service's clients for a moment."""
+    before, seen, remove_filters = host_configuration()["loopback addresses"], [], attach.remove_filters
+
+    def watching(*arguments, **options):
+        seen.append(host_configuration()["loopback addresses"])
+        return remove_filters(*arguments, **options)
+
+    started(net, EVERYTHING).close()
+    monkeypatch.setattr(attach, "remove_filters", watching)
+    detach("public", "private")
+    assert set(seen) == {before}
 
 
 def test_detach_keeps_what_the_operator_has_changed_since(net: Network) -> None:

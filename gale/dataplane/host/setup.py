@@ -177,6 +177,8 @@ def _remove_public_side(public: str, undo_log: UndoLog, needed: Container[Key] =
         is_private_filter = isinstance(change, IngressFilter) and change.name == PRIVATE_PROGRAM
         return is_private_filter or isinstance(change, DisabledOffload) or change.key == ACCEPT_LOCAL.key
 
+    # Without the program, this machine's own programs would answer the clients of services at a floating address.
+    reconcile((), HostState(undo_log), lambda change: change.key in needed or not isinstance(change, LoopbackAddress))
     attach.remove_filters(public, PUBLIC_TC_PROGRAM)  # It would keep its qdisc from being removed.
     reconcile((), HostState(undo_log), keep=lambda change: change.key in needed or outlasts_xdp(change))
     VethPair(public).remove()
