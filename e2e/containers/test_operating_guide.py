@@ -42,7 +42,7 @@ def test_restarting_and_detaching_holders(cluster) -> None:
             cluster.await_health()
         cluster.move_address_to(first)
         cluster.type(first, page.blocks[0])
-        assert not first.run("find /sys/fs/bpf/gale -type f")
+        assert not first.run("find /sys/fs/bpf -path '*gale*' -type f")
         first.run("systemctl start gale-lb")
 
 

@@ -26,6 +26,7 @@ def test_replacing_a_dead_holder(cluster) -> None:
         assert "still has the authority's key" in cluster.type(survivor, remove)
         replace(dead)
         cluster.type(dead, join)
+        assert "not ready" not in cluster.type(dead, "gale-ctl status || true")
 
 
 def test_recovering_after_the_holder_and_another_machine_are_lost(cluster) -> None:

@@ -56,7 +56,7 @@ def test_access_lists_and_bans(cluster) -> None:
             await_service("10.1.0.1", 5432)
             assert not is_served("10.66.0.1", 5432)
             assert not is_served(STRANGER, 5432)
-        cluster.type(first, page.quotes("""sudo gale-ctl service set web --set 'allow=["192.168.1.0/24"]'"""))
+        cluster.type(first, page.quotes("""sudo gale-ctl service change web 'allow=["192.168.1.0/24"]'"""))
         await_service(STRANGER, served=False)
         cluster.type(first, "gale-ctl config undo")
         await_service(STRANGER)

@@ -14,6 +14,7 @@ import click
 from gale.cli.command import SOCKET, TIMEOUT_S, Session, is_port, user
 from gale.cli.preflight import STATE_DIRECTORY
 from gale.cli.setup import unit
+from gale.cli.setup.archive import lost_settings_warning
 from gale.cli.setup.files import ETC, LB, MachineFiles
 from gale.config.reading import JOIN_PORT
 from gale.errors import HostError, RemoteError
@@ -145,6 +146,8 @@ def obtain_certificate(files: MachineFiles, address: str, token: Token, name: st
 
 def start(files: MachineFiles, restart: bool = False) -> bool:
     """Start the daemon under systemd and return True, or else print how to start it. Raises HostError."""
+    if warning := lost_settings_warning(files):
+        click.echo(f"warning: {warning}", err=True)
     if installation().is_image:
         click.echo("Start gale-lb with this command, in the folder of compose.yaml:\n")
         click.echo(f"  {installation().start}\n")
@@ -163,12 +166,10 @@ async def ask_local(call: Callable[[Session], Awaitable[T]]) -> T:
         return await call(Session(link, TIMEOUT_S))
 
 
-def once_ready(call: Callable[[Session], Awaitable[T]]) -> T:
+def once_ready(call: Callable[[Session], Awaitable[T]], within_s: float = READY_WITHIN_S) -> T:
     """Repeat a call to the gale-lb that has just been started until it succeeds. Raises HostError if it does not."""
     try:
-        return asyncio.run(
-            patiently(lambda: ask_local(call), READY_WITHIN_S, lambda error: isinstance(error, RemoteError))
-        )
+        return asyncio.run(patiently(lambda: ask_local(call), within_s, lambda error: isinstance(error, RemoteError)))
     except RemoteError as error:
         remedy = f"see gale-ctl status and {installation().log}"
-        raise HostError(f"gale-lb is not ready after {READY_WITHIN_S:g} s ({error})", remedy=remedy) from error
+        raise HostError(f"gale-lb is not ready after {within_s:g} s ({error})", remedy=remedy) from error

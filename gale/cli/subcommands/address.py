@@ -142,7 +142,10 @@ def candidate_lines(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
         if status["evidence"]:
             yield f"{status['address']} is reachable: {status['evidence']}"
         elif status["evidence"] is not None:
-            yield f"{status['address']} is unconfirmed: neither a probe nor a new connection has shown that it works"
+            yield (
+                f"{status['address']} may work, but gale cannot confirm it: no neighbour has answered a probe from it,"
+                " and no new connection has reached a service there (those to local programs do not count)"
+            )
         for load_balancer, reason in status["candidacy"].items():
             yield f"{status['address']} on {load_balancer}: {reason}"
 

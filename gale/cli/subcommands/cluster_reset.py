@@ -2,9 +2,6 @@
 
 import asyncio
 import os
-import shutil
-import tempfile
-import time
 from pathlib import Path
 
 import click
@@ -14,6 +11,7 @@ from gale.cli.confirm import Confirmation
 from gale.cli.errors import debug_option, one_line_errors
 from gale.cli.preflight import STATE_DIRECTORY
 from gale.cli.setup import unit
+from gale.cli.setup.archive import ARCHIVE, move_away
 from gale.cli.setup.files import LB, NODE, MachineFiles
 from gale.cli.setup.steps import ask_local, require_root
 from gale.config import load_lb
@@ -26,8 +24,6 @@ from gale.lb import load_balancer
 from gale.log import configure_for_cli
 from gale.node import agent
 from gale.node.load_balancers import state_directory
-
-ARCHIVE = Path("/var/lib/gale-old")
 
 
 @click.command()
@@ -56,7 +52,7 @@ def reset(dry_run: bool, yes: bool, debug: bool) -> None:
         return
     daemons = " and ".join(f"gale-{role}" for role in roles)
     warning = f"this stops {daemons} and all forwarding on this machine, and moves its keys and state to {ARCHIVE}"
-    advice = _removal_advice() if "lb" in roles else []
+    advice, later_advice = _removal_advice() if "lb" in roles else ([], [])
     if dry_run:
         click.echo("\n".join((f"warning: {warning}:", *map(str, (*_paths(LB), *_paths(NODE))), *advice)))
         click.echo("dry run: nothing was changed")
@@ -73,32 +69,32 @@ def reset(dry_run: bool, yes: bool, debug: bool) -> None:
         _detach()
     if "node" in roles and not agent.undo():
         raise HostError("some changes of gale-node could not be undone: see the lines above")
-    archive = _move_away([*_paths(LB), *_paths(NODE)])
+    archive = move_away([*_paths(LB), *_paths(NODE)])
     click.echo(f"gale no longer runs on this machine, and the files of {daemons} are in {archive}")
     click.echo("They include private keys, so delete them once you are sure that you do not need them.")
     for key in (*sorted(ARCHIVE.rglob(LB.ca_key.name)), *sorted(LB.config.parent.rglob(LB.ca_key.name))):
         click.echo(f"{key}: is the key of a certificate authority, and gives control of every cluster that trusts it")
-    for line in advice:
+    for line in later_advice:
         click.echo(line)
 
 
-def _removal_advice() -> list[str]:
-    """Say what the other load balancers need in order to continue without this one, if they count on its vote."""
+def _removal_advice() -> tuple[list[str], list[str]]:
+    """Say what the other load balancers need in order to continue without this one, before and after the reset."""
     try:
         status = asyncio.run(ask_local(Session.cluster_status))
     except RemoteError:
-        return ["if other load balancers still list this one, run gale-ctl cluster remove on one of them"]
+        advice = ["if other load balancers still list this one, run gale-ctl cluster remove on one of them"]
+        return advice, advice
     own, voters = status["asked"], status["voters"]
     is_removed = any(lb["address"] == own and REMOVED.code in lb["problems"] for lb in status["load_balancers"])
     if is_removed or own not in voters or len(voters) == 1:
-        return []
-    remove = f"gale-ctl cluster remove {host_of(own)}"
+        return [], []
+    remove, unless = f"gale-ctl cluster remove {host_of(own)}", "unless you are resetting all load balancers"
     if len(voters) == 2:
-        return [
-            f"the other load balancer has no quorum without this one: if it is to continue, run {remove} there before"
-            " the reset, or gale-ctl cluster recover after it"
-        ]
-    return [f"the other load balancers count on this one's vote: if they are to continue, run {remove} on one of them"]
+        reason = "the other load balancer has no quorum without this one"
+        return [f"{reason}: {unless}, first run {remove}"], [f"{unless}, run gale-ctl cluster recover on the other one"]
+    advice = [f"the cluster counts on this machine's vote: {unless}, run {remove} on another one"]
+    return advice, advice
 
 
 def _paths(files: MachineFiles) -> list[Path]:
@@ -122,17 +118,3 @@ def _detach() -> None:
     load_balancer.remove(config)
     if config.state_directory != STATE_DIRECTORY:
         click.echo(f"warning: {config.state_directory}: is not the usual state directory, so it stays", err=True)
-
-
-def _move_away(paths: list[Path]) -> Path:
-    """Move files to the same paths below a new directory that only root can read, and return it. Raises HostError."""
-    try:
-        ARCHIVE.mkdir(0o700, exist_ok=True)
-        archive = Path(tempfile.mkdtemp(prefix=time.strftime("%Y%m%dT%H%M%S-"), dir=ARCHIVE))
-        for path in paths:
-            target = archive / path.relative_to("/")
-            target.parent.mkdir(parents=True, exist_ok=True)
-            shutil.move(path, target)
-    except OSError as error:
-        raise HostError(f"{error.filename or ARCHIVE}: cannot be moved away: {error.strerror}") from error
-    return archive

@@ -29,6 +29,8 @@ from gale.installation import installation
 from gale.linux.bpf.capabilities import require_capabilities
 from gale.net.joining import Reply, Token
 
+LOADS_WITHIN_S = 45.0  # A new voter still has to load its programs and copy the open flows.
+
 
 @click.command()
 @load_balancer_argument
@@ -77,7 +79,11 @@ def join(address: str, token_text: str, interface: str | None, debug: bool) -> N
     click.echo(f"{LB.config}: load balancer {own_ip} on {private}")
     if start(LB):
         count = once_ready(lambda session: _count_voters(session, own_ip))
-        advice = " Add a third one: if one of two fails, the other accepts no changes." if count == 2 else ""
+        try:
+            once_ready(_require_ready, LOADS_WITHIN_S)
+        except HostError as error:
+            click.echo(f"warning: {error}", err=True)
+        advice = " If one of two fails, the other keeps serving, but accepts no changes." if count == 2 else ""
         click.echo(f"This machine has joined. The cluster has {count} load balancers.{advice}")
     elif installation().is_image:
         click.echo(f"Then `{installation().while_running('gale-ctl status')}` shows whether this machine has joined.")
@@ -102,6 +108,14 @@ def _public_interface(reply: Reply, private: str) -> str:
             if ":" not in address:
                 return network.place_of(address, None, "--interface")[0]
     raise ConfigError("--interface: name the interface on which clients arrive, and run the command again")
+
+
+async def _require_ready(session: Session) -> None:
+    """Raise RemoteError while this load balancer is not ready for traffic."""
+    status = await session.cluster_status()
+    for lb in status["load_balancers"]:
+        if lb["address"] == status["asked"] and lb["not_ready_reasons"]:
+            raise RemoteError("; ".join(lb["not_ready_reasons"]))
 
 
 async def _count_voters(session: Session, own_ip: str) -> int:

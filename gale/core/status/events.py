@@ -54,7 +54,7 @@ _CAUSES = (
     (r"checks missed at", "it missed its checks at"),
     (r"first check, from", "its first check came from"),
     (r"says at (\S+) that it is about to stop", r"it told \1 that it is about to stop"),
-    (r"says at (\S+) that it is not serving", r"it told \1 that it is not serving"),
+    (r"says at (\S+) that it is not serving", r"\1 found that it is not serving"),
     (r"says at (\S+) that it goes on", r"it told \1 that it serves again"),
     (r"said goodbye to", "its gale-node stopped, and told"),
     (r"checks in at (\S+) again", r"it sends heartbeats to \1 again"),
@@ -86,7 +86,7 @@ _CAUSES = (
     (r"an operator asks for it", "an operator requested it"),
     (r"an operator ends them", "an operator killed them"),
     (r"an operator's ban,", "an operator banned it"),
-    (r"an operator (creat|invit|mov|remov|restor|revok)es", r"an operator \1ed"),
+    (r"an operator (create|invite|move|remove|restore|revoke)s", r"an operator \1d"),
     (r"an operator (drain|lift|recover)s", r"an operator \1ed"),
 )
 _OPERATORS_ACTION = re.compile(r"an operator (\w+) (?:it|them)\b")

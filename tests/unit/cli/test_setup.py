@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.cli.setup import files, network, unit
+from gale.cli.setup import archive, files, network, unit
 from gale.cli.setup.files import LB, allow_founding, lb_toml, node_toml
 from gale.cli.subcommands import cluster_init
 from gale.codec.backup import pack_backup
@@ -145,6 +145,16 @@ def test_init_from_a_backup_keeps_the_saved_authority_and_settings(machine: Path
     assert (config.node_port, config.file.web.port) == ((7071, 8000) if has_saved_files else (7070, 5556))
     assert (config.shared.digest, config.private_interface) == (shared.digest, "eth1")
     assert (machine / "state/start.backup").exists()
+
+
+def test_init_names_the_settings_from_before_a_reset_that_no_backup_has(machine: Path, monkeypatch) -> None:
+    monkeypatch.setattr(archive, "ARCHIVE", machine / "old")
+    addresses = "--address 203.0.113.10 --source 192.168.1.110"
+    assert "warning" not in init(addresses, 0)
+    more = '[local_check]\ntcp = 80\n[node_health]\nchecks_timeout = "9s"\n[[service]]\nname = "web"\nport = 81\n'
+    LB.config.write_text(LB.config.read_text() + more)
+    folder = archive.move_away([machine / "etc", machine / "state"])
+    assert f"also set local_check.tcp: copy what you need from {folder}{LB.config}" in init(addresses, 0)
 
 
 def test_a_cut_token_is_refused_without_being_shown() -> None:

@@ -7,6 +7,7 @@ from itertools import combinations
 import pytest
 
 from gale.cli.subcommands.address import address_table, candidate_lines, conflict_lines
+from gale.cli.wording import Wording
 from gale.core.conditions import Condition, Severity
 from gale.core.problems import KNOWN_BY, PROBLEM_KINDS
 from gale.core.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
@@ -65,7 +66,9 @@ def said(judged):
 def address_list(*reports, dead=()):
     answers = {report.address: local_status(report) for report in reports} | dict.fromkeys(dead, DEAD)
     listed = [to_dict(status) for status in address_statuses(STATE, answers)]
-    return " ".join(on_terminal([address_table(listed), *candidate_lines(listed), *conflict_lines(listed)]).split())
+    return " ".join(
+        on_terminal([address_table(listed, Wording({})), *candidate_lines(listed), *conflict_lines(listed)]).split()
+    )
 
 
 def test_the_rules_use_known_codes_and_form_no_circle() -> None:
