@@ -32,7 +32,7 @@ from tests.support.ports import free_addresses
 from tests.support.timeouts import eventually
 
 OWN_SETTINGS = '\n# The shop needs this.\n[health]\nhttp = "http://127.0.0.1:81/up"\n'
-ROUTING = "web-1: routing at 1 of 1 load balancers"
+HEALTHY = "web-1: healthy at 1 of 1 load balancers"
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     for path, content in ((NODE.ca, former.certificate), (NODE.cert, expired.certificate), (NODE.key, expired.key)):
         NODE.write(path, content)
     NODE.write(NODE.config, (node_toml("web-1", ["127.0.0.7:9090"], 7070, 5554) + OWN_SETTINGS).encode())
-    fake = SimpleNamespace(commands=[], lines=[ROUTING])
+    fake = SimpleNamespace(commands=[], lines=[HEALTHY])
     monkeypatch.setattr(node_join, "require_root", lambda: None)
     monkeypatch.setattr(unit, "has_systemd", lambda: True)
     monkeypatch.setattr(unit, "install", lambda role: None)
