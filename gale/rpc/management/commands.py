@@ -125,14 +125,11 @@ class CommandMethods:
 
 async def named_load_balancer(fanout: Fanout, text: str) -> str:
     """Return the Raft address for a host name, "IP" or "IP:PORT", or refuse the call. Empty stays empty."""
-
-    def matching() -> list[str]:
+    matches = [address for address in fanout.quorum if text in (address, host_of(address))]
+    if text and not matches:
+        await fanout.learn_names()  # A name is unique only if no absent load balancer has it too.
         names = fanout.names()
-        return [address for address in fanout.quorum if text in (address, host_of(address), names.get(address))]
-
-    if text and not matching():
-        await fanout.learn_names()
-    matches = matching()
+        matches = [address for address in fanout.quorum if names.get(address) == text]
     if text and len(matches) != 1:
         raise InvalidRequestError(f"{text[:64]!r} is not a load balancer: there are {', '.join(fanout.quorum)}")
     return matches[0] if text else ""

@@ -86,8 +86,8 @@ def test_every_output_has_the_service_and_the_reason(
     assert f"{service['nodes'] - 1} healthy, 1 failed" in shown
     assert reason in shown
     assert reason in node_list(rig, B)
-    state = "failed in web" if rig.phases()[B] == "routing" else "failed"
-    assert f"  {state}  " in node_list(rig, B)
+    state = "routing, failed in web" if rig.phases()[B] == "routing" else "failed"
+    assert f"  {state.removeprefix('routing, ')}  " in node_list(rig, B)
     assert metrics(rig, "gale_member_failed") == {("web", member, "connection refused"): 1}
     assert metrics(rig, "gale_service_members_failed") == {("web",): 1}
     drawn = page(rig)
