@@ -37,9 +37,12 @@ static __always_inline int redirect_to_xdp(struct __sk_buff *skb, __u32 near_end
     return bpf_redirect(near_end, 0);
 }
 
+#define JUMBO_HEADER_SIZE 8
+
 /*
  * Return the length that a node's packet will have on the wire. For a merged (GRO) packet, that is the length of one of
- * its original segments.
+ * its original segments. Some kernels give a merged IPv6 packet above 64 KiB a hop-by-hop header with its length, and
+ * remove that header again when they cut the packet up.
  */
 static __always_inline __u32 wire_length(const struct __sk_buff *skb, const struct packet *packet) {
     const struct tcphdr *tcp = packet->transport;
@@ -48,5 +51,11 @@ static __always_inline __u32 wire_length(const struct __sk_buff *skb, const stru
         return packet->length;
     if (packet->protocol == IPPROTO_UDP)
         return packet->transport_offset + sizeof(struct udphdr) + skb->gso_size;
-    return (void *)(tcp + 1) > packet->end ? 0 : packet->transport_offset + 4 * tcp->doff + skb->gso_size;
+
+    __u32 headers = packet->transport_offset;
+
+    if (unlikely(headers == sizeof(struct ipv6hdr) + JUMBO_HEADER_SIZE) && packet->version == 6 &&
+        packet->length > 0xffff)
+        headers -= JUMBO_HEADER_SIZE;
+    return (void *)(tcp + 1) > packet->end ? 0 : headers + 4 * tcp->doff + skb->gso_size;
 }
