@@ -132,6 +132,7 @@ static __always_inline enum verdict dsr_moved(struct xdp_md *ctx, struct plain_a
 
     if (!node)
         return UNDECIDED;
+    number = unknown_to_verifier(number); /* It would check the rest once for each source of this number. */
     packet.node = number & ~MOVED;
 
     enum verdict verdict = dsr_forward(ctx, &packet, listener, node, slot.hash, version);
