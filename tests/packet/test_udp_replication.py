@@ -252,11 +252,16 @@ def test_a_colliding_copy_does_not_end_a_reservation(pair: Pair) -> None:
     (reserved,) = first.returns.indexes()
     move(first, second)
     syn = bytes(TCP4.from_client("S"))
-    for client_port in range(1_024, 65_536):
+
+    def take_the_entry(client_ports) -> bool:
         second.forget_flows()
-        run_program(second.program.public_fd, syn[:34] + client_port.to_bytes(2) + syn[36:])
-        if second.returns.words[reserved]:
-            break
+        for client_port in client_ports:
+            run_program(second.program.public_fd, syn[:34] + client_port.to_bytes(2) + syn[36:])
+        return bool(second.returns.words[reserved])
+
+    # Emptying the tables is slow, so the search first tries many ports at once.
+    groups = filter(take_the_entry, (range(start, start + 64) for start in range(1_024, 65_536, 64)))
+    assert any(take_the_entry([client_port]) for group in groups for client_port in group)
     second.set_flag("established")
     assert adopt(first, second.exported()) == [1]
     move(second, first)

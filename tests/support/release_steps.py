@@ -55,6 +55,7 @@ _DATABASES = "mariadb-client-core mariadb-server-core pgbouncer postfix postgres
 
 STEPS = {
     **_tests("unit", "tests/unit tests/rpc tests/raft", apt="ansible chromium haproxy prometheus"),
+    **_tests("unit-parsers", "tests/unit/test_parser_limits.py", "-n2"),
     **_tests("sim-seeds", "tests/sim", "-n2", parts=2),
     **_tests("sim-outages", "tests/sim/outages", "-n2", parts=4),
     **_tests("sim-mutants", "tests/sim/test_mutants.py", "-n2"),

@@ -15,17 +15,7 @@ from hypothesis import strategies as st
 from gale.config.limits import LimitError, limited_json, limited_toml, load_yaml_as_text
 from tests.unit.worst_inputs import PARSERS
 
-SLOW = (
-    "lb.toml",
-    "node.toml",
-    "ban list",
-    "backup",
-    "Kubernetes",
-    "hosts",
-    "haproxy.cfg",
-    "keepalived.conf",
-    "ipvsadm",
-)
+IN_CI = ("TOML in", "JSON in", "DNS")
 RELEASE, THOROUGH = pytest.mark.release("it takes minutes"), pytest.mark.thorough("it parses megabytes")
 TEXTS = st.lists(st.sampled_from([*"\"'\\#\n=]", "[" * 40, "a." * 40, '""', "''", "\\\\", '\\"']), max_size=6).map(
     "".join
@@ -33,7 +23,7 @@ TEXTS = st.lists(st.sampled_from([*"\"'\\#\n=]", "[" * 40, "a." * 40, '""', "''"
 
 
 @pytest.mark.parametrize(
-    "parser", [pytest.param(name, marks=RELEASE if name.startswith(SLOW) else THOROUGH) for name in PARSERS]
+    "parser", [pytest.param(name, marks=THOROUGH if name.startswith(IN_CI) else RELEASE) for name in PARSERS]
 )
 @pytest.mark.timeout(900)
 def test_the_worst_inputs_need_little_memory_and_get_one_line(parser: str, tmp_path: Path) -> None:
