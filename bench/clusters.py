@@ -3,6 +3,7 @@
 Both run on the same machines with one floating address, and check the same servers equally often.
 """
 
+import compileall
 import signal
 import time
 from abc import ABC, abstractmethod
@@ -93,9 +94,10 @@ class GaleCluster(Cluster):
     restart_delay_s = 0.5
 
     @contextmanager
-    def previous_release(self) -> Iterator[None]:
-        """Make every load balancer start as the previous release, until it is upgraded."""
-        with tree_of(COMMITS[PREVIOUS]) as tree:
+    def previous_release(self, revision: str = COMMITS[PREVIOUS]) -> Iterator[None]:
+        """Make every load balancer start as the previous release or another revision, until it is upgraded."""
+        with tree_of(revision) as tree:
+            compileall.compile_dir(tree / "gale", quiet=1)  # A process that compiles its modules keeps more memory.
             with self.lab.edit_record() as record:
                 record.environments = {name: {"PYTHONPATH": str(tree)} for name in self.names}
             yield

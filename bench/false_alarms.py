@@ -12,12 +12,10 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from itertools import pairwise, permutations
-from pathlib import Path
 
 import click
 
 from bench.clusters import RECOMMENDED, GaleCluster, stopped_lab
-from bench.growth import tree_of
 from bench.tables import by_row
 from gale_lab import processes
 from tests.support.arp import sending_arp_requests
@@ -129,9 +127,7 @@ def main(seconds: float, size: int, only: tuple[str, ...], revisions: tuple[str,
             lab = stack.enter_context(stopped_lab("gale-alarms", replace(RECOMMENDED, load_balancers=size)))
             cluster = GaleCluster(lab)
             if revision:
-                tree: Path = stack.enter_context(tree_of(revision))
-                with lab.edit_record() as record:
-                    record.environments = {name: {"PYTHONPATH": str(tree)} for name in cluster.names}
+                stack.enter_context(cluster.previous_release(revision))
             for name, row in rows.items():
                 row[revision or "this tree"] = result = count(cluster, disturbances()[name], seconds)
                 click.echo(f"{revision or 'this tree'}: {name}: {result}")
