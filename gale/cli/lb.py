@@ -78,6 +78,7 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     from gale.config import load_lb
     from gale.lb.machine.findings import await_interfaces, validate_placement
     from gale.linux.bpf.capabilities import require_capabilities
+    from gale.linux.memory import use_one_heap
     from gale.systemd import ServiceManager
 
     if check:
@@ -93,6 +94,7 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
         if detach or debug or installation().is_image:  # A container's missing options cause most other obstacles.
             raise
         _explain_failed_start(settings, error, lacks_capabilities=True)
+    use_one_heap()
     configure("debug" if debug else "info", log_format)
     from gale.lb import load_balancer  # loads Raft and gRPC, which only a running load balancer needs
     from gale.lb.addresses import NewAddressError

@@ -10,7 +10,7 @@ import struct
 import time
 from collections.abc import Iterable, Mapping, Set
 from itertools import islice
-from mmap import mmap
+from mmap import PAGESIZE, mmap
 
 from gale.core.services.networks import NETWORK_BATCH_SIZE, AccessList
 from gale.core.steps import Steps
@@ -35,8 +35,8 @@ class AccessRules:
     def __init__(self, maps: Mapping[str, BpfMap]) -> None:
         self._map = maps["access_rules"]
         self._filter_map = maps["ban_filter"]
-        self._filter = self._filter_map.mmap()
-        self._filter_copy = sparse_buffer(len(self._filter))
+        self._mapping: mmap | None = None
+        self._filter_copy = sparse_buffer(self._filter_map.value_size + -self._filter_map.value_size % PAGESIZE)
         self._next_filter: mmap | None = None  # a new filter without the lifted bans, while it is being built
         self._lifted = False  # whether a ban was lifted since the filter was last built
         self._rules: dict[int, dict[bytes, bytes]] = {_BANS: {}}  # what was written, by digest
@@ -49,9 +49,16 @@ class AccessRules:
         self.tightened = False
         """This is set when a client with open flows may have lost its access. The code that ends flows resets it."""
 
+    @property
+    def _filter(self) -> mmap:
+        """Return the kernel's filter. Most load balancers ban nobody, and never have to map it."""
+        if self._mapping is None:
+            self._mapping = self._filter_map.mmap()
+        return self._mapping
+
     def release(self) -> None:
         """Free the memory of the filter and of the copies."""
-        self._filter.close()
+        self._mapping = None
         self._filter_copy.close()
         self._rules = {_BANS: {}}
         self._audit = None

@@ -107,14 +107,12 @@ class Maps:
         self._arrays["directory"].write(0, leaf)
         self.names = ServerNames(self._maps)
         self.names.add(self.directory)
-        self._live_directory = type(leaf).from_buffer(self._maps["directory"].mmap())
         for number, node in self._nodes.items():
             self._arrays["nodes"].write(number, self._maps["nodes"].Leaf(birth=node.generation))
         self.set_link(PUBLIC_LINK, interface_index(settings.public_interface))
 
     def release(self) -> None:
         """Free the large copies now, because a full garbage collection may be days away."""
-        self._live_directory = None
         self._arrays.pop("directory", None)
         self.access.release()
 
@@ -158,13 +156,14 @@ class Maps:
         # The change is tried on a copy first, so that an error cannot leave the live directory half written.
         leaf = copy.expected.entry(0)
         directory_map.write(directory, leaf, self._own, old)
+        live = type(leaf).from_buffer(self._maps["directory"].mmap())
         for service in directory.numbers.keys() - old.numbers.keys():
             number = directory.numbers[service]
             former_name = old.services[number] if number < len(old.services) else ""
             if not former_name:
                 self.zero_service(number)
             self.slots.activate(service, number, former_name)
-        directory_map.write_named(directory, self._live_directory, self._own, old)
+        directory_map.write_named(directory, live, self._own, old)
         try:
             self.names.add(directory)
         except DataplaneError:
@@ -172,7 +171,7 @@ class Maps:
                 self.names.add(old)
             self.names.remove_outdated()
             raise
-        directory_map.write(directory, self._live_directory, self._own, old)
+        directory_map.write(directory, live, self._own, old)
         copy.remember(0, leaf)
         self.directory = directory
         self.access.tightened |= not directory.access_digests.items() <= old.access_digests.items()

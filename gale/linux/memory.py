@@ -8,6 +8,7 @@ from typing import TypeAlias
 Memory: TypeAlias = bytes | bytearray | memoryview | mmap.mmap
 
 _COMPARED_AT_ONCE = 32 * 1024
+_M_ARENA_MAX = -8  # malloc.h
 
 
 def sparse_buffer(size: int) -> mmap.mmap:
@@ -30,6 +31,16 @@ def are_equal(first: Memory, second: Memory) -> bool:
     """Compare two buffers of the same size, without making a copy of either as a whole."""
     parts = (slice(start, start + _COMPARED_AT_ONCE) for start in range(0, len(first), _COMPARED_AT_ONCE))
     return all(bytes(first[part]) == bytes(second[part]) for part in parts)
+
+
+def use_one_heap() -> None:
+    """Make all threads that start from now on share the main C heap.
+
+    glibc gives threads heaps of their own, at whose ends `release_free_memory` cannot release anything. A thread that
+    has loaded BPF programs would keep megabytes there.
+    """
+    if set_option := getattr(ctypes.CDLL(None), "mallopt", None):
+        set_option(_M_ARENA_MAX, 1)
 
 
 def release_free_memory() -> None:

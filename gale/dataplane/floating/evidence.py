@@ -21,15 +21,24 @@ class Evidence:
 
     def __init__(self, floating: Sequence[FloatingAddress], maps: Mapping[str, BpfMap]) -> None:
         self._maps = maps
-        self._askers = maps["globals"].field("askers")
-        self._probes = maps["globals"].field("probes")
-        self._served = maps["globals"].field("served")
         self._served_at = {
             (address.name, version): 2 * number + (version == 6)
             for number, address in enumerate(floating, 1)
             for version in (4, 6)
         }
         self._served_counts = Counter[tuple[str, int]]()
+
+    @property
+    def _askers(self) -> memoryview:
+        return self._maps["globals"].field("askers")
+
+    @property
+    def _probes(self) -> memoryview:
+        return self._maps["globals"].field("probes")
+
+    @property
+    def _served(self) -> memoryview:
+        return self._maps["globals"].field("served")
 
     def inherit(self, replaced: "Evidence") -> None:
         """Continue with the records of the programs that have forwarded until now."""

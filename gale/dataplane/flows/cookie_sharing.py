@@ -25,7 +25,6 @@ class CookieTransfer:
     def __init__(self, program: Program) -> None:
         self._program = program
         self._ring = program.maps["recent_cookies"]
-        self._memory = self._ring.mmap()
         self._counter = memoryview(program.maps["cookie_count"].mmap()).cast("Q")
         self._replicated = self._counter[0]
 
@@ -62,4 +61,4 @@ class CookieTransfer:
             index = begin % capacity
             count = min(end - begin, capacity - index, _IN_MESSAGE)
             begin += count
-            yield begin, self._memory[index * SHARED_COOKIE_SIZE : (index + count) * SHARED_COOKIE_SIZE]
+            yield begin, self._ring.read(index, count)

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from gale.errors import DataplaneError
-from gale.linux.bpf.c_types import ARRAY, DEVMAP, PERCPU_ARRAY, Layout, fields
+from gale.linux.bpf.c_types import ARRAY, DEVMAP, PERCPU_ARRAY, Layout
 from gale.linux.bpf.struct_array import StructArray
 from gale.linux.bpf.syscall import (
     MAP_DELETE_ELEM,
@@ -28,6 +28,7 @@ from gale.linux.bpf.syscall import (
     MAP_UPDATE_BATCH,
     MAP_UPDATE_ELEM,
     bpf,
+    buffer_type,
     map_info,
     try_bpf,
 )
@@ -56,7 +57,8 @@ class BpfMap:
         self.stride = _round_up(layout.value_size)
         """This is the distance in bytes between values in an array, and between the copies of a per-CPU value."""
         self.value_size = self.stride * self.copies if self.copies > 1 else layout.value_size
-        self.close = weakref.finalize(self, os.close, descriptor)
+        self._fields: dict[str, memoryview] = {}
+        self.close = weakref.finalize(self, _close, descriptor, self._fields)
 
     @cached_property
     def id(self) -> int:
@@ -78,14 +80,14 @@ class BpfMap:
     def lookup(self, key: object) -> bytes | None:
         """Return the raw value of an entry, or None if there is no such entry."""
         raw_key = self._key(key)
-        value = ctypes.create_string_buffer(self.value_size)
+        value = buffer_type(self.value_size)()
         try:
             bpf(MAP_LOOKUP_ELEM, self._element(raw_key, value))
         except FileNotFoundError:
             return None
         except OSError as error:
             raise self._refused(key, error) from error
-        return value.raw
+        return bytes(value)
 
     def update(self, key: object, value: object) -> None:
         """Write a whole entry. The value may be bytes, a ctypes object or a number."""
@@ -126,7 +128,7 @@ class BpfMap:
         return [entry for keys, values in self._batches(0, None) for entry in self._pairs(keys, values)]
 
     def _is_empty(self) -> bool:
-        first_key = ctypes.create_string_buffer(self.key_size)
+        first_key = buffer_type(self.key_size)()
         _, code, _ = try_bpf(MAP_GET_NEXT_KEY, struct.pack("=IIQQ", self.fd, 0, 0, ctypes.addressof(first_key)))
         return code == errno.ENOENT
 
@@ -194,18 +196,19 @@ class BpfMap:
             for key, _ in self.items():
                 self.delete(key)
 
+    def _map_pages(self, offset: int, size: int) -> mmap.mmap:
+        try:
+            return mmap.mmap(self.fd, size + -size % mmap.PAGESIZE, mmap.MAP_SHARED, offset=offset)
+        except OSError as error:
+            raise DataplaneError(f"map {self.name}: its memory cannot be mapped: {error.strerror}") from error
+
     def mmap(self, first: int = 0, count: int | None = None) -> mmap.mmap:
         """Map `count` values of an array into memory, from index `first` on. The array must have BPF_F_MMAPABLE.
 
         The value at `first` must begin at a page boundary. The end is rounded up to a whole page.
         """
         values = self.max_entries if count is None else count
-        pages = -(-self.stride * values // mmap.PAGESIZE)
-        size = pages * mmap.PAGESIZE
-        try:
-            return mmap.mmap(self.fd, size, mmap.MAP_SHARED, offset=first * self.stride)
-        except OSError as error:
-            raise DataplaneError(f"map {self.name}: its memory cannot be mapped: {error.strerror}") from error
+        return self._map_pages(first * self.stride, values * self.stride)
 
     def mapped(self, first: int = 0, count: int | None = None) -> StructArray:
         """Return a live view of a mappable array, in which the packet path's writes show at once."""
@@ -213,9 +216,19 @@ class BpfMap:
         return StructArray(memoryview(self.mmap(first, count))[: count * self.stride], self.Leaf)
 
     def field(self, name: str) -> memoryview:
-        """Return a live view of the bytes of one field in the first value of a mappable array."""
-        start, size = fields(self.Leaf)[name]
-        return memoryview(self.mmap())[start : start + size]
+        """Return a live view of the bytes of one field in the first value of a mappable array.
+
+        Only the field's own pages are mapped, because the kernel sets up every page of a mapping at once. Small
+        fields stay mapped until `close`. Do not store the view, because it would keep the whole map in the kernel.
+        """
+        if name in self._fields:
+            return self._fields[name]
+        field = getattr(self.Leaf, name)
+        start = field.offset % mmap.PAGESIZE
+        view = memoryview(self._map_pages(field.offset - start, start + field.size))[start : start + field.size]
+        if field.size <= mmap.PAGESIZE:
+            self._fields[name] = view
+        return view
 
     def batches(self, most: int, delete: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Yield the keys and values of all entries, at most `most` at a time. Each batch takes one system call.
@@ -230,12 +243,13 @@ class BpfMap:
         """Yield blocks of keys and of values. `first` is only meaningful for arrays."""
         left = self.max_entries if count is None else count
         most = min(left, most or self._batch_size())
-        keys = ctypes.create_string_buffer(most * self.key_size)
-        values = ctypes.create_string_buffer(most * self.value_size)
+        keys = buffer_type(most * self.key_size)()
+        values = buffer_type(most * self.value_size)()
         # The kernel continues after the entry that `position` names, and updates it. Without one, it starts at the
         # beginning.
         last_key = (first - 1).to_bytes(self.key_size, sys.byteorder) if first else b""
-        position = ctypes.create_string_buffer(last_key, max(self.key_size, _WORD))
+        position = buffer_type(max(self.key_size, _WORD))()
+        position.raw = last_key
         out_position = ctypes.addressof(position)
         in_position = out_position if first else 0
         pointers = ctypes.addressof(keys), ctypes.addressof(values)
@@ -247,10 +261,7 @@ class BpfMap:
             if code not in (0, errno.ENOENT):
                 raise self._refused("all", OSError(code, os.strerror(code)))
             count_read = _BATCH.unpack_from(answer)[4]
-            yield (
-                ctypes.string_at(keys, count_read * self.key_size),
-                ctypes.string_at(values, count_read * self.value_size),
-            )
+            yield keys[: count_read * self.key_size], values[: count_read * self.value_size]
             left -= count_read
             if code or left <= 0:  # ENOENT means that this batch held the last entry.
                 return
@@ -274,20 +285,24 @@ class BpfMap:
         return _ELEMENT.pack(self.fd, ctypes.addressof(key), ctypes.addressof(value) if value is not None else 0, 0)
 
     def _key(self, key: object) -> Any:
-        return ctypes.create_string_buffer(_raw(key, self.key_size, f"map {self.name}: key"), self.key_size)
+        return self._buffer(key, self.key_size, "key")
 
     def _value(self, value: object) -> Any:
-        return ctypes.create_string_buffer(_raw(value, self.value_size, f"map {self.name}: value"), self.value_size)
+        return self._buffer(value, self.value_size, "value")
+
+    def _buffer(self, content: Any, size: int, what: str) -> Any:
+        raw = content.to_bytes(size, sys.byteorder) if isinstance(content, int) else bytes(content)
+        if len(raw) != size:
+            raise DataplaneError(f"map {self.name}: {what} of {len(raw)} bytes instead of {size}")
+        return buffer_type(size).from_buffer_copy(raw)
 
     def _refused(self, key: object, error: OSError) -> DataplaneError:
         return DataplaneError(f"map {self.name}, entry {key}: {error.strerror}")
 
 
-def _raw(value: object, size: int, what: str) -> bytes:
-    raw = value.to_bytes(size, sys.byteorder) if isinstance(value, int) else bytes(value)  # type: ignore[call-overload]
-    if len(raw) != size:
-        raise DataplaneError(f"{what} of {len(raw)} bytes instead of {size}")
-    return bytes(raw)
+def _close(descriptor: int, views: dict[str, memoryview]) -> None:
+    views.clear()
+    os.close(descriptor)
 
 
 def _round_up(size: int) -> int:

@@ -8,6 +8,8 @@ import struct
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any
 
 from gale.errors import HostError
 from gale.linux.bpf.functions import Function, describe
@@ -64,6 +66,12 @@ _MAPS_MAX = 128
 """gale asks for at most this many map IDs of a program."""
 
 
+@lru_cache(maxsize=256)
+def buffer_type(size: int) -> Any:
+    """Return the ctypes class for a buffer of this size. ctypes would build it anew after each garbage collection."""
+    return ctypes.c_char * size
+
+
 def bpf(command: int, attribute: bytes) -> tuple[int, bytes]:
     """Call bpf(2), and return its result and the attribute as the kernel has left it. Raises OSError."""
     result, code, updated = try_bpf(command, attribute)
@@ -76,7 +84,8 @@ def try_bpf(command: int, attribute: bytes) -> tuple[int, int, bytes]:
     """Call bpf(2), and return its result, the errno or 0, and the attribute, which some failed calls also fill in."""
     if _MACHINE not in _NUMBERS:
         raise HostError(f"processor {_MACHINE}: gale supports bpf(2) only on {' and '.join(_NUMBERS)}")
-    buffer = ctypes.create_string_buffer(attribute, _ATTRIBUTE_SIZE)
+    buffer = buffer_type(_ATTRIBUTE_SIZE)()
+    buffer.raw = attribute
     result = _LIBC.syscall(_NUMBERS[_MACHINE], command, buffer, _ATTRIBUTE_SIZE)
     return result, ctypes.get_errno() if result < 0 else 0, buffer.raw
 

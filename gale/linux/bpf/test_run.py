@@ -8,7 +8,7 @@ import ctypes
 import struct
 from dataclasses import dataclass
 
-from gale.linux.bpf.syscall import PROG_TEST_RUN, bpf
+from gale.linux.bpf.syscall import PROG_TEST_RUN, bpf, buffer_type
 
 _ATTRIBUTE = struct.Struct("=IIIIQQII24xI")
 """This is the start of union bpf_attr: prog_fd, retval, data_size_in, data_size_out, data_in, data_out, repeat,
@@ -36,8 +36,8 @@ def run_program(program_fd: int, packet: bytes, repeat: int = 1, flags: int = 0)
 
     With `repeat`, each run gets the packet as the previous run has left it. `flags` are BPF_F_TEST_* of linux/bpf.h.
     """
-    data = ctypes.create_string_buffer(packet, len(packet))
-    out = ctypes.create_string_buffer(len(packet) + _ROOM_TO_GROW)
+    data = buffer_type(len(packet)).from_buffer_copy(packet)
+    out = buffer_type(len(packet) + _ROOM_TO_GROW)()
     request = _ATTRIBUTE.pack(
         program_fd, 0, len(packet), len(out), ctypes.addressof(data), ctypes.addressof(out), repeat, 0, flags
     )
