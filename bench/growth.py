@@ -2,6 +2,7 @@
 
 The default revision is the one whose figures are committed. `--open-flows` compares only the packets of open flows,
 which may cost at most 3 % more. It is precise enough for that, and gives each figure with its uncertainty.
+`--many-flows` does the same for busy, quiet and new flows in tables that do not fit the CPU's caches.
 """
 
 import argparse
@@ -14,11 +15,15 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass, replace
-from functools import partial
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean, median, stdev
 from typing import Any
+
+from bench import path_runner
+from bench.path_runner import MOVED, USED, Run
+from bench.turns import Turns
+from tests.support.released import make_loadable
 
 ROOT = Path(__file__).parent.parent
 FIGURES = "bench/results/packet.json"
@@ -26,31 +31,23 @@ FOLDERS = "bench", "bpf", "gale"
 GROWTH = 1.2
 ROUNDING_NS = 4
 """The kernel reports whole nanoseconds, for each of the two revisions and for their floors."""
-MODES = "l2", "l3", "l4", "floating"
+NAT_MODES = "l4", "floating"
+MODES = "l2", "l3", *NAT_MODES
 """The mode "floating" is l4 with a floating address."""
 FAMILIES = (4, "tcp"), (6, "udp")
-ROUNDS, PACKETS, LOADS = 20, 20_000, 3
-USED = "new, where others have been"
+ROUNDS, LOADS = 20, 3
 OPEN_FLOWS = "established", "back to the client", "back, verified by the card"
 OPEN_FLOWS_GROWTH = 1.03
 OPEN_FLOWS_LOADS = 40
 """One load differs from the next by about 3 %, and this many reduce the uncertainty to about 1 %."""
 OPEN_FLOWS_CAPACITY = 1 << 10
 """The comparison of open flows uses one flow at a time, and small tables are quicker to create."""
-MOVED = "slot has moved"
 CASES = *OPEN_FLOWS, MOVED, "new", USED
-QUIET = "established, after a quiet second"
-USED_BATCH_FLOWS, USED_BATCHES = 400_000, 10
-"""This many batches of this many flows leave only one entry in fifty of the return table unused."""
-_STRIDES = {"flows": 32, "returns": 64}
-"""These are the sizes of the tables' entries in bytes. An entry's last eight bytes are its `word` (flow.h)."""
-_STAMP, _FLAGS = range(4), 5
-"""These are the positions of the timestamp and of the flags within that word."""
-_ENDED = bytes(flags | 8 if flags & 1 else flags for flags in range(256))
-"""This translation table maps the flags of an entry in use to the flags that it has once its flow has ended."""
-
-Run = tuple[int, int]
-"""A Run is the nanoseconds per packet of a case, and of its floor: the same run with an empty program."""
+MANY_FLOWS, MANY_FLOWS_NODES = 1 << 17, 10
+MANY_FLOWS_LOADS, MANY_FLOWS_ROUNDS = 6, 3
+MANY_FLOWS_BATCHES = 10
+"""This many batches of new flows pass through the used tables, which makes a million before the ones that count."""
+QUIET_S = 1.05
 
 
 @dataclass(frozen=True)
@@ -116,8 +113,6 @@ def revision_of_figures() -> str:
 @contextmanager
 def tree_of(revision: str) -> Iterator[Path]:
     """Extract a revision's packet path, its loader and its benchmarks into a temporary directory."""
-    from tests.support.released import make_loadable  # A child process must not import this tree's modules.
-
     with tempfile.TemporaryDirectory(prefix="gale-growth-") as folder:
         subprocess.run(["tar", "-x", "-C", folder], input=_git("archive", revision, *FOLDERS), check=True)
         make_loadable(Path(folder))
@@ -131,8 +126,8 @@ def _git(*arguments: str) -> bytes:
 class PathProcess:
     """A PathProcess is a child process that has loaded the packet path of one source tree."""
 
-    def __init__(self, tree: Path, mode: str, capacity: int = 0) -> None:
-        command = [sys.executable, "-P", __file__, "--serve", str(tree), mode, str(capacity)]
+    def __init__(self, tree: Path, mode: str, capacity: int = 0, nodes: int = 0) -> None:
+        command = [sys.executable, "-P", path_runner.__file__, str(tree), mode, str(capacity), str(nodes)]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert self._process.stdin
         assert self._process.stdout
@@ -174,20 +169,28 @@ def growth(mode: str, then: Path, rounds: int = ROUNDS, loads: int = LOADS) -> l
     return [compare_pairs(case, *both) for case, both in runs.items()]
 
 
+def by_turns(turns: Turns, sides: Sequence[PathProcess], case: str) -> tuple[float, float]:
+    """Return both sides' nanoseconds above the floor for one case, and check the packets' verdicts."""
+
+    def timed(floor: bool) -> tuple[float, float]:
+        (hook, first, frame), (_, second, _) = (side.call("aim", case, floor) for side in sides)
+        return turns.run(hook, (first, second), bytes.fromhex(frame))
+
+    floor_ns = fmean(timed(floor=True))  # It is the same program on both sides.
+    then_ns, ns = timed(floor=False)
+    for side in sides:
+        side.call("check_verdicts", case, turns.side_packets)
+    return then_ns - floor_ns, ns - floor_ns
+
+
 def open_flows(mode: str, then: Path, loads: int = OPEN_FLOWS_LOADS) -> list[Ratio]:
     """Compare the packets of open flows in one mode between this tree and the tree `then`.
 
     The two take very short turns (turns.py), so other work on the machine hardly matters. What remains is the position
     of the programs and maps in memory, so both are loaded many times.
     """
-    from bench.turns import SIDE_PACKETS, Turns  # A child process must not import this tree's modules.
-
     turns = Turns()
     results: dict[str, list[tuple[float, float]]] = {}
-
-    def timed(case: str, floor: bool) -> tuple[float, float]:
-        (hook, first, frame), (_, second, _) = (side.call("aim", case, floor) for side in sides)
-        return turns.run(hook, (first, second), bytes.fromhex(frame))
 
     with ExitStack() as stack:
         sides = [stack.enter_context(closing(PathProcess(tree, mode, OPEN_FLOWS_CAPACITY))) for tree in (then, ROOT)]
@@ -197,168 +200,75 @@ def open_flows(mode: str, then: Path, loads: int = OPEN_FLOWS_LOADS) -> list[Rat
             for version, protocol in FAMILIES:
                 known = [side.call("prepare", version, protocol) for side in sides]
                 for case in (case for case in OPEN_FLOWS if all(case in supported for supported in known)):
-                    floor = fmean(timed(case, floor=True))  # It is the same program on both sides.
-                    then_ns, ns = timed(case, floor=False)
-                    for side in sides:
-                        side.call("check_verdicts", case, SIDE_PACKETS)
                     label = f"{mode} IPv{version} {protocol} {case}"
-                    results.setdefault(label, []).append((then_ns - floor, ns - floor))
+                    results.setdefault(label, []).append(by_turns(turns, sides, case))
     return [compare_loads(case, times) for case, times in results.items()]
 
 
-class UsedTables:
-    """UsedTables times new l4 flows in tables whose entries have all been used, as after some minutes of traffic.
+def many_flows(mode: str, then: Path, loads: int = MANY_FLOWS_LOADS, flows: int = MANY_FLOWS) -> list[Ratio]:
+    """Compare the IPv4 TCP cases of l4 in which a packet waits for memory, in short turns as `open_flows` does.
 
-    `rig` and `case` come from packet_rig.py and packet.py, possibly of an older revision.
+    A quiet flow's reply is timed after its request, so work that only moves from one to the other shows up.
     """
+    turns = Turns(flows)
+    results: dict[str, list[tuple[float, float]]] = {}
 
-    def __init__(self, rig: Any, case: Any) -> None:
-        self._rig = rig
-        self._case = case
-        rig.forget_flows()
-        for _ in range(USED_BATCHES):
-            self._run(case.target, USED_BATCH_FLOWS)
-            self._end_flows()
-        self._kept = {name: bytes(rig.map[name].mmap()) for name in _STRIDES}
+    def measure(label: str, case: str) -> None:
+        rounds.setdefault(label, []).append(by_turns(turns, sides, case))
 
-    def once(self, packets: int, target: str | None = None) -> tuple[int, int]:
-        """Restore the used tables, and return the nanoseconds of a new flow (or of `target`) and of the floor."""
-        for name, kept in self._kept.items():
-            self._rig.map[name].mmap()[:] = kept
-        floor = self._run(self._case.floor, packets)
-        return self._run(target or self._case.target, packets), floor
+    def on_both(*request: Any) -> None:
+        for side in sides:
+            side.call(*request)
 
-    def _run(self, target: str, packets: int) -> int:
-        return int(self._rig.run(self._case.program, target, self._case.frame, self._case.first, 0, packets))
-
-    def _end_flows(self) -> None:
-        """Mark all flows as having ended long ago."""
-        for name, stride in _STRIDES.items():
-            memory = memoryview(self._rig.map[name].mmap())
-            word = stride - 8
-            flags = bytes(memory[word + _FLAGS :: stride])
-            memory[word + _FLAGS :: stride] = flags.translate(_ENDED)
-            for byte in _STAMP:
-                memory[word + byte :: stride] = bytes(len(flags))
-
-
-class PathRunner:
-    """A PathRunner runs inside a PathProcess and carries out its calls.
-
-    `packet` and `packet_rig` are the modules of the measured tree, which may be older than this file. So the names that
-    this class uses in them must stay the same in every revision.
-    """
-
-    def __init__(self, packet: Any, packet_rig: Any, mode: str, capacity: int) -> None:
-        self._packet = packet
-        self._family = packet_rig.Family
-        options = {"floating": True} if mode == "floating" else {}
-        self._new_rig = partial(packet_rig.Rig, "l4" if options else mode, capacity or packet.CAPACITY, **options)
-        self._rig = self._new_rig()
-        self._sources = [self._rig.sources] if options else []
-        self._counters: dict[str, int] = {}
-        self._cases: dict[str, Any] = {}
-        self._used: UsedTables | None = None
-        self._moved = False
-        self._sent_at = 0.0
-
-    def load(self) -> None:
-        """Load the programs and create their maps again, which puts them elsewhere in memory."""
-        self._rig = self._new_rig()
-
-    def prepare(self, version: int, protocol: str, flows: int = 1) -> list[str]:
-        """Open this many flows, and return the names of the cases that can be run."""
-        packet = self._packet
-        rig = self._rig
-        family = self._family(version, protocol)
-        rig.settle_slots()
-        packet.fill(rig, family, flows)
-        self._cases = cases = {case.name: case for case in packet.cases(rig.mode, family, [flows], *self._sources)}
-        cases["new"] = packet.new_flows(family)
-        if rig.mode == "l4":
-            cases |= {USED: cases["new"], QUIET: cases["established"]}
-        else:
-            cases["new"] = replace(cases["new"], verdicts=cases["established"].verdicts)
-            if protocol == "tcp":
-                cases[MOVED] = packet.moved_slot(family, flows)
-        self._used = None
-        self._moved = False
-        return list(cases)
-
-    def run(self, name: str, target: str | None = None) -> Run:
-        """Time one case. `target` names a program that gets the case's packets instead of the packet path."""
-        rig = self._rig
-        case = self._cases[name]
-        if name == USED:
-            self._used = self._used or UsedTables(rig, case)
-            return self._used.once(PACKETS, target)
-        if name == MOVED and not self._moved:
-            rig.move_slots()
-            self._moved = True
-        packets = max(PACKETS, case.flows)
-        where = case.frame, case.first, case.flows, packets
-        if name == QUIET:
-            time.sleep(max(0, self._sent_at + 1.05 - time.monotonic()))
-        elif case.flows:  # These packets refresh the flows' timestamps and warm the CPU's caches.
-            rig.run(case.program, target or case.target, *where)
-        if target:
-            if not case.flows:
-                rig.forget_flows()
-            return rig.run(case.program, target, *where), rig.run(case.program, case.floor, *where)
-        timing = self._packet.Timing(rig, packets)
-        timing.once(case)
-        self._sent_at = time.monotonic()
-        whole, floor = timing.runs[case][0]
-        return whole, floor
-
-    def aim(self, name: str, floor: bool) -> tuple[str, int, str]:
-        """Set up a case or its floor for another process to run. Return the hook, the program's ID and the frame."""
-        from gale.linux.bpf.syscall import program_info
-
-        rig = self._rig
-        case = self._cases[name]
-        rig.run(case.program, case.floor if floor else case.target, case.frame, case.first, case.flows, 1)
-        self._counters = rig.counters()
-        hook = "xdp" if case.target == "gale_public" else "tc"
-        return hook, program_info(rig.program.fds[case.program]).id, case.frame.hex()
-
-    def check_verdicts(self, name: str, packets: int) -> None:
-        """Exit unless this many packets have got the case's verdicts since `aim`."""
-        counted = {verdict: count - self._counters[verdict] for verdict, count in self._rig.counters().items()}
-        if sum(counted[verdict] for verdict in self._cases[name].verdicts) < packets:
-            raise SystemExit(f"{name}: the packets ended in {dict(item for item in counted.items() if item[1])}")
-
-
-def serve(tree: str, mode: str, capacity: str) -> None:
-    """Load the packet path of a tree, and carry out the calls that arrive on standard input."""
-    sys.path.insert(0, tree)
-    from bench import packet, packet_rig
-
-    served = PathRunner(packet, packet_rig, mode, int(capacity))
-    for line in sys.stdin:
-        request, *arguments = json.loads(line)
-        print(json.dumps(getattr(served, request)(*arguments)), flush=True)
+    with ExitStack() as stack:
+        sides = [
+            stack.enter_context(closing(PathProcess(tree, mode, 2 * flows, MANY_FLOWS_NODES))) for tree in (then, ROOT)
+        ]
+        for load in range(loads):
+            rounds: dict[str, list[tuple[float, float]]] = {}
+            if load:
+                on_both("load")
+            on_both("prepare", 4, "tcp", flows)
+            on_both("shuffle", flows)
+            for number in range(1 + MANY_FLOWS_ROUNDS):
+                time.sleep(QUIET_S)
+                measure("after a quiet second" if number else "after its first quiet second", "established")
+                measure("busy", "established")
+                measure("reply after a quiet second", "back to the client")
+                measure("busy reply", "back to the client")
+            for _ in range(MANY_FLOWS_ROUNDS):
+                on_both("forget_flows")
+                measure("new", "new")
+            for _ in range(MANY_FLOWS_BATCHES):
+                on_both("end_flows")
+                measure(USED, "new")
+            del rounds[USED][:-MANY_FLOWS_ROUNDS]
+            for label, times in rounds.items():
+                middle = sorted(times, key=lambda pair: pair[1] / pair[0])[len(times) // 2]
+                results.setdefault(f"{mode} {label}", []).append(middle)
+    return [compare_loads(case, times) for case, times in results.items()]
 
 
 def main() -> int:
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("revision", nargs="?")
-    parser.add_argument("--open-flows", action="store_true")
+    kinds = parser.add_mutually_exclusive_group()
+    kinds.add_argument("--open-flows", action="store_true")
+    kinds.add_argument("--many-flows", action="store_true")
     parser.add_argument("--mode", choices=MODES, action="append", help="only this one")
     parser.add_argument("--loads", type=int, help="how often each revision is loaded; more is slower and more precise")
     options = parser.parse_args()
     compare, loads = (open_flows, OPEN_FLOWS_LOADS) if options.open_flows else (growth, LOADS)
+    modes = options.mode or MODES
+    if options.many_flows:
+        compare, loads, modes = many_flows, MANY_FLOWS_LOADS, [mode for mode in modes if mode in NAT_MODES]
     revision = options.revision or revision_of_figures()
     with tree_of(revision) as then:
-        modes = options.mode or MODES
         grown = [result for mode in modes for result in compare(mode, then, loads=options.loads or loads)]
     print(f"over the floor, from {revision[:12]} to this tree:", *grown, sep="\n")
     return any(result.too_much for result in grown)
 
 
 if __name__ == "__main__":
-    if sys.argv[1:2] == ["--serve"]:
-        serve(*sys.argv[2:])
-    else:
-        sys.exit(main())
+    sys.exit(main())

@@ -14,17 +14,16 @@ from bench.packet_rig import run_repeatedly
 from gale.dataplane.programs.program import load_source
 from gale.linux.bpf.by_id import program_by_id
 
-TURNS, TURN_PACKETS = 200, 512
-SIDE_PACKETS = TURNS // 2 * TURN_PACKETS
-"""Each of the two programs gets at least this many packets in a run."""
+TURN_PACKETS = 512
 
 
 class Turns:
-    """Turns runs programs that other processes have loaded."""
+    """Turns runs programs that other processes have loaded. Each gets at least `side_packets` packets in a run."""
 
-    def __init__(self) -> None:
+    def __init__(self, side_packets: int = 100 * TURN_PACKETS) -> None:
+        self.side_packets = side_packets
         text = Path(__file__).with_suffix(".c").read_bytes()
-        flags = [f"-DTURNS={TURNS}", f"-DTURN_PACKETS={TURN_PACKETS}"]
+        flags = [f"-DTURNS={2 * side_packets // TURN_PACKETS}", f"-DTURN_PACKETS={TURN_PACKETS}"]
         self._program = load_source(text, flags, {"turns_xdp": "xdp", "turns_tc": "tc"})
 
     def run(self, hook: str, program_ids: Sequence[int], frame: bytes) -> tuple[float, float]:
@@ -39,7 +38,7 @@ class Turns:
             maps[f"sides_{hook}"].update(side, descriptor)
             os.close(descriptor)
         maps["packets"].update(0, bytes(8))
-        run_repeatedly(self._program.fds[f"turns_{hook}"], frame, TURNS * TURN_PACKETS + 1)
+        run_repeatedly(self._program.fds[f"turns_{hook}"], frame, 2 * self.side_packets + 1)
         starts = memoryview(maps["starts"].read()).cast("Q")
         times = [(end - start) / TURN_PACKETS for start, end in pairwise(starts)]
         first, second = times[::2], times[1::2]

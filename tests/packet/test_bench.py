@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from bench.capacity import RandomClients
-from bench.growth import compare_loads, compare_pairs, growth, open_flows, revision_of_figures, tree_of
+from bench.growth import compare_loads, compare_pairs, growth, many_flows, open_flows, revision_of_figures, tree_of
 from bench.packet import CAPACITY
 from bench.packet_rig import NODES, node_addresses
 from bench.packet_slots import change_slots_ns
@@ -47,7 +47,8 @@ def test_the_revision_of_the_recorded_figures_is_measured_beside_this_one() -> N
     with tree_of(revision_of_figures()) as then:
         grown = growth("l4", then, rounds=1, loads=1)
         compared = open_flows("l4", then, loads=2)
-    assert (len(grown), len(compared)) == (10, 6)
+        many = many_flows("l4", then, loads=2, flows=1 << 12)
+    assert (len(grown), len(compared), len(many)) == (10, 6, 7)
     assert min(figure.ns for figure in grown) > 0
 
 
