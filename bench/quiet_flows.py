@@ -1,7 +1,7 @@
 """Measures what a client's packet costs after its flow was quiet for a second, beside the same packet of a busy flow.
 
-Most database and chat connections are that quiet. Such a packet also refreshes its flow in both tables, so its floor is
-a busy flow's packet and one more random read. Run `python -m bench.quiet_flows [--json FILE]` as root.
+Most database and chat connections are that quiet. Such a packet also refreshes its flow, which takes one more
+random read now and then (bpf/flows/refresh.c). Run `python -m bench.quiet_flows [--json FILE]` as root.
 """
 
 import argparse

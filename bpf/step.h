@@ -15,10 +15,11 @@ enum step {
     GO_ON = UNDECIDED, /* Nothing special remains to be done. Lower numbers stand for the verdicts. */
 
     /* The fast path asks for these, and run_fast_step() in public.c runs them. */
+    EXAMINE_FLOW, /* The flow is missing from its first entry or does not exist, or it needs more than a translation. */
     TRACK_FLOW,
     OPEN_FLOW,
     OPEN_UNLESS_HOST_REPLY, /* First check that the datagram is not a reply to this machine. */
-    OPEN_AFTER_COLLISION,   /* The new flow's first choice in one of the tables is occupied. */
+    OPEN_AFTER_COLLISION,   /* The new flow cannot simply take its first choices in the tables. */
     FORWARD_SPLICED,
     FORWARD_IN_MOVED_SLOT,
 

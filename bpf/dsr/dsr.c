@@ -96,12 +96,18 @@ static __always_inline struct handshake_counts *sample_dsr_syn(const struct pack
 static __always_inline enum verdict dsr_forward(struct xdp_md *ctx, struct packet *packet,
                                                 const struct listener *listener, const struct node *node, __u32 hash,
                                                 const int version) {
-    struct handshake_counts *counts = sample_dsr_syn(packet, listener, version);
+    /* With a pointer here, the verifier would check all the rest twice. */
+    __u64 is_syn = unknown_to_verifier(!!sample_dsr_syn(packet, listener, version));
     enum verdict verdict = listener->mode == L2 ? forward_l2(ctx, packet, node, version)
                                                 : forward_l3(ctx, packet, listener->tunnel, node, hash, version);
 
     if (unlikely(verdict != BRIDGED && verdict != TUNNELLED))
         return verdict;
+
+    /* The second condition lets the compiler remove this from dsr_moved(). */
+    struct handshake_counts *counts =
+        unlikely(is_syn) && packet->tcp_flags & TCP_SYN ? handshake_counts_of(listener, IPPROTO_TCP, version) : NULL;
+
     if (unlikely(counts))
         counts->begun++;
     if (!DRY_RUN)
@@ -127,13 +133,15 @@ static __always_inline enum verdict dsr_moved(struct xdp_md *ctx, struct plain_a
     if (!find_slot(listener, &packet.source, packet.source_port, version, &slot, false) || !(slot.owner & MOVED))
         return UNDECIDED;
 
-    const struct node *node =
-        node_in_moved_slot(&packet, &packet.source, packet.source_port, listener, &slot, &number, false);
-
-    if (!node)
+    if (!node_in_moved_slot(&packet, &packet.source, packet.source_port, listener, &slot, &number, false))
         return UNDECIDED;
     number = unknown_to_verifier(number); /* It would check the rest once for each source of this number. */
     packet.node = number & ~MOVED;
+
+    const struct node *node = node_at(packet.node);
+
+    if (!node)
+        return UNDECIDED;
 
     enum verdict verdict = dsr_forward(ctx, &packet, listener, node, slot.hash, version);
     bool stayed = number & MOVED && (verdict == BRIDGED || verdict == TUNNELLED);

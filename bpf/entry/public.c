@@ -4,8 +4,7 @@
  * listener, and hands it to the code for the listener's mode: dsr.c for l2 and l3, or nat.c for l4.
  *
  * The fast path forwards most plain packets, and those of open flows within a single function. It leaves all others
- * unchanged to the full path, which consists of global functions and can handle every packet. Neither path pays for the
- * other's stack.
+ * unchanged to the full path, which consists of global functions and can handle every packet.
  *
  * A packet that is not for a service is passed to the kernel unchanged. An ICMP error goes to the sender of the packet
  * that it quotes.
@@ -19,9 +18,9 @@ static __always_inline bool for_another_host(const struct xdp_md *ctx) {
            ctx->ingress_ifindex != HAIRPIN->far;
 }
 
-/* Parse a plain packet, find its listener, and forward it. Return GO_ON to leave it to the full path. */
-static __always_inline enum step public_plain(struct xdp_md *ctx, struct packet *packet, const int version) {
-    if (!parse_plain(packet, packet->end - (void *)packet->ip, version) || unlikely(!ttl_of(packet, version)))
+/* Find a plain packet's listener, and forward it. Return GO_ON to leave it to the full path. */
+static __always_inline enum step forward_plain(struct xdp_md *ctx, struct packet *packet, const int version) {
+    if (unlikely(!ttl_of(packet, version)))
         return GO_ON;
     if (version == 6 && unlikely(!packet->source.halves[0] || !packet->destination.halves[0]))
         return GO_ON; /* It may be an IPv4-mapped address, which the full path handles. */
@@ -197,7 +196,7 @@ static __always_inline int finish_xdp(struct xdp_md *ctx, enum verdict verdict, 
     return PASSED >> verdict & 1 ? XDP_PASS : XDP_DROP;
 }
 
-/* public_fast() recognises a forwarded packet with one comparison, so the verdicts up to STAYED must all redirect. */
+/* finish_fast() recognises a forwarded packet with one comparison, so the verdicts up to STAYED must all redirect. */
 _Static_assert(STAYED < __builtin_ctzll(~REDIRECTED) && FORWARDED < STAYED && TUNNELLED < STAYED,
                "the verdicts of forwarded packets must come first");
 
@@ -219,23 +218,67 @@ union fast_result {
     struct plain_args args;
 };
 
-/* Run the fast path, and return a union fast_result. */
-long public_fast(struct xdp_md *ctx) {
+/* Return the union fast_result for a step of the fast path. */
+static __always_inline long fast_result_of(struct xdp_md *ctx, const struct packet *packet, enum step step) {
+    if (likely(is_last_step(step)))
+        return finish_fast(ctx, verdict_of(step), packet->tc_handover);
+    return (union fast_result){.args = {packet->index, packet->listener, packet->tags, packet->version, step}}.action;
+}
+
+/* Run the fast path for an IP packet behind this many VLAN tags, and return a union fast_result. */
+static __always_inline long public_plain(struct xdp_md *ctx, const __u8 *tags, const int version) {
     struct packet packet = {.data = FRAME(ctx), .end = FRAME_END(ctx)};
 
-    if (unlikely(packet.data + LINK_HEADER_MAX > packet.end || !for_this_machine(packet.data)))
+    if (!tags || packet.data + LINK_HEADER_MAX > packet.end)
         return NO_ACTION;
+    packet.eth = packet.data;
+    packet.tags = *tags & 3;
+    packet.ip = packet.data + ip_offset(&packet.meta);
+    if (!parse_plain(&packet, packet.end - (void *)packet.ip, version))
+        return NO_ACTION;
+    return fast_result_of(ctx, &packet, forward_plain(ctx, &packet, version));
+}
 
-    int protocol = parse_frame(&packet);
-    enum step step = GO_ON;
+/* This is public_plain() as a global function for IPv4. */
+long public_plain4(struct call call) {
+    return public_plain(call.ctx, call.values, 4);
+}
 
-    if (likely(protocol == bpf_htons(ETH_P_IP)))
-        step = public_plain(ctx, &packet, 4);
-    else if (protocol == bpf_htons(ETH_P_IPV6) && SERVES_IPV6)
-        step = public_plain(ctx, &packet, 6);
-    if (likely(is_last_step(step)))
-        return finish_fast(ctx, verdict_of(step), packet.tc_handover);
-    return (union fast_result){.args = {packet.index, packet.listener, packet.tags, packet.version, step}}.action;
+/* This is public_plain() as a global function for IPv6. */
+long public_plain6(struct call call) {
+    return SERVES_IPV6 ? public_plain(call.ctx, call.values, 6) : NO_ACTION;
+}
+
+/* This is public_plain() for the usual frames (plain.h). It is small enough to be part of the program's own function.
+ */
+static __always_inline long public_usual(struct xdp_md *ctx) {
+    struct packet packet;
+
+    if (unlikely(!load_usual_packet(&packet, ctx) || !is_plain_ip(&packet, 4) || packet.length < USUAL_HEADERS ||
+                 packet.length > packet.end - (void *)packet.ip))
+        return NO_ACTION;
+    return fast_result_of(ctx, &packet, forward_plain(ctx, &packet, 4));
+}
+
+/* Run the fast path for any frame, and return a union fast_result. */
+static __always_inline long public_fast(struct xdp_md *ctx) {
+    struct packet packet = {.data = FRAME(ctx), .end = FRAME_END(ctx)};
+
+    if (unlikely(packet.data + ETH_HLEN + sizeof(struct iphdr) > packet.end || !for_this_machine(packet.data)))
+        return NO_ACTION;
+    if (likely(is_usual_frame(packet.data)))
+        return public_usual(ctx);
+
+    int protocol = frame_protocol(packet.data);
+    __u8 tags = 0;
+
+    if (unlikely(is_tag(protocol))) {
+        protocol = parse_frame(&packet);
+        tags = packet.tags;
+    }
+    if (protocol == bpf_htons(ETH_P_IP))
+        return CALL_ON(public_plain4, ctx, &tags);
+    return protocol == bpf_htons(ETH_P_IPV6) ? CALL_ON(public_plain6, ctx, &tags) : NO_ACTION;
 }
 
 /* Run the step that the fast path has asked for, and return an XDP action or NO_ACTION. */
@@ -245,7 +288,11 @@ static __always_inline long run_fast_step(struct xdp_md *ctx, struct plain_args 
     enum verdict verdict;
 
     args->tc_handover = 0;
-    if (step == TRACK_FLOW)
+    if (step == EXAMINE_FLOW)
+        step = is4 ? CALL_ON(examine_flow4, ctx, args) : CALL_ON(examine_flow6, ctx, args);
+    if (is_last_step(step))
+        verdict = verdict_of(step);
+    else if (step == TRACK_FLOW)
         verdict = is4 ? CALL_ON(track_plain4, ctx, args) : CALL_ON(track_plain6, ctx, args);
     else if (step == FORWARD_IN_MOVED_SLOT)
         verdict = is4 ? CALL_ON(dsr_moved4, ctx, args) : CALL_ON(dsr_moved6, ctx, args);
@@ -253,11 +300,11 @@ static __always_inline long run_fast_step(struct xdp_md *ctx, struct plain_args 
         verdict = is4 ? CALL_ON(forward_spliced4, ctx, args) : CALL_ON(forward_spliced6, ctx, args);
     else if (step == OPEN_UNLESS_HOST_REPLY && CALL_ON(is_host_plain, ctx, args))
         return NO_ACTION;
-    else if ((step = is4 ? CALL_ON(open_plain4, ctx, args) : CALL_ON(open_plain6, ctx, args)) == OPEN_AFTER_COLLISION)
+    else if ((step = open_fast(ctx, args)) == OPEN_AFTER_COLLISION)
         verdict = CALL_ON(open_after_collision, ctx, args);
     else
         verdict = verdict_of(step);
-    return finish_fast(ctx, verdict, args->tc_handover);
+    return finish_fast(ctx, unknown_to_verifier(verdict), args->tc_handover);
 }
 
 /* Run the full path, and return an XDP action. */
@@ -267,7 +314,7 @@ long public_full(struct xdp_md *ctx) {
     if (!meta)
         return XDP_DROP;
 
-    enum verdict verdict = public_verdict(ctx, meta);
+    enum verdict verdict = unknown_to_verifier(public_verdict(ctx, meta));
 
 #if WITH_FLOATING
     if (NEIGHBOUR_VERDICTS >> verdict & 1)
@@ -287,7 +334,7 @@ long public_full(struct xdp_md *ctx) {
 
 /* This is the XDP program of the public interface. */
 int gale_public(struct xdp_md *ctx) {
-    union fast_result result = {CALL_CTX(public_fast, ctx)};
+    union fast_result result = {unknown_to_verifier(public_fast(ctx))};
     long action = likely(result.action <= NO_ACTION) ? result.action : run_fast_step(ctx, &result.args);
 
     return action != NO_ACTION ? action : JUMP(public_full, ctx);

@@ -325,15 +325,21 @@ static __always_inline bool is_served_here(__u16 listener, __u32 source) {
     return number == NOT_FLOATING || may_open(number, bpf_ktime_get_ns());
 }
 
+/* Return true if another load balancer has announced a listener's address since it last came here. */
+static __always_inline bool may_have_holder_elsewhere(const struct listener *listener) {
+    __u32 number = listener->floating;
+    const __u64 *holder = WITH_ROUTED ? NULL : holders.lookup(&number);
+
+    return holder && *holder;
+}
+
 /*
  * Return true for a TCP listener whose address another load balancer has announced. That one has to see the clients'
  * segments, because it may need their numbers before it delivers the nodes' replies (tcp_proof.c).
  */
 static __always_inline bool has_tcp_holder_elsewhere(const struct listener *listener) {
-    __u32 number = listener->floating;
-    const __u64 *holder = WITH_ROUTED ? NULL : holders.lookup(&number);
-
-    return unlikely(holder && *holder) && listener->protocol == IPPROTO_TCP && !may_open(number, bpf_ktime_get_ns());
+    return unlikely(may_have_holder_elsewhere(listener)) && listener->protocol == IPPROTO_TCP &&
+           !may_open(listener->floating, bpf_ktime_get_ns());
 }
 
 /* Return true if a floating address has arrived here within this many jiffies. */
@@ -443,6 +449,10 @@ static __always_inline enum verdict unmatched_reply_verdict(const union address 
 }
 
 static __always_inline bool is_for_own_share(const union address *source, __be16 source_port) {
+    return false;
+}
+
+static __always_inline bool may_have_holder_elsewhere(const struct listener *listener) {
     return false;
 }
 

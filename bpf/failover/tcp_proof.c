@@ -129,6 +129,15 @@ static __always_inline bool answers_client(const struct arrived_segment *segment
            segment->ack - known->next + PROXY_HEADER_MAX <= PROXY_HEADER_MAX + SYN_DATA_MAX;
 }
 
+/* Return true if a flow's client has just sent a segment that has refreshed only its entry in `flows` (refresh.c). */
+long has_active_client(struct return_path *path) {
+    struct flow_match match;
+
+    return path && find_flow(&path->client, path->client_port, path->listener, &match) && match.word & PATH_CHECKED &&
+           match.node == path->number && match.source_port == path->source_port && match.source == FLOW_SOURCE(path) &&
+           word_generation(match.word) == word_generation(path->word) && !is_quiet(match.word, bpf_jiffies64());
+}
+
 /* Return true if any other segment belongs to the flow's connection. A keepalive begins one byte early. */
 static __always_inline bool fits_connection(const struct arrived_segment *segment, const struct reply_flow *reply,
                                             const struct sequences *known) {
@@ -136,7 +145,8 @@ static __always_inline bool fits_connection(const struct arrived_segment *segmen
         (is_within(segment->seq, known->next, 1) && is_near_awaited(known, segment->ack, FIN_WINDOW)))
         return true;
     return is_within(segment->ack, known->awaited, LIKELY_PROGRESS) &&
-           is_within(segment->seq, known->next, FIN_WINDOW) && !is_quiet(reply->word, bpf_jiffies64()) &&
+           is_within(segment->seq, known->next, FIN_WINDOW) &&
+           (!is_quiet(reply->word, bpf_jiffies64()) || CALL(has_active_client, reply->path)) &&
            !needs_proof(reply->path, reply->word);
 }
 

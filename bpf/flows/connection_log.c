@@ -77,7 +77,8 @@ static __always_inline __u8 ending_of_vanished(const struct logged_flow *logged,
     const struct connection_record *record = &logged->record;
     const struct node *node = node_at(record->node);
     __u32 now = bpf_jiffies64();
-    /* The flow's own timestamp is refreshed only once a second, so it may be older than the last packet. */
+    /* The flow's own timestamp is not refreshed by every packet (refresh.c), so it may be older than the last packet.
+     */
     __u32 idle = (clock + 2 * SECOND_NS - record->end) / TICK_NS;
     __u64 flags = record->protocol == IPPROTO_TCP ? ESTABLISHED : record->bytes[OUT] ? ANSWERED : 0;
 

@@ -88,6 +88,12 @@
 #define EXPORT_DUE UNPROVEN /* The flow is the same, but the others need its latest numbers or its idle time. */
 
 /*
+ * In `flows`, this bit says that the return path needed nothing but a timestamp when refresh.c last looked at it. Both
+ * update_flow() and update_flow_word() clear it.
+ */
+#define PATH_CHECKED CLAIMED
+
+/*
  * In `returns`, NODE_FIRST without NODE_FIN marks a TCP connection that another load balancer has opened. Nobody knows
  * here who will have closed it first, so the flag also has its usual effect on the reuse of the port.
  */
@@ -162,11 +168,15 @@ static __always_inline void unlock_entry(__u64 *word, __u64 new_word) {
 #endif
 }
 
+/* Finish flow_hash(), whose first round has turned the upper half of the client's address into `prefix`. */
+static __always_inline __u64 finish_flow_hash(__u64 prefix, const union address *client, __be16 client_port,
+                                              __u16 listener) {
+    return hash_mix((prefix ^ client->halves[1]) + ((__u64)client_port << 16 | listener) * (SECRET_1 | 1));
+}
+
 /* Return the keyed hash of a flow's key. */
 static __always_inline __u64 flow_hash(const union address *client, __be16 client_port, __u16 listener) {
-    __u64 port_and_listener = ((__u64)client_port << 16 | listener) * (SECRET_1 | 1);
-
-    return hash_mix((hash_mix(SECRET_0 ^ client->halves[0]) ^ client->halves[1]) + port_and_listener);
+    return finish_flow_hash(hash_mix(SECRET_0 ^ client->halves[0]), client, client_port, listener);
 }
 
 /*
@@ -182,6 +192,14 @@ static __always_inline __u32 port_hash(const union address *client, __be16 clien
 /* Return the index in `flows` that a flow tries first. */
 static __always_inline __u32 flow_index(const union address *client, __be16 client_port, __u16 listener) {
     return flow_hash(client, client_port, listener) & (FLOW_ENTRIES - 1);
+}
+
+/* This is flow_index() for a known IP version. All IPv4 addresses have the same first round. */
+static __always_inline __u64 flow_index_fast(const union address *client, __be16 client_port, __u16 listener,
+                                             const int version) {
+    if (version == 6)
+        return flow_index(client, client_port, listener);
+    return finish_flow_hash(MIXED_SECRET_0, client, client_port, listener) & ((__u64)FLOW_ENTRIES - 1);
 }
 
 /*
@@ -268,11 +286,13 @@ static __always_inline void set_timestamp(__u64 *word, __u32 now) {
  */
 static __always_inline __u64 add_to_word(__u64 *word, __u64 seen, __u64 flags, __u32 now, __u32 refresh_interval,
                                          const bool records_fins) {
-    if ((seen & flags) == flags && word_age(seen, now) < refresh_interval)
+    const __u64 cleared = records_fins ? 0 : PATH_CHECKED;
+
+    if ((seen & (flags | cleared)) == flags && word_age(seen, now) < refresh_interval)
         return seen;
     flags = unknown_to_verifier(flags);
     for (int attempt = 0; attempt < CAS_ATTEMPTS; attempt++) {
-        __u64 updated = (seen & ~WORD_TIMESTAMP) | flags | now;
+        __u64 updated = (seen & ~(WORD_TIMESTAMP | cleared)) | flags | now;
 
         if (records_fins && (updated & BOTH_FINS) == BOTH_FINS)
             updated |= ENDED;
@@ -293,7 +313,8 @@ static __always_inline __u64 update_word(__u64 *word, __u64 seen, __u64 flags, _
     return add_to_word(word, seen, flags, now, refresh_interval, true);
 }
 
-/* Call add_to_word() for an entry of `flows`, where the bits of the two FINs have other meanings. */
+/* Call add_to_word() for an entry of `flows`, where the bits of the two FINs have other meanings. This clears
+ * PATH_CHECKED. */
 static __always_inline void update_flow_word(__u64 *word, __u64 seen, __u64 flags, __u32 now, __u32 refresh_interval) {
     add_to_word(word, seen, flags, now, refresh_interval, false);
 }

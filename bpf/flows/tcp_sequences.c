@@ -39,19 +39,18 @@ static __always_inline __u32 end_of_segment(const struct packet *packet, const s
     return bpf_ntohl(tcp->seq) + packet->length - packet->transport_offset - 4 * tcp->doff + tcp->syn + tcp->fin;
 }
 
-/* Start to load the entry that expect_synack() will write, so that its cache miss overlaps with others. */
-static __always_inline void prefetch_sequences(const struct new_flow *new_flow) {
-    __u32 index = return_index(new_flow->base, new_flow->path.source_port);
-    const volatile struct sequences *tcp_state = sequences.lookup(&index);
+/* Return an entry of `sequences`, and start to load it so that its cache miss overlaps with others. */
+static __always_inline struct sequences *prefetch_sequences(__u32 index) {
+    struct sequences *tcp_state = sequences.lookup(&index);
 
     if (tcp_state)
-        (void)tcp_state->awaited;
+        (void)*(volatile __u32 *)&tcp_state->awaited;
+    return tcp_state;
 }
 
 /* Store the numbers that the node may acknowledge in its answer to a new flow's SYN: with its data, or without. */
-static __always_inline void expect_synack(const struct packet *packet, const struct new_flow *new_flow) {
+static __always_inline void expect_synack(const struct packet *packet, __u32 index) {
     const struct tcphdr *tcp = packet->transport;
-    __u32 index = return_index(new_flow->base, new_flow->path.source_port);
     struct sequences *tcp_state = sequences.lookup(&index);
 
     if (tcp_state && (void *)(tcp + 1) <= packet->end)

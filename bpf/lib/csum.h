@@ -15,6 +15,14 @@
 #pragma once
 #include <linux/types.h>
 
+/*
+ * Return what changing some fields adds to a sum, given the sums of their old and new values, which are below 2^33.
+ * One subtraction from a multiple of 0xffff replaces the complement of each field.
+ */
+static __always_inline __u64 csum_change(__u64 from, __u64 to) {
+    return (0xffffULL << 18) + to - from;
+}
+
 /* Return what changing a 32-bit field adds to a sum. */
 static __always_inline __u64 csum_change32(__be32 from, __be32 to) {
     return (__u64)(__u32)~from + to;

@@ -252,38 +252,49 @@ static __always_inline __u32 ip_header_size(const int version) {
 
 #define PLAIN_IP4 0x45 /* This is the first byte of an IPv4 header without options. */
 
+/* Return true if an IP header has the right version and, in IPv4, neither options nor the marks of a fragment. */
+static __always_inline bool is_plain_ip(const struct packet *packet, const int version) {
+    if (version == 6)
+        return packet->ip6->version == 6;
+    return *(__u8 *)packet->ip == PLAIN_IP4 && !(packet->ip->frag_off & (MORE_FRAGMENTS | FRAGMENT_OFFSET));
+}
+
+/* Point to the transport header of a plain packet. */
+static __always_inline void locate_plain_transport(struct packet *packet, const int version) {
+    packet->on_fast_path = true;
+    packet->version = version;
+    packet->transport_offset = ip_header_size(version);
+    packet->transport = (void *)packet->ip + ip_header_size(version);
+}
+
+/* Copy the length, the protocol and the addresses from a plain packet's IP header. */
+static __always_inline void read_plain_ip(struct packet *packet, const int version) {
+    if (version == 4) {
+        packet->length = bpf_ntohs(packet->ip->tot_len);
+        packet->protocol = packet->ip->protocol;
+        packet->source = address4(packet->ip->saddr);
+        packet->destination = address4(packet->ip->daddr);
+    } else {
+        packet->length = sizeof(struct ipv6hdr) + bpf_ntohs(packet->ip6->payload_len);
+        packet->protocol = packet->ip6->nexthdr;
+        load_address(&packet->source, &packet->ip6->saddr);
+        load_address(&packet->destination, &packet->ip6->daddr);
+    }
+    packet->flow_protocol = packet->protocol;
+}
+
 /*
  * Parse a packet for the fast path, and return false unless it is plain. A plain packet is well-formed TCP or UDP, is
  * not a fragment, and has neither IP options nor extension headers.
  */
 static __always_inline bool parse_plain(struct packet *packet, __u64 left, const int version) {
-    __u32 length;
-
-    packet->on_fast_path = true;
-    packet->version = version;
-    packet->transport_offset = ip_header_size(version);
-    packet->transport = (void *)packet->ip + ip_header_size(version);
-    if (unlikely(packet->transport > packet->end))
+    locate_plain_transport(packet, version);
+    if (unlikely(packet->transport > packet->end || !is_plain_ip(packet, version)))
         return false;
-    if (version == 4) {
-        if (unlikely(*(__u8 *)packet->ip != PLAIN_IP4 || packet->ip->frag_off & (MORE_FRAGMENTS | FRAGMENT_OFFSET)))
-            return false;
-        length = bpf_ntohs(packet->ip->tot_len);
-        packet->protocol = packet->ip->protocol;
-        packet->source = address4(packet->ip->saddr);
-        packet->destination = address4(packet->ip->daddr);
-    } else {
-        length = sizeof(struct ipv6hdr) + bpf_ntohs(packet->ip6->payload_len);
-        if (unlikely(packet->ip6->version != 6))
-            return false;
-        packet->protocol = packet->ip6->nexthdr;
-        load_address(&packet->source, &packet->ip6->saddr);
-        load_address(&packet->destination, &packet->ip6->daddr);
-    }
-    packet->length = length;
-    packet->flow_protocol = packet->protocol;
-    return likely(length <= left) && likely(has_ports(packet->protocol)) &&
-           likely(parse_ports(&packet->meta, packet->transport, packet->end, false) == UNDECIDED);
+    read_plain_ip(packet, version);
+    return likely(packet->length <= left) &&
+           likely(parse_ports(&packet->meta, packet->transport, packet->end, false) == UNDECIDED) &&
+           likely(has_ports(packet->protocol));
 }
 
 /* Return the offset of the IP header in the frame. */

@@ -53,7 +53,7 @@ static __always_inline __u64 replace_addresses(const struct packet *packet, cons
 
     struct iphdr *ip = packet->ip;
     __u64 change =
-        csum_change32(ip->saddr, tuple->source.words[3]) + csum_change32(ip->daddr, tuple->destination.words[3]);
+        csum_change((__u64)ip->saddr + ip->daddr, (__u64)tuple->source.words[3] + tuple->destination.words[3]);
 
     ip->saddr = tuple->source.words[3];
     ip->daddr = tuple->destination.words[3];
@@ -73,7 +73,7 @@ static __always_inline __u64 rewrite_addresses(const struct packet *packet, cons
 /* Replace both ports, and return the change to the checksum. */
 static __always_inline __u64 rewrite_ports(const struct packet *packet, const struct tuple *tuple) {
     __be16 *ports = packet->transport;
-    __u64 change = csum_change16(ports[0], tuple->source_port) + csum_change16(ports[1], tuple->destination_port);
+    __u64 change = csum_change(*(const __be32 *)ports, (__u64)tuple->source_port + tuple->destination_port);
 
     ports[0] = tuple->source_port;
     ports[1] = tuple->destination_port;

@@ -82,8 +82,9 @@ static __always_inline bool is_connected(__u32 state) {
 }
 
 /* Return true if the port that a new flow is trying has a socket that may be waiting for replies from its node. */
-static __always_inline bool has_socket(void *ctx, struct new_flow *new_flow) {
-    __u32 version = new_flow->version;
+long has_socket(struct call call) {
+    struct new_flow *new_flow = call.values;
+    __u32 version = new_flow ? new_flow->version : 0;
 
     if (!version)
         return false;
@@ -93,15 +94,56 @@ static __always_inline bool has_socket(void *ctx, struct new_flow *new_flow) {
     ports[0] = new_flow->path.node_port;
     ports[1] = new_flow->path.source_port;
 
-    __u32 state = tuple_state(ctx, (struct bpf_sock_tuple *)new_flow->reply, new_flow->path.protocol, version);
+    __u32 state = tuple_state(call.ctx, (struct bpf_sock_tuple *)new_flow->reply, new_flow->path.protocol, version);
 
     return state == BPF_TCP_CLOSE || is_connected(state);
+}
+
+/*
+ * Return true if a new TCP flow may do without has_socket() for as long as it avoids the kernel's range of ports. That
+ * saves a fifth of the time for opening it.
+ *
+ * If a socket does have the port, the node answers the flow's SYN with a bare ACK, and settle_shared_port() corrects
+ * the mistake. That delays the client, so the lookup stays wherever sockets are likely: at the privileged ports, which
+ * NFS clients use, and if gale-lb has narrowed the kernel's range, which older connections do not respect. It also
+ * stays for all hops that TC handles, because the ACK of a server on this machine would never reach the private side.
+ */
+static __always_inline bool may_skip_sockets(const struct new_flow *new_flow, const struct hop *hop) {
+    return new_flow->version && bpf_ntohs(new_flow->path.source_port) >= PORT_LOW &&
+           new_flow->avoided.count < (PORTS - PORT_LOW) / 2 && hop->link != HANDED_OVER;
+}
+
+/*
+ * Decide who gets a node's segment that matches a connected socket, and return true if it is the socket.
+ *
+ * An open flow at the same port wins if the segment continues its numbers, because the socket's connection must then be
+ * over. A flow without an answer is deleted, so that the client's next SYN gets another port. Its node becomes suspect,
+ * which gives its new flows the full path for a while, and with that the lookup.
+ */
+long settle_shared_port(struct call call) {
+    struct __sk_buff *skb = call.ctx;
+    struct packet_meta *meta = call.values;
+    struct reply_flow reply;
+
+    if (!find_tcp_reply_flow(meta, &reply))
+        return true;
+    if (!DRY_RUN && is_unanswered(reply.path, reply.word) && !(reply.word & SPLICED)) {
+        *suspect_since(reply.node) = bpf_jiffies64() | 1;
+        abandon(reply.path, reply.word);
+    }
+
+    const struct sequences *tcp_state = sequences_of(reply.path);
+    const struct tcphdr *tcp = FRAME(skb) + segment_offset(meta);
+
+    return (reply.word & (ESTABLISHED | ENDED)) != ESTABLISHED || meta->fragment == NON_FIRST_FRAGMENT || !tcp_state ||
+           (void *)(tcp + 1) > FRAME_END(skb) || !continues_flow(tcp_state, tcp);
 }
 
 /*
  * Return true if a node's packet belongs to a socket of this machine, which may have taken the port of a flow.
  *
  * - A TCP socket that is still connecting gets only the answer to its SYN. It would reset the flow's connection.
+ * - For a connected TCP socket, settle_shared_port() decides, and may delete the flow.
  * - A UDP socket that is not connected may have nothing to do with the node. It wins only against a flow that has had
  *   its reply and sent nothing more.
  */
@@ -117,6 +159,8 @@ long is_host_reply(struct call call) {
 
     if (state == BPF_TCP_SYN_SENT)
         return (meta->tcp_flags & (TCP_SYN | TCP_RST)) != 0;
+    if (meta->protocol == IPPROTO_TCP && is_connected(state))
+        return CALL_ON(settle_shared_port, skb, meta);
     if (state != BPF_TCP_CLOSE)
         return is_connected(state);
     return is_own_address(&meta->destination, meta->version) &&

@@ -39,7 +39,10 @@ long find_listener(struct packet_meta *meta) {
     for (int hop = 0; hop < CHAIN_MAX && number != NO_LISTENER; hop++) {
         const struct listener *listener = listener_at(number);
 
-        if (listens_to(listener, meta))
+        /* This is listens_to() with a single branch, because the verifier follows each one for every hop. */
+        if (!unknown_to_verifier((listener->protocol ^ meta->flow_protocol) |
+                                 (listener->address.halves[0] ^ meta->destination.halves[0]) |
+                                 (listener->address.halves[1] ^ meta->destination.halves[1])))
             return number;
         number = listener->next;
     }

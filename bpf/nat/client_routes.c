@@ -25,14 +25,18 @@ static __always_inline bool routes_are_fresh(const struct uplink *public_link, _
     return public_link->ways && (__s32)(public_link->ways_until - now) > 0;
 }
 
+/* Return false if a MAC address is not another load balancer's. This saves clients the lookup in a hash map. */
+static __always_inline bool may_be_load_balancer(__u64 mac) {
+    return WITH_FLOATING && *GLOBAL_ARRAY(__u8, mac_hints, mac);
+}
+
 #if WITH_FLOATING
 /*
  * If a MAC address belongs to another load balancer (floating.c), return a pointer to the time at which that knowledge
  * expires. Otherwise return NULL.
  */
 static __always_inline __u64 *load_balancer_at(__u64 mac) {
-    /* The hint saves clients the lookup in a hash map. */
-    __u64 *until = *GLOBAL_ARRAY(__u8, mac_hints, mac) ? load_balancers.lookup(&mac) : NULL;
+    __u64 *until = may_be_load_balancer(mac) ? load_balancers.lookup(&mac) : NULL;
 
     return until && bpf_ktime_get_ns() < *until ? until : NULL;
 }
@@ -64,14 +68,13 @@ static __always_inline const void *previous_hop_mac(const struct packet *packet)
 }
 
 /*
- * Store the reverse of a client's frame as the flow's return route. This writes whole words without a lock, so a
- * concurrent reader may see words from two different frames.
+ * Store the reverse of a client's frame from the MAC address `source` as the flow's return route. This writes whole
+ * words without a lock, so a concurrent reader may see words from two different frames.
  */
-static __always_inline void learn_return_route(struct return_path *path, const struct packet *packet) {
-    const void *destination = packet->eth->h_dest, *source = previous_hop_mac(packet);
+static __always_inline void store_return_route(struct return_path *path, const struct packet *packet,
+                                               const void *source) {
+    const void *destination = packet->eth->h_dest;
 
-    if (!source)
-        return;
     *(__u32 *)path->macs = *(const __u32 *)source;
     *(__u16 *)(path->macs + 4) = *(const __u16 *)(source + 4);
     *(__u16 *)(path->macs + 6) = *(const __u16 *)destination;
@@ -82,10 +85,23 @@ static __always_inline void learn_return_route(struct return_path *path, const s
     path->vlan[1] = packet->vlan[1];
 }
 
-/* Learn the return route again, unless it came from a routing table that is still current. */
+/* Store the return route of a client's frame, unless its real sender is unknown. */
+static __always_inline void learn_return_route(struct return_path *path, const struct packet *packet) {
+    const void *source = previous_hop_mac(packet);
+
+    if (source)
+        store_return_route(path, packet, source);
+}
+
+/* Return true unless a flow's return route came from a routing table that is still current. */
+static __always_inline bool follows_frames(const struct return_path *path, __u32 now) {
+    return path->tags & ROUTE_LEARNED || path->tags >> ROUTES_VERSION_SHIFT != UPLINK->ways ||
+           !routes_are_fresh(UPLINK, now);
+}
+
+/* Learn the return route again, if it follows the client's frames. */
 static __always_inline void refresh_return_route(struct return_path *path, const struct packet *packet, __u32 now) {
-    if (path->tags & ROUTE_LEARNED || path->tags >> ROUTES_VERSION_SHIFT != UPLINK->ways ||
-        !routes_are_fresh(UPLINK, now))
+    if (follows_frames(path, now))
         learn_return_route(path, packet);
 }
 

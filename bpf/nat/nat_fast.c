@@ -1,49 +1,10 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * This file is the fast path of mode l4 on the public side. A packet in the middle of a flow is forwarded without any
- * further call. Global functions open flows, refresh their timestamps, and handle the packets that change their state.
- * Each either does exactly what the full path would do, or leaves the packet and its flow unchanged.
+ * This file is the fast path of mode l4 on the public side. It begins at nat_fast(), at the end of the file, which
+ * forwards a busy flow's packet without any further call. For all other packets, it names a step: global functions
+ * search for flows, open them, and handle the packets that change their state. Each either forwards the packet as the
+ * full path would, or leaves it unchanged.
  */
-
-/* These are the arguments that the fast path passes to its global functions, here and in dsr.c. */
-struct plain_args {
-    __u32 index; /* This is the flow's index in `flows`, or the first one that a new flow tries. */
-    __u16 listener;
-    __u8 tags : 2, version : 6;
-    __u8 tc_handover; /* The function returns packet.tc_handover here. */
-};
-
-/* Start a packet with the link layer of a frame that the fast path has parsed. */
-static __always_inline bool load_plain_frame(struct packet *packet, struct xdp_md *ctx, const struct plain_args *args) {
-    *packet = (struct packet){.data = FRAME(ctx), .end = FRAME_END(ctx)};
-    if (!args || packet->data + LINK_HEADER_MAX > packet->end)
-        return false;
-
-    const struct vlan_tag *tags = packet->data + ETH_HLEN;
-
-    packet->eth = packet->data;
-    packet->listener = args->listener;
-    packet->tags = args->tags;
-    packet->tpid = frame_protocol(packet->eth);
-    /* These avoid branches, because the verifier would follow each one. */
-    packet->vlan[0] = tags[0].control * ((packet->tags + 1) / 2);
-    packet->vlan[1] = tags[1].control * (packet->tags / 2);
-    packet->ip = packet->data + ip_offset(&packet->meta);
-    return true;
-}
-
-/* Parse a plain packet again inside a global function, which is cheaper than passing all of its metadata. */
-static __always_inline bool load_plain_packet(struct packet *packet, struct xdp_md *ctx, const struct plain_args *args,
-                                              const int version) {
-    return load_plain_frame(packet, ctx, args) && parse_plain(packet, 0xffff, version);
-}
-
-/* Report to the fast path whether TC has to send the frame, and return the verdict. */
-static __always_inline enum verdict finish_plain_send(enum verdict verdict, const struct packet *packet,
-                                                      struct plain_args *args) {
-    args->tc_handover = packet->tc_handover;
-    return verdict;
-}
 
 /* The fast path requires a lease to last this much longer, so that it needs to read the clock only once per tick. */
 #define LEASE_MARGIN (4 * TICK_NS)
@@ -52,7 +13,8 @@ static __always_inline enum verdict finish_plain_send(enum verdict verdict, cons
  * Return true if the listener's address does not float, or is certainly held here. In the routed build, this sets
  * `source` as admit_floating() does.
  */
-static __always_inline bool is_held_fast(struct packet *packet, const struct listener *listener, __u32 *source) {
+static __always_inline bool is_held_fast(struct packet *packet, const struct listener *listener, struct cpu_state *cpu,
+                                         __u32 *source) {
 #if WITH_FLOATING
     if (!listener->floating)
         return true;
@@ -60,10 +22,9 @@ static __always_inline bool is_held_fast(struct packet *packet, const struct lis
         return admit_floating(packet, listener->floating, source, packet->version) == OPENED;
 
     const struct lease *lease = lease_of(listener->floating);
-    struct cpu_state *cpu = this_cpu_state();
     __u64 tick = bpf_jiffies64();
 
-    if (!lease || !cpu)
+    if (!lease)
         return false;
     if (cpu->tick != tick) {
         cpu->clock = bpf_ktime_get_ns();
@@ -75,21 +36,52 @@ static __always_inline bool is_held_fast(struct packet *packet, const struct lis
 #endif
 }
 
-/* Insert a flow that has no entry yet, if its first choices in both tables are free. Otherwise return false. */
-static __always_inline bool insert_fast(const struct new_flow *new_flow, struct return_path *path, __u32 first) {
-    struct flow *flow = flows.lookup(&first);
+/*
+ * Return true if an entry of `returns` is free, or holds a TCP connection that has ended and whose port is reusable.
+ * Those are the usual cases of rank_of_path().
+ */
+static __always_inline bool is_plainly_reusable(const struct return_path *path, __u64 word, __u32 now) {
+    if (!(word & USED))
+        return !(WITH_FLOATING && word & ENDED); /* A killed flow may keep its port (port_shares.h). */
+    return word & ENDED && path->protocol == IPPROTO_TCP &&
+           word_age(word, now) >= (word & NODE_FIRST ? PORT_REUSE_DELAY_TCP : TIMEOUT_ENDED);
+}
 
-    if (!flow)
-        return false;
+/* Return true if a new flow may take its entry of `returns`, whose word is in `new_flow`, without any further work. */
+long is_reusable_path(struct new_flow *new_flow) {
+    const struct return_path *path = new_flow ? return_entry_of(new_flow) : NULL;
 
-    __u64 flow_word = read_word(&flow->word), word = read_word(&path->word);
+    return path && new_flow->word & USED && may_leave_stale_entry(path, new_flow->word, new_flow->now) &&
+           rank_of_used_path(path, &new_flow->path, new_flow->word, new_flow->now) >= RANK(REUSABLE);
+}
+
+/* Return the first or second entry of a new flow's set if it is vacant, and store its word. Otherwise return NULL. */
+static __always_inline struct flow *vacant_flow(const struct new_flow *new_flow, __u32 index, __u64 *word) {
+    struct flow *flow = flows.lookup(&index);
+
+    if (!flow || is_vacant(flow, *word = read_word(&flow->word), new_flow->now))
+        return flow;
+    if (flow->client_port == new_flow->path.client_port) /* Another CPU may just have inserted the same flow. */
+        return NULL;
+    index = way_index(index, 1);
+    flow = flows.lookup(&index);
+    return flow && is_vacant(flow, *word = read_word(&flow->word), new_flow->now) ? flow : NULL;
+}
+
+/*
+ * Insert a flow that has no entry yet, if `path` and one of its first two entries in `flows` are free. Otherwise return
+ * false.
+ */
+static __always_inline bool insert_fast(struct new_flow *new_flow, struct return_path *path, __u32 first) {
+    __u64 flow_word = 0, word = new_flow->word = read_word(&path->word);
     __u32 now = new_flow->now;
 
-    if (!is_vacant(flow, flow_word, now) || may_still_deliver(flow_word, now) ||
-        (word & USED && (!may_leave_stale_entry(path, word, now) ||
-                         rank_of_used_path(path, &new_flow->path, word, now) < RANK(REUSABLE))))
+    if (has_address_just_arrived(now) || !(is_plainly_reusable(path, word, now) || CALL(is_reusable_path, new_flow)))
         return false;
-    if (WITH_FLOATING && (word & (USED | ENDED)) == ENDED) /* A killed flow may keep its port (port_shares.h). */
+
+    struct flow *flow = vacant_flow(new_flow, first, &flow_word);
+
+    if (!flow)
         return false;
     if (!lock_entry(&path->word, word))
         return false;
@@ -107,10 +99,10 @@ static __always_inline bool insert_fast(const struct new_flow *new_flow, struct 
     return true;
 }
 
-/* Count a flow that has just been inserted, and send its first packet. */
+/* Count a flow that has just been inserted, and send its first packet. `index` is that of its return path. */
 static __always_inline enum verdict send_first(struct xdp_md *ctx, struct packet *packet,
                                                const struct listener *listener, const struct node *node,
-                                               const struct new_flow *new_flow, const int version) {
+                                               const struct new_flow *new_flow, __u32 index, const int version) {
     struct handshake_counts *counts = handshake_counts_of(listener, packet->protocol, version);
 
     if (!counts)
@@ -119,7 +111,7 @@ static __always_inline enum verdict send_first(struct xdp_md *ctx, struct packet
     if (packet->protocol == IPPROTO_TCP) {
         sample_syn(counts, packet);
         if (WITH_FLOATING && listener->floating)
-            expect_synack(packet, new_flow);
+            expect_synack(packet, index);
     }
     packet->node = new_flow->path.number;
     packet->nat_source = FLOW_SOURCE(&new_flow->path);
@@ -127,57 +119,104 @@ static __always_inline enum verdict send_first(struct xdp_md *ctx, struct packet
     return translate(ctx, packet, listener, node, OPENED, version);
 }
 
+/*
+ * Start to load all that a new TCP flow needs from the tables: its return path, the entry of `sequences` at the same
+ * index, and its set in `flows`. None is likely to be cached, and the misses overlap only if the loads are close
+ * together. The CPU fetches cache lines in pairs, so four loads cover the set.
+ */
+static __always_inline void prefetch_tables(const struct return_path *path, __u32 index, __u32 first,
+                                            bool with_sequences) {
+    const volatile struct flow *quarters[4];
+
+#pragma unroll
+    for (__u32 quarter = 0; quarter < 4; quarter++) {
+        __u32 at = way_index(first, 4 * quarter);
+
+        if (!(quarters[quarter] = flows.lookup(&at)))
+            return;
+    }
+    if (with_sequences)
+        prefetch_sequences(index);
+    (void)quarters[0]->word;
+    (void)*(const volatile __u64 *)&path->word;
+#pragma unroll
+    for (__u32 quarter = 1; quarter < 4; quarter++)
+        (void)quarters[quarter]->word;
+}
+
 /* Open a flow for a plain packet, with the slot's owner and its first choice of port, and send the packet. */
-static __always_inline enum step open_plain(struct xdp_md *ctx, struct plain_args *args, const int version) {
+static __always_inline enum step open_plain(struct xdp_md *ctx, struct plain_args *args, const int version,
+                                            const bool usual) {
     struct packet packet;
     __u32 number, source = 0;
 
-    if (!load_plain_packet(&packet, ctx, args, version))
+    if (!args || !(usual ? load_usual_packet(&packet, ctx) : load_plain_packet(&packet, ctx, args, version)))
         return GO_ON;
+    packet.listener = args->listener;
 
     const struct listener *listener = listener_at(packet.listener);
     const struct node *node = choose_node(listener, &packet.source, packet.source_port, version, &number, false);
 
-    if (!node || is_suspect(number) || HAIRPIN->shares_port || !is_held_fast(&packet, listener, &source))
+    if (!node || is_suspect(number) || HAIRPIN->shares_port || !can_reach_over(node, version) ||
+        !fits(&packet, node, version))
+        return GO_ON;
+
+    struct scratch *scratch = this_scratch();
+
+    if (!scratch || !is_held_fast(&packet, listener, &scratch->cpu_state, &source))
         return GO_ON;
 
     const union address *routed = routed_source(&source, version);
-    struct new_flow *new_flow = current_new_flow();
+    struct new_flow *new_flow = &scratch->new_flow;
 
-    if (!new_flow || (WITH_ROUTED && !routed))
+    if (WITH_ROUTED && !routed)
         return GO_ON;
     packet.node = number;
     packet.nat_source = source;
     describe_flow(new_flow, &packet.meta, listener, node, routed, version);
 
-    struct return_path *path = return_entry_of(new_flow);
+    learn_return_route(&new_flow->path, &packet);
+
+    __u32 index = return_index_of(new_flow);
+    struct return_path *path = returns.lookup(&index);
 
     if (!path)
         return GO_ON;
-    /*
-     * Neither table is likely to be cached, and a miss takes longer than all the rest. So start this load before the
-     * search in `flows`, and let the two overlap.
-     */
-    (void)*(volatile __u64 *)&path->word;
-    if (WITH_FLOATING && packet.protocol == IPPROTO_TCP && listener->floating)
-        prefetch_sequences(new_flow);
-    if (search_set(args->index, 0, &packet.source, packet.source_port, packet.listener) != NO_INDEX ||
-        !can_reach_over(node, version) || !fits(&packet, node, version))
-        return GO_ON;
-    learn_return_route(&new_flow->path, &packet);
-    if (has_socket(ctx, new_flow) || !insert_fast(new_flow, path, args->index))
+    /* For a datagram, search_other_ways() has searched the set already. */
+    if (packet.protocol == IPPROTO_TCP) {
+        prefetch_tables(path, index, args->index, WITH_FLOATING && listener->floating);
+        if (may_be_in_set(args->index, &packet.source, packet.source_port))
+            return GO_ON;
+        new_flow->skips_sockets = may_skip_sockets(new_flow, hop_to(node, version));
+    }
+    if (is_port_of_socket(ctx, new_flow) || !insert_fast(new_flow, path, args->index))
         return OPEN_AFTER_COLLISION;
-    return decided(finish_plain_send(send_first(ctx, &packet, listener, node, new_flow, version), &packet, args));
+    return decided(
+        finish_plain_send(send_first(ctx, &packet, listener, node, new_flow, index, version), &packet, args));
 }
 
 /* This is open_plain() as a global function for IPv4. */
 enum step open_plain4(struct call call) {
-    return open_plain(call.ctx, call.values, 4);
+    return open_plain(call.ctx, call.values, 4, false);
 }
 
 /* This is open_plain() as a global function for IPv6. */
 enum step open_plain6(struct call call) {
-    return SERVES_IPV6 ? open_plain(call.ctx, call.values, 6) : GO_ON;
+    return SERVES_IPV6 ? open_plain(call.ctx, call.values, 6, false) : GO_ON;
+}
+
+/* This is open_plain() as a global function for the usual frames (plain.h). */
+enum step open_usual(struct call call) {
+    return open_plain(call.ctx, call.values, 4, true);
+}
+
+/* Call the right one of those three. */
+static __always_inline enum step open_fast(struct xdp_md *ctx, struct plain_args *args) {
+    const void *frame = FRAME(ctx);
+
+    if (frame + ETH_HLEN + USUAL_HEADERS <= FRAME_END(ctx) && is_usual_frame(frame))
+        return CALL_ON(open_usual, ctx, args);
+    return args->version == 4 ? CALL_ON(open_plain4, ctx, args) : CALL_ON(open_plain6, ctx, args);
 }
 
 /* Send the first packet of a flow that insert_both() has inserted. */
@@ -188,8 +227,9 @@ static __always_inline enum verdict send_inserted(struct xdp_md *ctx, struct pla
 
     if (!node || !load_plain_packet(&packet, ctx, args, version))
         return UNDECIDED;
-    return finish_plain_send(send_first(ctx, &packet, listener_at(packet.listener), node, new_flow, version), &packet,
-                             args);
+    return finish_plain_send(
+        send_first(ctx, &packet, listener_at(packet.listener), node, new_flow, return_index_of(new_flow), version),
+        &packet, args);
 }
 
 /* This is send_inserted() as a global function for IPv4. */
@@ -202,7 +242,7 @@ enum verdict send_inserted6(struct call call) {
     return SERVES_IPV6 ? send_inserted(call.ctx, call.values, 6) : UNDECIDED;
 }
 
-/* Open a flow whose first bucket is occupied, and send its packet. */
+/* Open a flow that insert_fast() has turned down, and send its packet. */
 enum verdict open_after_collision(struct call call) {
     struct plain_args *args = call.values;
     struct new_flow *new_flow = current_new_flow();
@@ -254,75 +294,14 @@ enum verdict track_plain6(struct call call) {
     return SERVES_IPV6 ? track_plain(call.ctx, call.values, 6) : UNDECIDED;
 }
 
-/* These are the arguments of refresh_flow(). */
-struct refresh_args {
-    struct plain_args plain;
-    __u64 word;   /* This is the state word with which the fast path has found the flow. */
-    __u32 length; /* This is the length of the IP packet. */
-    __u32 zero;
-};
-
-/*
- * Refresh the timestamps and the return route of an established flow, for a packet that changes nothing else. Return
- * false if there is more to do than that, and change nothing then.
- */
-static __always_inline bool refresh_plain(struct xdp_md *ctx, const struct refresh_args *args, const int version) {
-    __u32 index = args->plain.index, now = bpf_jiffies64();
-    struct flow *flow = flows.lookup(&index);
-    struct packet packet;
-
-    if (!flow || !load_plain_frame(&packet, ctx, &args->plain))
-        return false;
-    packet.length = args->length;
-
-    struct flow_match match = {flow, args->word, flow->node, flow->source_port, FLOW_SOURCE(flow)};
-    const struct listener *listener = listener_at(flow->listener);
-    const struct node *node = node_of(&match);
-    __u64 word;
-
-    /* With the PROXY protocol, the full path also has to check the flow's flag COOKIES_EXPIRED. */
-    if (!node || !fits(&packet, node, version) || listener->earlier || uses_proxy_protocol(listener))
-        return false;
-
-    struct return_path *path = path_of(&match, &flow->client, flow->client_port, listener, flow->listener,
-                                       listener->protocol, node, version, &word);
-
-    if (!path || (word & (ESTABLISHED | ENDED)) != ESTABLISHED || (word & BOTH_FINS) == BOTH_FINS ||
-        is_expired(word, listener->protocol, flow->listener, now) || !same_version(match.word, read_word(&flow->word)))
-        return false;
-    if (concerns_replication(listener, path, word, now))
-        return false;
-    refresh_return_route(path, &packet, now);
-    if (word_age(word, now) >= JIFFIES_PER_S)
-        set_timestamp(&path->word, now);
-    set_timestamp(&flow->word, now);
-    return true;
-}
-
-/* This is refresh_plain() as a global function. */
-long refresh_flow(struct call call) {
-    const struct refresh_args *args = call.values;
-
-    if (!args)
-        return false;
-    return args->plain.version == 4 ? refresh_plain(call.ctx, args, 4)
-                                    : SERVES_IPV6 && refresh_plain(call.ctx, args, 6);
-}
-
-/* Call refresh_flow() for the flow at an index of `flows`, which has the state word `word`. */
-static __always_inline bool refresh_fast(struct xdp_md *ctx, const struct packet *packet, __u32 index, __u64 word,
-                                         const int version) {
-    struct refresh_args args = {{index, packet->listener, packet->tags, version}, word, packet->length};
-
-    return CALL_ON(refresh_flow, ctx, &args);
-}
-
 /* Return true if a plain datagram must not open a flow (is_host_datagram), or cannot be parsed. */
 long is_host_plain(struct call call) {
     struct xdp_md *ctx = call.ctx;
+    const struct plain_args *args = call.values;
     struct packet packet;
 
-    if (!load_plain_packet(&packet, ctx, call.values, 4) && !load_plain_packet(&packet, ctx, call.values, 6))
+    if (!args ||
+        !(args->version == 4 ? load_plain_packet(&packet, ctx, args, 4) : load_plain_packet(&packet, ctx, args, 6)))
         return true;
 
     struct packet_meta meta = packet.meta;
@@ -389,31 +368,35 @@ static __always_inline enum step dispatcher_fast(struct xdp_md *ctx, struct pack
 static __always_inline enum step spliced_fast(struct xdp_md *ctx, struct packet *packet, __u32 index,
                                               const int version);
 
-/* Forward an l4 packet on the fast path. Return GO_ON to leave it to the full path. */
-static __always_inline enum step nat_fast(struct xdp_md *ctx, struct packet *packet, const struct listener *listener,
-                                          const int version) {
-    if (has_tcp_holder_elsewhere(listener))
-        return GO_ON;
-    if (unlikely(listener->splicing & READS_NAMES) && SPLICING)
-        return dispatcher_fast(ctx, packet, version);
-
+/*
+ * Find a packet's flow, starting at the index `first`. Forward the packet if it does not change
+ * the flow's state, and otherwise return the next step.
+ */
+static __always_inline enum step examine_flow(struct xdp_md *ctx, struct packet *packet, __u32 first,
+                                              const int version) {
+    const struct listener *listener = listener_at(packet->listener);
     const union address *client = &packet->source;
-    __u64 first = flow_index(client, packet->source_port, packet->listener), index = first;
-    bool syn = packet->tcp_flags & TCP_SYN; /* A SYN reads no table here, because open_plain() reads both. */
+    __u64 index = first;
     struct flow_match match;
 
-    if (unlikely(syn || !read_flow(first, client, packet->source_port, packet->listener, &match))) {
-        index = NO_INDEX;
-        if (!syn) {
-            struct flow_search search = {*client, packet->source_port, packet->listener, first};
+    if (SPLICING && listener->splicing & READS_NAMES) {
+        struct flow_search search = {*client, packet->source_port, packet->listener};
 
-            index = CALL(search_other_ways, &search);
-        }
+        index = (__u32)CALL(search_behind_dispatcher, &search);
+        return index == NO_INDEX || has_tcp_holder_elsewhere(listener) ? GO_ON
+                                                                       : spliced_fast(ctx, packet, index, version);
+    }
+    if (!read_flow(first, client, packet->source_port, packet->listener, &match)) {
+        struct flow_search search = {*client, packet->source_port, packet->listener, first};
+
+        index = CALL(search_other_ways, &search);
         if (index == NO_INDEX)
             return opens_flow(packet) ? open_or_track(packet, listener, first, false) : GO_ON;
         if (!read_flow(index, client, packet->source_port, packet->listener, &match))
             return GO_ON;
     }
+    if (has_tcp_holder_elsewhere(listener))
+        return GO_ON;
     if (unlikely(match.word & (ENDED | SPLICED))) {
         if (match.word & ENDED)
             return GO_ON;
@@ -424,20 +407,103 @@ static __always_inline enum step nat_fast(struct xdp_md *ctx, struct packet *pac
     if (unlikely(may_be_outdated(packet, &match)) && listener->floating)
         return GO_ON;
 #endif
-    if (unlikely(!needs_no_update(packet, match.word, bpf_jiffies64())) &&
-        (!is_mid_flow(packet, match.word) || !refresh_fast(ctx, packet, index, match.word, version)))
+    if (!is_mid_flow(packet, match.word))
         return open_or_track(packet, listener, index, true);
+
+    const struct node *node = node_of(&match);
+
+    if (unlikely(!node || !fits(packet, node, version)))
+        return GO_ON;
+    if (word_age(match.word, bpf_jiffies64()) >= JIFFIES_PER_S &&
+        !refresh_fast(ctx, packet, index, match.word, version))
+        return open_or_track(packet, listener, index, true);
+    copy_flow_to_meta(&packet->meta, &match);
+    if (uses_proxy_protocol(listener) && !(match.word & COOKIES_EXPIRED) && may_replay_cookie(packet, node->address))
+        return GO_ON;
+    if (listener->options & LOGGED && !count_logged(packet, client, packet->source_port, packet->listener, IN))
+        return GO_ON;
+    return decided(translate(ctx, packet, listener, node, FORWARDED, version));
+}
+
+/* Run examine_flow(), and pass its results on in `args`. */
+static __always_inline enum step examine_plain(struct xdp_md *ctx, struct plain_args *args, const int version) {
+    struct packet packet;
+
+    if (!load_plain_packet(&packet, ctx, args, version))
+        return GO_ON;
+
+    enum step step = examine_flow(ctx, &packet, args->index, version);
+
+    args->index = packet.index;
+    args->tc_handover = packet.tc_handover;
+    return step;
+}
+
+/* This is examine_plain() as a global function for IPv4. */
+enum step examine_flow4(struct call call) {
+    return examine_plain(call.ctx, call.values, 4);
+}
+
+/* This is examine_plain() as a global function for IPv6. */
+enum step examine_flow6(struct call call) {
+    return SERVES_IPV6 ? examine_plain(call.ctx, call.values, 6) : GO_ON;
+}
+
+/*
+ * Forward a packet in mid-flow, and return the next step for any other l4 packet. Each further case here would
+ * take registers from all packets, and through public_usual() it would take stack from all other functions.
+ */
+static __always_inline enum step nat_fast(struct xdp_md *ctx, struct packet *packet, const struct listener *listener,
+                                          const int version) {
+    if (SPLICING && unlikely(listener->splicing & READS_NAMES))
+        return may_have_holder_elsewhere(listener) ? EXAMINE_FLOW : dispatcher_fast(ctx, packet, version);
+
+    __u32 first = packet->index = flow_index_fast(&packet->source, packet->source_port, packet->listener, version);
+
+    if (unlikely(packet->tcp_flags & TCP_SYN)) /* It reads no table here, because open_plain() reads all at once. */
+        return opens_flow(packet) && !(listener->options & FULL_PATH_OPENS) ? OPEN_FLOW : GO_ON;
+    if (unlikely(listener->options & LOGGED))
+        return EXAMINE_FLOW;
+
+    struct flow *flow = flows.lookup(&first);
+
+    if (!flow)
+        return GO_ON;
+
+    __u64 word = read_word(&flow->word);
+
+    if (unlikely(!is_flow(flow, &packet->source, packet->source_port, packet->listener) ||
+                 may_have_holder_elsewhere(listener)))
+        return EXAMINE_FLOW;
+    if (unlikely((word & (USED | ESTABLISHED | ENDED | SPLICED)) != (USED | ESTABLISHED) ||
+                 packet->tcp_flags & (TCP_FIN | TCP_RST))) {
+        /* All these steps read the entry again, and may still leave the packet to the full path. */
+        if ((word & (USED | ENDED)) != USED || (WITH_ROUTED && packet->protocol == IPPROTO_UDP))
+            return EXAMINE_FLOW;
+        if (SPLICING && word & SPLICED && packet->protocol == IPPROTO_TCP)
+            return FORWARD_SPLICED;
+        return word & SPLICED ? EXAMINE_FLOW : open_or_track(packet, listener, packet->index, true);
+    }
+
+    struct flow_match match = {flow, word, flow->node, flow->source_port, FLOW_SOURCE(flow)};
+
+    if (unlikely(read_word(&flow->word) != word || (uses_proxy_protocol(listener) && !(word & COOKIES_EXPIRED))))
+        return EXAMINE_FLOW;
+#if WITH_ROUTED
+    if (unlikely(may_be_outdated(packet, &match)))
+        return EXAMINE_FLOW;
+#endif
+    if (unlikely(word_age(word, bpf_jiffies64()) >= JIFFIES_PER_S)) {
+        struct refresh_args args = {{packet->index, packet->listener, packet->tags, version}, word};
+
+        if (!(word & PATH_CHECKED) || !CALL_ON(refresh_flow_only, ctx, &args))
+            return EXAMINE_FLOW;
+    }
 
     const struct node *node = node_of(&match);
 
     if (unlikely(!node))
         return GO_ON;
     copy_flow_to_meta(&packet->meta, &match);
-    if (unlikely(uses_proxy_protocol(listener)) && !(match.word & COOKIES_EXPIRED) &&
-        may_replay_cookie(packet, node->address))
-        return GO_ON;
-    if (unlikely(listener->options & LOGGED) &&
-        !(fits(packet, node, version) && count_logged(packet, client, packet->source_port, packet->listener, IN)))
-        return GO_ON;
     return decided(translate(ctx, packet, listener, node, FORWARDED, version));
 }

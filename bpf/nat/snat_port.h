@@ -4,8 +4,9 @@
  * client's own port if that is free, and otherwise gets a pseudo-random one.
  *
  * Unless its SNAT address floats, a flow shares that address with this machine's own connections. It then skips ports
- * that have a socket, and avoids the range from which the kernel picks ports (gale/dataplane/own_ports.py). It borrows
- * from that range only if it finds no other free port, and host_traffic.c then sorts out the replies.
+ * that have a socket (host_traffic.c), and avoids the range from which the kernel picks ports
+ * (gale/dataplane/own_ports.py). It borrows from that range only if it finds no other free port, and host_traffic.c
+ * then sorts out the replies.
  *
  * If a fraction u of the ports towards a node is in use, all probes fail with a probability of u^PORT_PROBES. That is
  * one new flow in 160 at 90 %, and one in a million at 75 %. Each probe costs a cache miss, so searches are cut short

@@ -87,7 +87,7 @@ static __always_inline enum verdict send_spliced(struct xdp_md *ctx, struct pack
     return finish_plain_send(send_to_node(ctx, packet, hop_to(node, version), FORWARDED), packet, args);
 }
 
-/* Run send_spliced(). This is cheaper than load_plain_packet(), because it does not check the headers again. */
+/* Run send_spliced(). This is cheaper than load_plain_packet(), because the protocol is known to be TCP. */
 static __always_inline enum verdict forward_spliced(struct xdp_md *ctx, struct plain_args *args, const int version) {
     struct packet packet = {.data = FRAME(ctx), .end = FRAME_END(ctx), .version = version};
 
@@ -148,7 +148,7 @@ static __always_inline enum step dispatcher_fast(struct xdp_md *ctx, struct pack
     if (unlikely(packet->tcp_flags & TCP_SYN))
         return GO_ON;
 
-    __u32 first = flow_index(&packet->source, packet->source_port, NO_LISTENER);
+    __u32 first = flow_index_fast(&packet->source, packet->source_port, NO_LISTENER, version);
     const struct flow *flow = flows.lookup(&first);
     const volatile struct cached_splice *cached = cached_splice_at(first);
 
@@ -157,9 +157,5 @@ static __always_inline enum step dispatcher_fast(struct xdp_md *ctx, struct pack
     if (likely(flow && flow->word & USED &&
                is_named_flow(flow, &packet->source, packet->source_port, listener_at(packet->listener))))
         return spliced_fast(ctx, packet, first, version);
-
-    struct flow_search search = {packet->source, packet->source_port, packet->listener};
-    __u32 index = CALL(search_behind_dispatcher, &search);
-
-    return index == NO_INDEX ? GO_ON : spliced_fast(ctx, packet, index, version);
+    return EXAMINE_FLOW;
 }

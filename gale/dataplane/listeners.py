@@ -30,8 +30,8 @@ NO_LISTENER = 0
 NO_SERVICE = 0xFFFF
 """This is the service number of a listener that no longer belongs to any service."""
 STAMP_LAG_S = 2
-"""A flow's last packet may be this much newer than its timestamp, because each of its two entries is refreshed only
-once a second."""
+"""With an `idle_timeout`, a flow's last packet may be this much newer than its timestamp, because each of its two
+entries is refreshed only once a second."""
 
 
 class NoNumbersError(DataplaneError):

@@ -215,7 +215,7 @@ class Balancer:
         with self.table("cookie_filter").mmap() as cookies:
             cookies[:] = bytes(len(cookies))
         self.table("answer_rate").clear()
-        clear_globals(self.program.maps, "takeover", "suspects", "address_arrived", "cluster")
+        clear_globals(self.program.maps, "takeover", "suspects", "address_arrived", "cluster", "client_links")
         self.table("identification").update(0, 0)
         self.begin(self._first)
 
@@ -313,6 +313,7 @@ class Balancer:
         ticks = round(seconds * jiffies.per_second())
         for table in (self.flows, self.returns):
             table.age(ticks)
+        age_client_links(self.program.maps, ticks)
         cluster = self.table("globals").field("cluster").cast("I")
         if cluster[1]:  # This is the time at which its share of the UDP ports has changed.
             cluster[1] = cluster[1] - ticks & STAMP
@@ -351,6 +352,14 @@ def clear_globals(maps: Mapping[str, BpfMap], *names: str) -> None:
     for name in names:
         field = maps["globals"].field(name)
         field[:] = bytes(len(field))
+
+
+def age_client_links(maps: Mapping[str, BpfMap], ticks: int) -> None:
+    """Move back the times at which the clients' links last changed (bpf/flows/refresh.c)."""
+    links = maps["globals"].field("client_links").cast("Q")
+    for index, link in enumerate(links.tolist()):
+        if link:
+            links[index] = link & ~STAMP | (link - ticks & STAMP)
 
 
 def hold_for_ever(settings: DataplaneSettings, maps: Mapping[str, BpfMap]) -> None:

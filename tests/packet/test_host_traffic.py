@@ -19,6 +19,7 @@ from gale.dataplane.settings import DataplaneSettings, Listener, Splicing
 from gale.linux.host.reconcile import HostState, reconcile
 from gale.linux.netlink import attach
 from tests.packet import needs
+from tests.packet.balancer import Table
 from tests.packet.live import (
     DNS,
     DNS_ON_NODES,
@@ -41,11 +42,13 @@ from tests.packet.network import (
     PUBLIC,
     PUBLIC6,
     Network,
+    eventually,
     namespace,
     network,
     one_arm,
     run,
 )
+from tests.packet.restarts import start_of
 from tests.support.timeouts import WAIT_S
 
 pytestmark = [
@@ -55,6 +58,7 @@ pytestmark = [
     pytest.mark.thorough("each test builds a network"),
 ]
 DATA = bytes(range(256)) * 400
+TCP_REPAIR = 19
 
 
 @pytest.fixture
@@ -255,6 +259,49 @@ def test_a_flow_skips_a_port_that_a_program_has_chosen(net: Network) -> None:
                 assert first.getpeername()[1] == 5_000 != second.getpeername()[1]
                 client.sendto(b"?", (service, DNS))
                 assert node.recvfrom(9)[1][1] != 123
+
+
+@pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
+@pytest.mark.parametrize("port", [700, 5_000])
+def test_a_flow_that_wants_the_port_of_a_program_gets_none_of_its_data(net: Network, port: int) -> None:
+    """Only a privileged port is looked up at once. The node loses the flow's SYN, so its data comes first."""
+    with (
+        closing(started(net)) as dataplane,
+        net.listen(WEB_ON_NODES) as server,
+        socket.create_connection((NODE, WEB_ON_NODES), WAIT_S, (PRIVATE, port)) as own,
+        server.accept()[0] as own_at_node,
+    ):
+        flows = Table(start_of(dataplane).program.maps["flows"])
+        with namespace(net.node):
+            run("nft", "table ip t { chain c { type filter hook input priority 0; tcp flags syn drop; }; }")
+        with namespace(net.client), socket.socket() as client:
+            client.bind((CLIENT, port))
+            client.setblocking(False)
+            client.connect_ex((PUBLIC, WEB))
+            eventually(flows.entries)
+            assert (flows.entries()[0].source_port == port) == (port == 5_000)
+            own_at_node.send(b"secret")
+            assert own.recv(9) == b"secret"
+            with namespace(net.node):
+                run("nft", "delete table ip t")
+            client.settimeout(WAIT_S)
+            with server.accept()[0] as node:
+                assert send_both_directions(client, node, b"data") == (b"data", b"data")
+
+
+def test_a_socket_that_the_node_has_forgotten_takes_nothing_from_a_flow(net: Network) -> None:
+    with (
+        closing(started(net)),
+        net.listen(WEB_ON_NODES) as server,
+        socket.create_connection((NODE, WEB_ON_NODES), WAIT_S, (PRIVATE, 5_000)),
+    ):
+        with server.accept()[0] as forgotten:
+            forgotten.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)  # Closing then sends nothing.
+        with namespace(net.client), socket.create_connection((PUBLIC, WEB), WAIT_S, (CLIENT, 5_000)) as client:
+            with server.accept()[0] as node:
+                assert node.getpeername() == (PRIVATE, 5_000)
+                time.sleep(1.6)  # The FIN of a quiet flow takes the full path, which finds the socket.
+            assert client.recv(9) == b""
 
 
 def test_a_program_that_takes_the_port_of_an_idle_flow(net: Network) -> None:

@@ -53,7 +53,7 @@ def index_program(program: Program, secrets: Secrets | None = None) -> Program:
     cflags = [*program.cflags, REHASH_FLAG]
     load_constants = dict(program.load_constants)
     if secrets:
-        load_constants |= {"SECRET_0": secrets.first, "SECRET_1": secrets.second}
+        load_constants |= secrets.load_constants
     return load_source(source("flows/rehash.c"), cflags, names, load_constants=load_constants)
 
 
