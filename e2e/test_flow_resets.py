@@ -6,7 +6,6 @@ balancers, IPv6 and `announce = "route"`.
 
 import socket
 from contextlib import ExitStack
-from select import select
 
 import pytest
 
@@ -26,7 +25,7 @@ from tests.support.connections import open_socket, service_addresses
 from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
 from tests.support.labs import COLOCATED, ROUTED
-from tests.support.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S, readable
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("each cause takes several commands")
@@ -89,7 +88,7 @@ def test_a_server_that_was_unreachable_is_reset_when_it_is_back(lab: Lab, faults
         for connection in connections:
             assert_reset(connection.client)
         until(lambda: None if waiting() else "no connection waits for its server", WAIT_S)
-        assert not select([connection.server for connection in connections], [], [], 0)[0]
+        assert not readable(connection.server for connection in connections)
         faults.repair()
         for connection in connections:
             assert_reset(connection.server)
@@ -110,7 +109,7 @@ def test_a_udp_flow_stays_in_a_drain_and_leaves_a_member_that_is_removed(lab: La
         def reached() -> str:
             """Send a datagram, and name the node that gets it."""
             client.sendto(b"?", (address, PORT))
-            for ready in select(list(listening), [], [], 1.0)[0]:
+            for ready in readable(listening, 1.0):
                 ready.sendto(*ready.recvfrom(1))
                 return listening[ready]
             return ""

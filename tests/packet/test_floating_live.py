@@ -1,7 +1,6 @@
 """Test floating addresses that move between two load balancers, with real neighbours and connections."""
 
 import asyncio
-import select
 import socket
 import struct
 from collections.abc import Callable, Iterator
@@ -47,7 +46,7 @@ from tests.packet.two_balancers import (
     switched,
 )
 from tests.support import timeouts
-from tests.support.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S, is_readable
 
 TCP_REPAIR = 19
 
@@ -318,7 +317,7 @@ async def test_the_first_round_of_probes_opens_a_stateful_firewall_for_a_listeni
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
         stack.enter_context(firewall(pair.first.node, "inet", rules))
         node.sendall(b"news")
-        assert not select.select([client], [], [], 0.05)[0]
+        assert not is_readable(client, 0.05)
         first.serve_address(0, 0)
         second.serve_address(0, FOR_EVER_MS)
         assert await asyncio.to_thread(client.recv, 100) == b"news"

@@ -4,7 +4,6 @@ import socket
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from select import select
 from typing import NamedTuple
 
 import pytest
@@ -15,7 +14,7 @@ from tests.support.connections import listen, open_socket, service_addresses
 from tests.support.ctl import Ctl
 from tests.support.floating import wait_for_holder
 from tests.support.listed_nodes import await_programs
-from tests.support.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S, readable
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 SERVICE, PORT, SERVERS_PORT = "ending", 7000, 7001
@@ -52,7 +51,7 @@ def accept_client(listening: dict[socket.socket, str]) -> tuple[str, socket.sock
     gale-lb had to wait for the CPU for so long that its kernel completed the handshake.
     """
     while True:
-        (ready, *_), _, _ = select(list(listening), [], [], WAIT_S)
+        ready, *_ = readable(listening, WAIT_S)
         server, (_, port, *_) = ready.accept()
         if port > source_ports.HIGHEST:
             return listening[ready], server

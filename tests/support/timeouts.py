@@ -5,7 +5,7 @@ Only a failing test waits for the whole time. Speed is measured in bench/ and by
 
 import asyncio
 import inspect
-import select
+import selectors
 import time
 from collections.abc import Callable
 
@@ -24,8 +24,13 @@ async def eventually(holds: Callable[[], object], what: str = "the condition", p
         await asyncio.sleep(pause_s)
 
 
+def readable(files, within_s: float = 0.0) -> list:
+    """Wait until some sockets or pipes can be read, and return them. Unlike select(), this takes any descriptor."""
+    with selectors.PollSelector() as selector:
+        for file in files:
+            selector.register(file, selectors.EVENT_READ)
+        return [key.fileobj for key, _ in selector.select(within_s)]
+
+
 def is_readable(file, within_s: float = 0.0) -> bool:
-    """Wait until a socket or a pipe can be read. Unlike select(), this works with descriptors above 1,023."""
-    poll = select.poll()
-    poll.register(file, select.POLLIN)
-    return bool(poll.poll(1_000 * within_s))
+    return bool(readable([file], within_s))

@@ -46,9 +46,13 @@ def find_owner(addresses: Collection[str], interfaces: Collection[str], rounds: 
 def _await_claim(links: list[socket.socket], addresses: Collection[bytes]) -> str:
     """Return the MAC address of a machine that claims one of the addresses, or an empty string after a short wait."""
     end_s = time.monotonic() + PROBE_WAIT_S
+    by_descriptor = {link.fileno(): link for link in links}
+    poll = select.poll()
+    for link in links:
+        poll.register(link, select.POLLIN)
     while (left_s := end_s - time.monotonic()) > 0:
-        for link in select.select(links, (), (), left_s)[0]:
-            frame = link.recv(_TARGET.stop)
+        for descriptor, _ in poll.poll(1_000 * left_s):
+            frame = by_descriptor[descriptor].recv(_TARGET.stop)
             if _claimed_address(frame) in addresses:
                 return frame[_SENDER_MAC].hex(":")
     return ""
