@@ -30,6 +30,8 @@ class Pacer:
         self._interval_s = interval_s
         self._now_ms = now_ms
         self._woken = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None  # This ends the current pause.
+        self._rest_end_ms = self._rest_limit_ms = 0.0  # The current rest ends then, and can be extended until then.
         self._had_event = True
         self._active_until_ms = 0
         self.is_resting = False
@@ -60,17 +62,28 @@ class Pacer:
             self._active_until_ms = now_ms + ACTIVE_MS
         if now_ms < self._active_until_ms:
             return self._interval_s
-        pause_s = min(idle_ms(now_ms), REST_MAX_MS - now_ms % REST_MAX_MS + TIMER_ERROR_MS) / 1_000
+        self._rest_limit_ms = now_ms + REST_MAX_MS - now_ms % REST_MAX_MS + TIMER_ERROR_MS
+        self._rest_end_ms = min(now_ms + idle_ms(now_ms), self._rest_limit_ms)
+        pause_s = (self._rest_end_ms - now_ms) / 1_000
         self.is_resting = pause_s > self._interval_s
         return max(pause_s, self._interval_s)
 
+    def extend_rest(self, idle_ms: Callable[[int], float], if_within_ms: float) -> None:
+        """Ask again how long all parts can wait, if the current rest would end within this time."""
+        now_ms = self._now_ms()
+        if self.is_resting and self._timer and self._rest_end_ms < min(now_ms + if_within_ms, self._rest_limit_ms):
+            self._rest_end_ms = min(now_ms + idle_ms(now_ms), self._rest_limit_ms)
+            self._timer.cancel()
+            self._timer = asyncio.get_running_loop().call_later((self._rest_end_ms - now_ms) / 1_000, self._woken.set)
+
     async def pause(self, pause_s: float) -> None:
         """Sleep for this long, or until `wake` is called."""
-        timer = asyncio.get_running_loop().call_later(pause_s, self._woken.set)
+        self._timer = asyncio.get_running_loop().call_later(pause_s, self._woken.set)
         try:
             await self._woken.wait()
         finally:
-            timer.cancel()
+            self._timer.cancel()
+            self._timer = None
 
 
 class Period:

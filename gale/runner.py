@@ -211,7 +211,7 @@ class Job:
     def _begin_run(self, now_s: float) -> None:
         self._began_s, self._due_s = now_s, math.inf
         run = self._work()
-        if isinstance(run, Coroutine):
+        if run is not None and isinstance(run, Coroutine):
             self._task = asyncio.get_running_loop().create_task(run)
             self._task.add_done_callback(self._on_task_done)
         else:
@@ -255,9 +255,11 @@ class Job:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        if not self._is_started:
+            return
         next_s = self._resume_s if self.is_running else max(self._due_s, self._resume_s)
         self._loop = _running_loop()
-        if self._is_started and self._loop is not None and self._task is None and next_s < math.inf:
+        if self._loop is not None and self._task is None and next_s < math.inf:
             self._timer = self._loop.call_later(max(0.0, next_s - self._clock()), self._on_timer)
 
     def _on_timer(self) -> None:

@@ -317,6 +317,9 @@ class SharedFlows:
         return self.count + len(self.cookies) // SHARED_COOKIE_SIZE
 
 
+NO_FLOWS = SharedFlows({}, b"")
+
+
 @dataclass(frozen=True, slots=True)
 class FlowSyncMessage:
     """A FlowSyncMessage is one message in the stream of flows from one load balancer to another."""

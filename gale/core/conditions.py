@@ -10,6 +10,7 @@ Code that needs to recognise a condition looks at its code or its flags, and nev
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
+from functools import lru_cache
 
 
 class Severity(Enum):
@@ -70,7 +71,14 @@ class Condition:
         """Return this kind of condition with a finding filled in. It does not hold if the message is empty."""
         if not (message or subject or self.message or self.subject):  # Loops ask this in every round.
             return self
+        if not (message or log_fields or self.log_fields):
+            return _without_finding(self, detail, subject)
         return replace(self, message=message, detail=detail, subject=subject, log_fields=log_fields)
+
+
+@lru_cache(maxsize=64)
+def _without_finding(kind: Condition, detail: str, subject: str) -> Condition:
+    return replace(kind, message="", detail=detail, subject=subject)
 
 
 def problems_by_code(conditions: Iterable[Condition]) -> dict[str, str]:

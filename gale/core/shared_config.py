@@ -312,7 +312,7 @@ class SharedConfig:
                 service.setdefault("addresses", [OWN])
         return {name: tables for name, tables in document.items() if tables}
 
-    @property
+    @cached_property
     def routed(self) -> tuple[str, ...]:
         """Return the public addresses that every load balancer announces to routers."""
         return tuple(address for floating in self.floating if floating.routed for address in floating.public)

@@ -12,6 +12,7 @@ from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.netlink import constants as nl
 from gale.linux.netlink import dumps
 from gale.linux.netlink.client import NetlinkRequest, NetlinkSocket
+from gale.linux.netlink.events import Freshness
 from gale.linux.netlink.messages import IFINFOMSG, NDMSG
 
 _AF_BRIDGE = 7
@@ -41,14 +42,21 @@ class LocalMacs:
         self._maps = maps
         self._indexes = public, private
         self._kernel = NetlinkSocket()
+        self._freshness = Freshness(only_interfaces=True)
+        self._added: dict[int, list[bytes]] = {}
 
     def close(self) -> None:
         self._kernel.close()
+        self._freshness.close()
 
     def renew(self) -> None:
         """Read the addresses and write them to the map. Raises OSError or DataplaneError."""
-        macs = {index: macs_of(self._kernel, index) for index in set(self._indexes)}
-        set_macs(self._maps, *(macs[index] for index in self._indexes))
+        differences = (_added_macs(self._kernel, index) != added for index, added in self._added.items())
+        if self._freshness.has_expired or any(differences):
+            with self._freshness.renewing():
+                macs = {index: _read_macs(self._kernel, index) for index in set(self._indexes)}
+                set_macs(self._maps, *(macs[index][0] for index in self._indexes))
+                self._added = {index: added for index, (accepted, added) in macs.items() if accepted}
 
 
 def set_macs(maps: Mapping[str, BpfMap], public: Iterable[bytes], private: Iterable[bytes]) -> None:
@@ -75,9 +83,23 @@ def macs_of(kernel: NetlinkSocket, index: int) -> tuple[bytes, ...]:
 
     A port of a bridge or bond also accepts the address of that bridge or bond.
     """
+    return _read_macs(kernel, index)[0]
+
+
+def _read_macs(kernel: NetlinkSocket, index: int) -> tuple[tuple[bytes, ...], list[bytes]]:
+    """Return the results of `macs_of` and of `_added_macs`, from the same request."""
     link = dumps.interface(index, kernel)
     if link is None or len(link.mac) != _MAC_SIZE:
-        return ()
+        return (), []
+    added = _added_macs(kernel, index)
+    if not link.master:
+        return (link.mac, *added), added
+    master = dumps.interface(link.master, kernel)
+    return (link.mac, *added, master.mac if master and master.mac else link.mac), added
+
+
+def _added_macs(kernel: NetlinkSocket, index: int) -> list[bytes]:
+    """Return the unicast addresses that were added to an interface, for which the kernel sends no events."""
     request = NetlinkRequest(nl.RTM_GETNEIGH, IFINFOMSG.pack(_AF_BRIDGE, 0, index, 0, 0), {})
     others = []
     for neighbour in kernel.dump(request, NDMSG.size) or ():
@@ -85,7 +107,4 @@ def macs_of(kernel: NetlinkSocket, index: int) -> tuple[bytes, ...]:
         mac = neighbour.attributes.get(nl.NDA_LLADDR, b"")
         if interface == index and flags & nl.NTF_SELF and len(mac) == _MAC_SIZE and not mac[0] & _GROUP:
             others.append(mac)
-    if link.master:
-        master = dumps.interface(link.master, kernel)
-        others.append(master.mac if master and master.mac else link.mac)
-    return link.mac, *others
+    return others

@@ -1,7 +1,7 @@
 """Refreshes next hops and removes unused map entries in the background, for one set of BPF programs.
 
 There are two kinds of work. The first follows the kernel: routes, neighbours and MAC addresses change without a commit,
-so their copies in the maps are updated after each kernel event and once a second. The second cleans up: it removes
+so their copies in the maps are updated after each kernel event, and by polls. The second cleans up: it removes
 access lists, pinned connections and listeners that nothing needs any more. Anything that may take long is a `Job`.
 """
 

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 
 from gale.clock import SystemClock
 from gale.conditions import ConditionTracker
@@ -68,8 +67,10 @@ class Feature:
             else:
                 self.failures.clear(self._failure)
         for job in self._jobs if has_log else self._early_jobs:
-            with suppress(*EXPECTED_ERRORS):  # The job has reported it.
+            try:
                 job.advance()
+            except EXPECTED_ERRORS:
+                continue  # The job has reported it.
 
     def step(self, state: ClusterState) -> None:
         """Follow the state. This is called after each commit, and every 50 ms or as `idle_ms` allows."""

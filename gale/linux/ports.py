@@ -12,7 +12,8 @@ _WAITING = {"tcp": "0A", "udp": "07"}  # These states of net/tcp_states.h mean l
 
 def ephemeral_ports() -> range:
     """Return the ports that the kernel picks from for outgoing connections. The range applies to both IP versions."""
-    first, last = map(int, _RANGE.read_text().split())
+    with open(_RANGE, "rb", buffering=0) as file:
+        first, last = map(int, file.read(64).split())
     return range(first, last + 1)
 
 

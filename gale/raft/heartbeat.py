@@ -22,7 +22,7 @@ SIZE = MAC_BYTES + FORMAT.size
 REQUEST, REPLY, TCP_SILENT = 1, 2, 4
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # A frozen class would take several times as long to create.
 class Heartbeat:
     """A Heartbeat is a request of the leader, or a follower's reply to one."""
 

@@ -33,17 +33,17 @@ LeaseMessage = LeaseRequest | LeaseGrant | LinkReport
 
 def encode_datagram(key: bytes, message: LeaseMessage) -> bytes:
     """Return the authenticated datagram. `key` is the receiver's key followed by the sender's."""
-    match message:
-        case LeaseRequest(term, sent_ms, leader_ms, ineligible, lag_ms):
-            content = REQUEST_FORMAT.pack(REQUEST, term, sent_ms, leader_ms)
-            if lag_ms:
-                content = LAGGING_FORMAT.pack(LAGGING, term, sent_ms, leader_ms, lag_ms)
-            content += ineligible.encode()[:TEXT_MAX]
-        case LeaseGrant(term, sent_ms, request_ms, age_ms, assignments):
-            content = GRANT_FORMAT.pack(GRANT, term, sent_ms, request_ms, age_ms)
-            content += struct.pack(f">{len(assignments)}Q", *assignments)
-        case LinkReport(sent_ms, has_contact, reach):
-            content = LINK_REPORT_FORMAT.pack(LINK_REPORT, sent_ms, has_contact) + reach
+    if isinstance(message, LeaseRequest):
+        content = REQUEST_FORMAT.pack(REQUEST, message.term, message.sent_ms, message.leader_ms)
+        if lag_ms := message.flows_lag_ms:
+            content = LAGGING_FORMAT.pack(LAGGING, message.term, message.sent_ms, message.leader_ms, lag_ms)
+        content += message.ineligible.encode()[:TEXT_MAX]
+    elif isinstance(message, LeaseGrant):
+        content = GRANT_FORMAT.pack(GRANT, message.term, message.sent_ms, message.request_ms, message.age_ms)
+        for index in message.assignments:
+            content += index.to_bytes(INDEX_BYTES)
+    else:
+        content = LINK_REPORT_FORMAT.pack(LINK_REPORT, message.sent_ms, message.has_contact) + message.reach
     return compute_mac(key, content) + content
 
 
@@ -55,15 +55,13 @@ def decode_datagram(key: bytes, datagram: bytes) -> LeaseMessage | None:
     layout = _FORMATS[content[0]]
     if len(content) < layout.size:
         return None
-    _, *times = layout.unpack_from(content)
-    rest = content[layout.size :]
+    values, rest = layout.unpack_from(content), content[layout.size :]
     if content[0] == LINK_REPORT:
-        sent_ms, has_contact = times
-        return LinkReport(sent_ms, has_contact, rest)
+        return LinkReport(values[1], values[2], rest)
     if content[0] != GRANT:
-        term, sent_ms, leader_ms, *lag_ms = times
-        return LeaseRequest(term, sent_ms, leader_ms, rest.decode(errors="replace"), *lag_ms)
+        return LeaseRequest(values[1], values[2], values[3], rest.decode(errors="replace") if rest else "", *values[4:])
     if len(rest) % INDEX_BYTES:
         return None
-    term, sent_ms, request_ms, age_ms = times
-    return LeaseGrant(term, sent_ms, request_ms, age_ms, struct.unpack(f">{len(rest) // INDEX_BYTES}Q", rest))
+    _, term, sent_ms, request_ms, age_ms = values
+    assignments = struct.unpack(f">{len(rest) // INDEX_BYTES}Q", rest) if rest else ()
+    return LeaseGrant(term, sent_ms, request_ms, age_ms, assignments)

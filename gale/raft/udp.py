@@ -6,7 +6,6 @@ Each peer has its own connected socket, so the kernel drops datagrams from other
 import asyncio
 import socket
 from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
 from functools import partial
 
 from gale.core.host_port import split_host_port
@@ -49,8 +48,10 @@ class Datagrams:
 
     def send(self, peer: str, datagram: bytes) -> None:
         """Send a datagram. Errors are ignored, as a datagram may get lost anyway."""
-        with suppress(OSError, KeyError):
+        try:
             self._sockets[peer].send(datagram)
+        except (OSError, KeyError):
+            return
 
     def close(self) -> None:
         self.set_peers(())

@@ -181,6 +181,14 @@ def test_a_rest_does_not_delay_the_move_from_an_ineligible_holder(scene: Scene, 
     assert scene.seconds_until_served_without(faulty) < 0.15
 
 
+@pytest.mark.parametrize(("size", "floating"), [(3, 1)])
+def test_a_resting_follower_does_not_look_for_a_leader_whose_heartbeats_arrive(scene: Scene) -> None:
+    replica = scene.with_role(False).consensus._replica
+    with mock.patch.object(replica, "tick", wraps=replica.tick) as tick:
+        scene.run(3)
+    assert 3 <= tick.call_count <= 12, "only whole seconds and the leader's empty appends cause ticks"
+
+
 @pytest.mark.thorough("it waits for three load balancers to rest")
 @EACH_HOLDS_AN_ADDRESS
 def test_leases_continue_over_tcp_when_udp_is_blocked_during_a_rest(scene: Scene) -> None:

@@ -11,11 +11,13 @@ import secrets
 import socket
 import sys
 from collections.abc import Container, Mapping
+from functools import lru_cache
 from typing import Any
 
 from gale.core.host_port import host_of, split_host_port
 from gale.dataplane.next_hops.resolver import NextHop, Resolver
 from gale.linux.bpf.bpf_map import BpfMap
+from gale.linux.netlink.events import Freshness
 from gale.types import MirrorToken
 
 _SAMPLED = 8
@@ -28,10 +30,13 @@ class KernelMirror:
     def __init__(self, table: BpfMap, resolver: Resolver) -> None:
         self._state = table.Leaf.from_buffer(table.mmap())
         self._resolver = resolver
+        self._freshness = Freshness()
+        self._next_hops: dict[str, NextHop] = {}
         self._unusable_before = self._total_unusable()
 
     def close(self) -> None:
         self._resolver.close()
+        self._freshness.close()
 
     def invite(self, peer: str) -> MirrorToken:
         entry = self._entry(peer)
@@ -52,9 +57,13 @@ class KernelMirror:
                 if entry.token != token.token:
                     entry.sent, entry.token = token.serial, token.token
         receivers = {host_of(_peer_of(entry)): entry for entry in self._state.peers if entry.token}
-        for address, next_hop in self._resolver.resolve(receivers).items():
-            _set_next_hop(receivers[address], next_hop)
-        self._resolver.forget_links()
+        reachable = {address for address, next_hop in self._next_hops.items() if next_hop.is_reachable}
+        if self._freshness.has_expired or not receivers.keys() <= reachable:
+            with self._freshness.renewing():
+                self._resolver.forget_links()
+                self._next_hops = self._resolver.resolve(receivers)
+        for address, entry in receivers.items():
+            _set_next_hop(entry, self._next_hops[address])
         self._state.active = bool(receivers)
 
     def sent_to(self, peer: str) -> int | None:
@@ -107,6 +116,7 @@ def _seen(entry: Any) -> memoryview:
     return memoryview(entry.seen).cast("B").cast("Q")
 
 
+@lru_cache(maxsize=64)
 def _packed(peer: str) -> tuple[int, int]:
     """Return an address and a port as the fields of the map have them."""
     address, port = split_host_port(peer)

@@ -13,7 +13,13 @@ from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.netlink import constants as nl
 from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
-from gale.linux.netlink.interfaces import EgressInterface, XdpFeatures, has_ethernet, read_egress_interfaces
+from gale.linux.netlink.interfaces import (
+    EgressInterface,
+    XdpFeatures,
+    accepts_redirects,
+    has_ethernet,
+    read_egress_interfaces,
+)
 from gale.linux.netlink.messages import MAC_KNOWN, NDMSG, RTMSG, Neighbour, attributes, number
 from gale.linux.netlink.routes import route_request, vrf_of
 from gale.types import NextHopStatus
@@ -152,6 +158,11 @@ class Resolver:
         """Drop the cached interfaces, so that the kernel is asked for them again."""
         self._links.clear()
         self._origin = None
+
+    def have_features_changed(self) -> bool:
+        """Return whether an interface has begun or ceased to accept redirected frames, which causes no link event."""
+        links = filter(None, self._links.values()) if self.targets.native else ()
+        return any(link.accepts_redirects != accepts_redirects(self._features.of(link.index)) for link in links)
 
     def link(self, index: int) -> EgressInterface | None:
         """Return the interface with this index, or None if it is gone."""

@@ -2,7 +2,7 @@
 
 Kernel events (gale/linux/netlink/events.py) show which addresses may have another next hop now. The tracker marks these
 as stale, resolves them again, and writes a node if the result differs. A slow sweep over all addresses finds the
-changes that cause no event.
+changes that cause no event, and has the kernel confirm its neighbours. It pauses while the kernel reports nothing.
 """
 
 import time
@@ -15,7 +15,15 @@ from gale.core.steps import Steps
 from gale.dataplane.address import plain
 from gale.dataplane.next_hops.path_mtu import PATH_MTU_VALID_S
 from gale.dataplane.next_hops.resolver import NextHop, Resolver
-from gale.linux.netlink.events import Event, EverythingChanged, LinkChanged, Monitor, NeighbourLearned, RouteChanged
+from gale.linux.netlink.events import (
+    Event,
+    EverythingChanged,
+    Freshness,
+    LinkChanged,
+    Monitor,
+    NeighbourLearned,
+    RouteChanged,
+)
 from gale.linux.netlink.interfaces import EgressInterface
 from gale.linux.netlink.messages import Neighbour
 
@@ -53,6 +61,8 @@ class NextHopTracker:
         self._write = write
         self._resolver = resolver or Resolver()
         self.monitor = monitor or Monitor()
+        self._freshness = Freshness()
+        self._unswept = 0  # The sweep pauses after this many more addresses.
         self._nodes: dict[int, tuple[str, str]] = {}
         self._numbers: dict[str, set[int]] = {}  # address -> nodes that have it
         self._next_hops: dict[str, NextHop] = {}  # by address
@@ -68,6 +78,7 @@ class NextHopTracker:
     def close(self) -> None:
         self._resolver.close()
         self.monitor.close()
+        self._freshness.close()
 
     @property
     def neighbours_full(self) -> bool:
@@ -176,7 +187,10 @@ class NextHopTracker:
 
     def sweep(self) -> None:
         """Mark the next few addresses in turn as stale, and also those whose learned path MTU has expired."""
-        self._resolver.forget_links()
+        if self._freshness.has_expired or self._resolver.have_features_changed():
+            with self._freshness.renewing():
+                self._resolver.forget_links()
+                self._unswept = len(self._next_hops)
         now = time.monotonic()
         expired = [address for address, (_, until) in self._path_mtus.items() if until <= now]
         for address in expired:
@@ -184,7 +198,9 @@ class NextHopTracker:
         self._mark_stale(address for address in expired if address in self._next_hops)
         unreachable = sorted(address for address, next_hop in self._next_hops.items() if not next_hop.is_reachable)
         self._mark_stale(self._next_batch("unreachable", unreachable, SWEEP_MAX // 2))
-        self._mark_stale(self._next_batch("all", sorted(self._next_hops), SWEEP_MAX // 2))
+        if self._unswept > 0:
+            self._unswept -= SWEEP_MAX // 2
+            self._mark_stale(self._next_batch("all", sorted(self._next_hops), SWEEP_MAX // 2))
 
     def resolve_stale(self) -> Steps[None]:
         """Resolve the addresses that are marked as stale, and write the nodes whose next hop has changed.

@@ -118,6 +118,8 @@ class Pins:
         self.folder = root / "gale" / folder_name(interface)
         self._maps, self._next = self.folder / "maps", self.folder / "next"
         self.relays = self._maps / "relays"
+        self._files: object = None  # This identifies the files from which `_ids` was read.
+        self._ids: dict[str, int] = {}
 
     def find(self) -> PreviousInstance | None:
         """Return the maps of the attached program, or else the pinned maps.
@@ -199,9 +201,13 @@ class Pins:
         """Return whether exactly these maps, and the program that uses them, are pinned."""
         if not (self._maps / PROGRAMS / PUBLIC_PROGRAM).exists():
             return False
-        with ExitStack() as stack:
-            pinned_ids = {name: map_info(descriptor).id for name, descriptor in self._pinned_maps(stack).items()}
-        return pinned_ids == {name: bpf_map.id for name, bpf_map in maps.items()}
+        with os.scandir(self._maps) as entries:
+            files = self._maps.stat().st_ctime_ns, {entry.name: entry.inode() for entry in entries}
+        if files != self._files:  # A file always pins the same map, and opening all of them takes milliseconds.
+            with ExitStack() as stack:
+                self._ids = {name: map_info(descriptor).id for name, descriptor in self._pinned_maps(stack).items()}
+            self._files = files
+        return self._ids == {name: bpf_map.id for name, bpf_map in maps.items()}
 
     def remove(self) -> None:
         """Remove the folder. If gale has mounted the BPF file system and nothing else uses it, unmount it too."""

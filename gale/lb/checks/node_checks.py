@@ -134,6 +134,8 @@ async def retire_delisted_nodes(lb: Controller, count_flows: CountFlows) -> None
         await lb.pause(REVIEW_S)
         lb.health.drain_delisted_nodes(lb.state, lb.clock.monotonic_ms())
         nodes = retiring_nodes(lb.state, lb.health.plan)
+        if not nodes:
+            continue
         with suppress(TimeoutError):
             async with asyncio.timeout(RETIREMENT_ROUND_S):
                 # The order is random, so that every node gets its turn even if rounds are cut short.

@@ -184,9 +184,10 @@ class FlowReceiver:
                 while True:
                     async with asyncio.timeout(RECEIVE_TIMEOUT_S):
                         message = await anext(messages)
-                    late_ms = max(0, self._clock.monotonic_ms() - read_ms - TOLERATED_DELAY_MS)
-                    async for flows in in_slices(split_batch(replace(message.flows, late_ms=late_ms))):
-                        self._adopt(flows)
+                    if message.flows.records:
+                        late_ms = max(0, self._clock.monotonic_ms() - read_ms - TOLERATED_DELAY_MS)
+                        async for flows in in_slices(split_batch(replace(message.flows, late_ms=late_ms))):
+                            self._adopt(flows)
                     self._last_message_ms = self._clock.monotonic_ms()
                     self._sends_flows = True
                     if is_first:  # Changes were missed, so a standby that has stayed connected is the better holder.

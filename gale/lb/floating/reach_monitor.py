@@ -183,6 +183,8 @@ class ReachMonitor(Feature):
             self._controller.hurry()
 
     def _with_published(self, own: Reach) -> Reach:
+        if (own.program, own.calls) == (self._published.program, self._published.calls):
+            return own
         return replace(own, program=self._published.program, calls=self._published.calls)
 
     def _follow_peers(self) -> None:

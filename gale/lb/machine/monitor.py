@@ -18,6 +18,7 @@ from gale.lb.machine.findings import cautions, describe_container, describe_deto
 from gale.lb.machine.local_servers import ContainerAddresses, is_within, loopback_only_warnings, nodes_at, servers_of
 from gale.lb.machine.published_ports import PublishedPorts
 from gale.linux.netlink import dumps
+from gale.linux.netlink.events import Freshness
 
 POLL_MS = 1_000
 PUBLISHED_PORTS_MS = 3_000
@@ -51,6 +52,7 @@ class MachineMonitor(Feature):
         self.add_job(self._examine, POLL_MS)
         self._published_ports = PublishedPorts()
         self.add_job(self._probe_published_ports, PUBLISHED_PORTS_MS)
+        self._freshness = Freshness(only_interfaces=True)
         self._own = _own_addresses()
         shared = controller.me.shared
         self._servers: set[Endpoint] = servers_of(
@@ -67,9 +69,15 @@ class MachineMonitor(Feature):
         self._report_hairpin()
         self._report_containers()
 
+    def close(self) -> None:
+        super().close()
+        self._freshness.close()
+
     def _examine(self) -> None:
         """Read the machine's addresses and sockets again, and look for a wrong private interface."""
-        self._own = _own_addresses()
+        if self._freshness.has_expired:
+            with self._freshness.renewing():
+                self._own = _own_addresses()
         self._report_lines(SERVER_ON_LOOPBACK, loopback_only_warnings(self._on_host()))
         if self._dataplane.settings is not self._settings:
             self._report_cautions(self._dataplane.settings)

@@ -2,9 +2,11 @@
 
 import asyncio
 import errno
+import select
 import socket
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 
 from gale.linux.netlink import constants as nl
@@ -18,6 +20,8 @@ _GROUPS = (1, 3, 5, 7, 8, 9, 11, 19, 32)
 _ALARM_GROUPS = (1, 4, 5, 9)
 """These groups report links, qdiscs with their filters, and IPv4 and IPv6 addresses."""
 _ALARM_DATAGRAMS_MAX = 1000
+REREAD_S = 10.0
+"""What was read from the kernel is read again after this long, because a few changes cause no event."""
 
 
 _LENGTHS = {socket.AF_INET: 4, socket.AF_INET6: 16}  # These are the lengths of an address in bytes.
@@ -112,6 +116,38 @@ class ChangeAlarm:
                 loop.remove_reader(self._kernel.fileno())
             if self.has_changed():
                 return
+
+
+class Freshness:
+    """A Freshness lets a poll skip its requests while no interface, address, route or neighbour has changed.
+
+    Create it before the first request. Lost events count as a change. Its socket therefore needs room for only a few
+    events, and a flood of them costs nothing. `only_interfaces` makes it ignore routes and neighbours.
+    """
+
+    def __init__(self, only_interfaces: bool = False) -> None:
+        self._kernel = open_socket(groups=_ALARM_GROUPS if only_interfaces else _GROUPS)
+        self._kernel.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 0)
+        self._events = select.poll()
+        self._events.register(self._kernel, select.POLLIN)
+        self._until_s = 0.0
+
+    def close(self) -> None:
+        self._kernel.close()
+
+    @property
+    def has_expired(self) -> bool:
+        """Return whether anything may have changed since the last successful `renewing` began."""
+        return time.monotonic() >= self._until_s or bool(self._events.poll(0))
+
+    @contextmanager
+    def renewing(self) -> Iterator[None]:
+        """Enclose the requests. If they fail, or something changes meanwhile, the next poll repeats them."""
+        self._until_s = 0.0
+        for _ in _receive(self._kernel, _ALARM_DATAGRAMS_MAX):
+            pass
+        yield
+        self._until_s = time.monotonic() + REREAD_S
 
 
 async def watch_interfaces(changed: Callable[[], None]) -> None:
