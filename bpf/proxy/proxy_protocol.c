@@ -177,7 +177,9 @@ static __always_inline enum step guard_handshake(struct tcphdr *tcp, const struc
         handshake->window = tcp->window;
         handshake->turns = 2;
         handshake->sent |= carries || replaces_data;
-        handshake->overtook = !carries && !replaces_data;
+        /* The node resets each segment of a flight, so more resets may come until the client starts over. */
+        if (!offset || !replaces_data)
+            handshake->overtook = !carries && !replaces_data;
     }
     if (!carries && !replaces_data)
         return AVOID_COOKIES;

@@ -29,7 +29,7 @@ struct handshake {
     __be16 window; /* This is the client's latest receive window. */
     __u8 missed;   /* This load balancer has not seen the SYN/ACK. */
     __u8 sent;     /* The header has been sent. */
-    __u8 overtook; /* A segment without the header has been sent since then. */
+    __u8 overtook; /* The client's current flight has had a segment without the header. */
     __u8 reset;    /* The node has reset such a segment, as it does when it uses SYN cookies. */
     __u8 turns;    /* This many node segments may be reflected. Each client segment renews the budget. */
     __u8 zero;

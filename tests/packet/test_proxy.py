@@ -134,6 +134,17 @@ def test_a_reset_for_a_missing_header_is_kept_from_the_client_once(flow: Flow) -
     assert flow.node("R", 0).verdict == "returned"
 
 
+def test_the_resets_for_a_whole_flight_are_kept_from_the_client(flow: Flow) -> None:
+    flow.answered()
+    flow.client(payload=flow.full)
+    flow.client(seq=FIRST + len(flow.full), payload=flow.full)
+    assert flow.node("R", 0).verdict == "proxy_awaited"
+    flow.carries(flow.client(seq=FIRST + 2 * len(flow.full), payload=flow.full))
+    assert flow.node("R", 0).verdict == "proxy_awaited", "this one answers the second segment, and not the header"
+    flow.carries(flow.client(payload=flow.full))
+    assert flow.node("R", 0).verdict == "returned"
+
+
 def test_nothing_passes_before_the_first_byte(flow: Flow) -> None:
     flow.answered()
     assert flow.client(seq=flow.start, payload=flow.header).verdict == "proxy_refused"

@@ -93,7 +93,7 @@ def test_another_vlan_is_another_link(flow: QuietFlow) -> None:
         flow.balancer.idle(QUIET_S)
 
 
-def test_a_route_from_a_stray_reset_is_corrected_by_the_next_refresh(flow: QuietFlow) -> None:
+def test_a_route_from_a_forged_reset_is_corrected_by_the_next_refresh(flow: QuietFlow) -> None:
     flow.client_sends()
     flow.client_sends("R", up=1 << 30, mac=OTHER_ROUTER)
     flow.balancer.idle(QUIET_S)
