@@ -33,7 +33,7 @@ def private(lab: Lab, name: str) -> str:
 def wait_until_apart(lab: Lab) -> str:
     """Return the holder, once it is not the leader."""
     name = wait_for_holder(lab)
-    until(lambda: "another leader" if is_leader(lab, name) else None, within_s=20, pause_s=POLL_S)
+    until(lambda: "another leader" if is_leader(lab, name) else None, within_s=40, pause_s=POLL_S)
     return name
 
 
@@ -65,7 +65,7 @@ def move(lab: Lab, to: str) -> None:
 
 
 @pytest.mark.thorough("moves a floating address")
-@pytest.mark.fresh_lab  # A leader does not hand over after the false alarms of other tests.
+@pytest.mark.fresh_lab  # A leader that has handed over in other tests would pause for minutes.
 def test_the_leader_leaves_the_holder_unless_an_operator_has_chosen_it(lab: Lab) -> None:
     first = wait_until_apart(lab)
     leader = next(name for name in helpers.others(lab, first) if is_leader(lab, name))

@@ -29,6 +29,8 @@ FALSE_ALARM_MAX = Silence(daemon_ms=5_000, machine_ms=1_000)
 """A longer silence was a real outage, which says nothing about the next one."""
 MARGIN = 1.5  # After a false alarm, the wait is this many times as long as that silence.
 REMEMBERED_MS = 300_000
+RECENT_MS = 30_000
+"""A leader keeps its role for this long after a false alarm. Loading BPF programs can cause one at every start."""
 
 
 class Patience:
@@ -47,6 +49,9 @@ class Patience:
             self._raised = [(wait, until_ms) for wait, until_ms in self._raised if wait.exceeds(needed, plus_ms=1)]
             self._raised.append((needed, now_ms + REMEMBERED_MS))
             self.update(now_ms)
+
+    def had_recent_false_alarm(self, now_ms: int) -> bool:
+        return any(now_ms < until_ms - REMEMBERED_MS + RECENT_MS for _, until_ms in self._raised)
 
     def update(self, now_ms: int) -> None:
         """Forget old false alarms."""

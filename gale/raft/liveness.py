@@ -50,6 +50,9 @@ class Liveness:
     def wait(self) -> Silence:
         return self._patience.wait
 
+    def had_recent_false_alarm(self, now_s: float) -> bool:
+        return self._patience.had_recent_false_alarm(_ms(now_s))
+
     def note_message(self, address: str, now_s: float) -> None:
         """Note that a peer's gale-lb has sent something."""
         peer = self._peers.get(address)

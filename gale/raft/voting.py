@@ -177,6 +177,10 @@ class Voter(SyncObj):
     def wait(self) -> Silence:
         return self.transport.liveness.wait
 
+    @property
+    def had_recent_false_alarm(self) -> bool:
+        return self.transport.liveness.had_recent_false_alarm(self.now_s)
+
     def silence(self, peer: str) -> Silence:
         return self.transport.liveness.silence(peer, library_s())
 

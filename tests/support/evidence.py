@@ -21,7 +21,7 @@ from gale_lab.store import LabRecord, Store
 TRACEBACK = re.compile(r"^.*Traceback \(most recent call last\).*(?:(?:\n[ \t].*)+\n?.*)?", re.MULTILINE)
 """This matches a traceback inside one line of a log, and also one that Python has printed over several lines."""
 ELECTION_OR_MOVE = re.compile(
-    r'^timestamp=\S+ level=\w+ event="[^"]*(leader|quorum|floating address|an address).*', re.MULTILINE
+    r'^timestamp=\S+ level=\w+ event="[^"]*(leader|elections|quorum|floating address|an address).*', re.MULTILINE
 )
 DAEMON = re.compile(r"(lb|node)-\d+(-kubernetes|-second)?\.log")
 """These are the logs of gale's own programs. The others come from the tests' clients and servers."""

@@ -48,7 +48,7 @@ class IdealReplica:
     """An IdealReplica is one load balancer's side of the log. It implements Consensus and LeaseOwner."""
 
     ready = settled = True
-    learner = False
+    learner = had_recent_false_alarm = False
     wait = USUAL_WAIT
 
     def __init__(self, log: IdealLog, lb: "LoadBalancer") -> None:

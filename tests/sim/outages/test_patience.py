@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from gale.core.commands import AuditInfo, DrainLoadBalancer, HandOver, MoveAddress
-from gale.core.patience import REMEMBERED_MS, USUAL_WAIT
+from gale.core.patience import RECENT_MS, REMEMBERED_MS, USUAL_WAIT
 from tests.sim.outages.faults import HOLDER, STANDBY, Case, Fault, Kind
 from tests.sim.outages.load_balancer import ADDRESS
 from tests.sim.outages.site import Site
@@ -150,6 +150,19 @@ def test_a_leader_that_is_given_the_address_hands_over_unless_an_operator_has_ch
         second.loop.create_task(second.consensus.hand_over(first.address))
         assert not watch(site, 15)
         assert leader(site) is site.forwarder() is first
+
+
+def test_a_single_stall_delays_the_leaders_hand_over_only_briefly(seed):
+    with site_of(3, seed) as site:
+        first, operator = leader(site), AuditInfo("an operator")
+        stop(site, site.forwarder(), 0.8)
+        command(
+            site, first, MoveAddress(time_ms=first.clock.wall_ms(), address=ADDRESS, to=first.address, audit=operator)
+        )
+        site.wait(RECENT_MS / 1_000 - 5)
+        assert leader(site) is site.forwarder() is first
+        site.wait(6)
+        assert leader(site) is not site.forwarder() is first
 
 
 @pytest.mark.parametrize("seconds", [2.5, 6])
