@@ -147,19 +147,26 @@ class Lab:
 
     @contextmanager
     def measuring_pauses(self) -> Iterator[None]:
-        """Let a gale-lb that starts during the block get its high priority only afterwards.
+        """Give the servers a high priority during the block. A gale-lb that starts gets its own only afterwards.
 
         Its start takes much CPU time. On real machines that cannot delay clients and servers, but here they share the
         processors with it, and their delay would look like a pause in forwarding.
         """
         self._defers_priority = True
+        self._set_priority_of_servers(processes.LOAD_BALANCER_NICE)
         try:
             yield
         finally:
             self._defers_priority = False
+            self._set_priority_of_servers(0)
         for instance in self.topology.lbs:
             if process := self.running(instance.name).get("lb"):
                 processes.raise_priority(process.pid)
+
+    def _set_priority_of_servers(self, nice: int) -> None:
+        for instance in self.topology.node_instances:
+            if process := self.running(instance.name).get("server"):
+                processes.set_priority(process.pid, nice)
 
     def wait_routing(self, within_s: float, check: Callable[[], None] = lambda: None) -> None:
         """Wait until every started load balancer sends traffic to every node, and any floating address has a holder.

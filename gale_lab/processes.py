@@ -62,14 +62,19 @@ def spawn(namespace: str, command: Sequence[str], log: Path, environment: Mappin
 
 
 def raise_priority(pid: int) -> None:
-    """Give a gale-lb the priority that its systemd unit would, so that other programs cannot delay its leases.
+    """Give a gale-lb the priority that its systemd unit would, so that other programs cannot delay its leases."""
+    set_priority(pid, LOAD_BALANCER_NICE)
+
+
+def set_priority(pid: int, nice: int) -> None:
+    """Set the nice value of a process and its children.
 
     The process must lead a session of its own. Linux may divide CPU time among sessions first ("autogroups"), so the
     session gets the priority too. Without CAP_SYS_NICE, nothing changes.
     """
     with suppress(OSError):
-        os.setpriority(os.PRIO_PGRP, pid, LOAD_BALANCER_NICE)
-        (PROC / str(pid) / "autogroup").write_text(str(LOAD_BALANCER_NICE))
+        os.setpriority(os.PRIO_PGRP, pid, nice)
+        (PROC / str(pid) / "autogroup").write_text(str(nice))
 
 
 def child(pid: int) -> Process:

@@ -7,6 +7,7 @@ import os
 import resource
 import signal
 import socket
+import struct
 import sys
 import time
 from collections import Counter
@@ -23,6 +24,8 @@ ANSWER_TIMEOUT_S = 15.0
 """TCP retransmits after 0.2, 0.6, 1.4 and 3 seconds, so a request to a dying node can still reach another one."""
 OPENED_AT_ONCE = 200
 BIND_ADDRESS_NO_PORT = 24  # IP_BIND_ADDRESS_NO_PORT binds the address now, and chooses the port on connect.
+SLOW_S = 0.01  # The kernel's ticks are too coarse to measure shorter waits.
+LAST_DATA_RECV = struct.Struct("52xI")  # This is the field tcpi_last_data_recv of struct tcp_info.
 NO_ANSWER = "no answer"
 END_OF_HEADER = b"\r\n\r\n"
 
@@ -167,6 +170,18 @@ class KeptFlow(asyncio.Protocol, asyncio.DatagramProtocol):
         self.took_s = time.monotonic() - sent_s
         if self.broken:
             self._transport.close()
+        elif self._tcp and self.took_s > SLOW_S and not self._transport.is_closing():
+            self.took_s = max(SLOW_S, arrival_s(self._transport.get_extra_info("socket")) - sent_s)
+
+
+def arrival_s(connection: socket.socket) -> float:
+    """Return the monotonic time at which the kernel received a connection's last data, to within one of its ticks.
+
+    On a busy machine, this process may read a response several tenths of a second later. That is no pause of the
+    load balancer.
+    """
+    (ago_ms,) = LAST_DATA_RECV.unpack(connection.getsockopt(socket.SOL_TCP, socket.TCP_INFO, LAST_DATA_RECV.size))
+    return time.monotonic() - ago_ms / 1_000
 
 
 class KeptFlows:
