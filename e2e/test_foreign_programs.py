@@ -74,6 +74,7 @@ def test_connections_survive_a_failover_beside_another_tcx_program(lab: Lab) -> 
         await_status(lab, NAME, is_there=False, name=successor)
 
 
+@pytest.mark.release
 @pytest.mark.lab(ALONE)
 def test_without_tcx_the_filter_is_blamed_and_not_the_nodes(lab: Lab, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(WITHOUT_TCX)

@@ -218,7 +218,9 @@ def test_a_narrow_path_to_the_client_is_discovered(site: Site, address: str) -> 
 
 
 MISSING = [
-    (host, f"tcp_{option}", "0") for host in ("client", "node") for option in ("sack", "timestamps", "window_scaling")
+    pytest.param(host, f"tcp_{option}", "0", marks=() if option == "timestamps" else pytest.mark.release)
+    for host in ("client", "node")
+    for option in ("sack", "timestamps", "window_scaling")
 ]
 
 

@@ -283,7 +283,7 @@ def test_a_flow_that_has_gone_on_unnoticed_keeps_its_port(pair: Pair) -> None:
 
 
 @pytest.mark.thorough("it takes some thousand frames")
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.release) for seed in (2, 3))])
 def test_no_history_of_losses_and_moves_delivers_to_another_client(pair: Pair, seed: int) -> None:
     """Each load balancer has two ports. The node answers whoever has last sent from a port, as a real one would."""
     rng, holder, standby = random.Random(seed), *pair

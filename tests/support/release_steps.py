@@ -73,7 +73,7 @@ STEPS = {
         apt=f"{_NGINX} chromium haproxy postfix wireguard-go",
     ),
     **_tests("labs-addresses", _files("e2e", "ecmp floating_neighbours hardening silent_link site"), apt="bird2 frr"),
-    **_tests("labs-local", _files("e2e", "address_command local_check"), apt="haproxy"),
+    **_tests("labs-local", _files("e2e", "address_command foreign_programs local_check"), apt="haproxy"),
     **_tests(
         "labs-operating",
         _files("e2e", "manual_node_setup member_commands minimal_config operating reloads secrets tls"),

@@ -152,6 +152,7 @@ def test_a_leader_that_is_given_the_address_hands_over_unless_an_operator_has_ch
         assert leader(site) is site.forwarder() is first
 
 
+@pytest.mark.release
 def test_a_single_stall_delays_the_leaders_hand_over_only_briefly(seed):
     with site_of(3, seed) as site:
         first, operator = leader(site), AuditInfo("an operator")
@@ -165,7 +166,7 @@ def test_a_single_stall_delays_the_leaders_hand_over_only_briefly(seed):
         assert leader(site) is not site.forwarder() is first
 
 
-@pytest.mark.parametrize("seconds", [2.5, 6])
+@pytest.mark.parametrize("seconds", [2.5, pytest.param(6, marks=pytest.mark.release)])
 def test_leadership_is_not_handed_back_and_forth_to_a_standby_that_keeps_stalling(seed, seconds):
     with site_of(3, seed) as site:
         stalling, term = leader(site), status(site).term
