@@ -42,6 +42,9 @@ class LoadBalancerSession:
     GetConfig ──> prepare this machine ──> stream of checks ──> goodbye
         ^                                        │
         └── wait, longer at each attempt <───────┘  the stream ended, or a reply is overdue
+
+    Preparing can take seconds, and a node that is silent for that long loses its connections. So if a stream has only
+    ended because settings have changed, a prepared node opens the next one at once, and prepares in the background.
     """
 
     def __init__(
@@ -64,7 +67,9 @@ class LoadBalancerSession:
         self._leaving = leaving
         self._stop = stop
         self._prepared_services = frozenset(config.services)  # An empty set stands for all services.
+        self._offered_services = config.services  # The checks name new services only after the preparation.
         self._config_changed = asyncio.Event()
+        self._preparing = asyncio.TaskGroup()
         # It holds `phase`, `refusal` and `lacks` of the last reply.
         self._last_status: tuple[str, str, str] | None = None
         self._proxy_ports: dict[str, int] = {}
@@ -118,9 +123,14 @@ class LoadBalancerSession:
 
     async def run(self) -> None:
         """Keep a stream of checks open, and reconnect with an increasing delay when it breaks."""
+        async with self._preparing:
+            await self._stay_connected()
+
+    async def _stay_connected(self) -> None:
+        failure = ""
         while not self._stop.is_set():
             self._config_changed.clear()
-            failure = await self._connect()
+            failure = await self._connect(after_failure=bool(failure))
             if self._stop.is_set():
                 return
             if self._config_changed.is_set():
@@ -144,7 +154,7 @@ class LoadBalancerSession:
             self._logged_failures.add(failure)
             log.warning("load balancer lost, trying again", load_balancer=self.server, reason=failure)
 
-    async def _connect(self) -> str:
+    async def _connect(self, after_failure: bool) -> str:
         """Run one connection from GetConfig to the end of the stream. Return what went wrong, or an empty string."""
         try:
             async with node_link(self._server) as link:
@@ -157,7 +167,10 @@ class LoadBalancerSession:
                     )
                 # After an interruption the node must be back before the load balancer misses its checks.
                 self._retry_max_s = min(RETRY_MAX_S, config.checks_timeout_ms / 2000)
-                await self._preparation.set_config(self.server, relevant_config(config, self._prepared_services))
+                preparing = self._preparing.create_task(self._prepare(config))
+                # A load balancer that has restarted takes the first check to mean that the node is prepared.
+                if after_failure or self._preparation.reason(self.server):
+                    await preparing
                 await self._send_checks(link, config.interval_ms / 1000, config.checks_timeout_ms / 1000)
         except RemoteError as error:
             tls = self._config.tls
@@ -167,6 +180,12 @@ class LoadBalancerSession:
         except TimeoutError:
             return "its answer is overdue"
         return ""
+
+    async def _prepare(self, config: pb.GetConfigResponse) -> None:
+        services = self._config.services
+        await self._preparation.set_config(self.server, relevant_config(config, self._prepared_services))
+        if services == self._config.services:
+            self._offered_services = services
 
     async def _send_checks(self, link: NodeLink, interval_s: float, timeout_s: float) -> None:
         """Run one stream from its first check to its end. Raises TimeoutError when a reply is overdue."""
@@ -206,7 +225,7 @@ class LoadBalancerSession:
         return pb.Check(
             node=self._config.name,
             weight=self.weight or self._config.weight,
-            services=self._config.services,
+            services=self._offered_services,
             reports_to=min(len(addresses), MEMBERS_MAX),
             condition=condition,
             address6=self._preparation.address6,
