@@ -179,7 +179,7 @@ class Voter(SyncObj):
 
     @property
     def had_recent_false_alarm(self) -> bool:
-        return self.transport.liveness.had_recent_false_alarm(self.now_s)
+        return self.transport.liveness.had_recent_false_alarm(library_s())
 
     def silence(self, peer: str) -> Silence:
         return self.transport.liveness.silence(peer, library_s())
