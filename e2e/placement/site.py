@@ -171,14 +171,14 @@ class Site:
             self.namespace(machine),
             f"""ip link add {BRIDGE} address $(ip -br link show private | awk '{{print $3}}') up type bridge
             ip address flush dev private; ip link set private master {BRIDGE}
-            ip address add {own[0]}/24 dev {BRIDGE}; ip address add {own[1]}/64 dev {BRIDGE}
+            ip address add {own[0]}/24 dev {BRIDGE}; ip address add {own[1]}/64 dev {BRIDGE} nodad
             ip link add guest master {BRIDGE} up type veth peer eth0 netns {guest}
             nft '{CONNECTION_TRACKING}'""",
         )
         self.sh(
             netns.path(guest),
             f"""sysctl -qw net.ipv6.conf.eth0.{{disable_ipv6,accept_dad}}=0; ip link set eth0 up
-            ip address add {guests[0]}/24 dev eth0; ip address add {guests[1]}/64 dev eth0""",
+            ip address add {guests[0]}/24 dev eth0; ip address add {guests[1]}/64 dev eth0 nodad""",
         )
         self.clients.append(Place("guest", machine, netns.path(guest)))
         self.add_server(_server("guest", machine, netns.path(guest), guests, OWN_PORT))
