@@ -33,7 +33,7 @@ def private(lab: Lab, name: str) -> str:
 def wait_until_apart(lab: Lab) -> str:
     """Return the holder, once it is not the leader."""
     name = wait_for_holder(lab)
-    until(lambda: "another leader" if is_leader(lab, name) else None, within_s=40, pause_s=POLL_S)
+    until(lambda: "another leader" if is_leader(lab, name) else None, within_s=20, pause_s=POLL_S)
     return name
 
 

@@ -163,7 +163,8 @@ def test_a_single_stall_delays_the_leaders_hand_over_only_briefly(seed):
         site.wait(RECENT_MS / 1_000 - 5)
         assert leader(site) is site.forwarder() is first
         site.wait(6)
-        assert leader(site) is not site.forwarder() is first
+        assert site.forwarder() is first
+        assert leader(site) is not first
 
 
 @pytest.mark.parametrize("seconds", [2.5, pytest.param(6, marks=pytest.mark.release)])
