@@ -63,7 +63,7 @@ def test_an_interface_that_another_wireguard_go_has_made_is_used(
     interface = TunnelInterface(NAME, tmp_path / "own")
     with namespace(net.balancer), subprocess.Popen(go_command(NAME, tmp_path)):
         try:
-            eventually((tmp_path / f"{NAME}.sock").exists, WAIT_S)
+            eventually(GoDevice(tmp_path / f"{NAME}.sock").answers, WAIT_S)
             key = new_private_key()
             interface.open().set_key(key, PORT)
             assert GoDevice(tmp_path / f"{NAME}.sock").read().private_key == key
