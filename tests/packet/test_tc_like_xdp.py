@@ -80,7 +80,8 @@ def test_tc_does_what_xdp_does(both_hooks: Balancer, kind: str, builder: FrameBu
             if is_clients and outcome is None:
                 outcome = Outcome("", run_program(balancer.program.public_fd, frame).packet)
             outcome = outcome or balancer.private(frame)
-            flows = [entry.flags for entry in balancer.flows.entries()]
+            # In `flows`, this bit is PATH_CHECKED. It is set by whichever packet finds the timestamp old.
+            flows = [entry.flags - {"claimed"} for entry in balancer.flows.entries()]
             outcomes.append((outcome.packet, flows, [entry.flags for entry in balancer.returns.entries()]))
         traffic = [[a - b for a, b in zip(now, before[who], strict=True)] for who, now in balancer.traffic().items()]
         verdicts = {name: count - verdicts_before[name] for name, count in balancer.counters().items()}
