@@ -5,6 +5,7 @@ program makes of it go out on lo.
 """
 
 import ctypes
+import signal
 import struct
 from dataclasses import dataclass
 
@@ -17,6 +18,8 @@ duration, some unused fields, and flags.
 
 _ROOM_TO_GROW = 1500
 """A node's SYN/ACK can become a segment with a client's first bytes (bpf/splice/splice_node.c)."""
+
+_HANDLED_SIGNALS = signal.SIGCHLD, signal.SIGHUP, signal.SIGINT, signal.SIGTERM
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +44,18 @@ def run_program(program_fd: int, packet: bytes, repeat: int = 1, flags: int = 0)
     request = _ATTRIBUTE.pack(
         program_fd, 0, len(packet), len(out), ctypes.addressof(data), ctypes.addressof(out), repeat, 0, flags
     )
-    _, updated = bpf(PROG_TEST_RUN, request)
+    _, updated = _run_uninterrupted(request) if repeat > 1 else bpf(PROG_TEST_RUN, request)
     _, returned, _, size, _, _, _, duration_ns, _ = _ATTRIBUTE.unpack_from(updated)
     return ProgramRun(returned, out.raw[:size], duration_ns)
+
+
+def _run_uninterrupted(request: bytes) -> tuple[int, bytes]:
+    """Hold signals back, because one would end the call between two runs, and the packet would be lost.
+
+    Calling again is no remedy, since the earlier runs have already changed the maps.
+    """
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED_SIGNALS)
+    try:
+        return bpf(PROG_TEST_RUN, request)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
