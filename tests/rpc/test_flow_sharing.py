@@ -11,7 +11,7 @@ import pytest
 
 import gale
 from gale.clock import SystemClock
-from gale.core.commands import Announce, Assign, Barrier, MoveAddress
+from gale.core.commands import Announce, Assign, Barrier, MoveAddress, Release
 from gale.core.floating.flow_sharing import NEVER_MS
 from gale.errors import RemoteError
 from gale.lb.floating import flow_receiver, flow_sender
@@ -237,6 +237,7 @@ async def test_a_move_waits_for_the_flows_that_its_target_has_just_missed(holder
 async def test_a_move_is_refused_if_the_address_would_not_work_on_its_target(
     holder: Box, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("gale.rpc.management.addresses.CONFIRMATION_TIMEOUT_S", 0.5)
     (address,) = free_addresses(1)
     async with api(holder, address), receiver(address) as other:
         status = replace(other.operator.local_status(), ineligible={PUBLIC: "it reaches no server"})
@@ -244,6 +245,25 @@ async def test_a_move_is_refused_if_the_address_would_not_work_on_its_target(
         with pytest.raises(RemoteError, match=rf"would not work on {OTHER} \(it reaches no server\)"):
             await ask(other.api, "MoveAddress", MoveAddressRequest(address=PUBLIC, to=OTHER), WAIT_S)
         assert not any(isinstance(proposal.command, MoveAddress) for proposal in other.consensus.log)
+
+
+@pytest.mark.parametrize("obstacle", ["awaits_secret", "floating_address_missing"])
+async def test_a_move_waits_for_a_target_that_would_give_the_address_away(
+    holder: Box, monkeypatch: pytest.MonkeyPatch, obstacle: str
+) -> None:
+    for limit in ("CONFIRMATION_TIMEOUT_S", "MOVE_S"):
+        monkeypatch.setattr(f"gale.rpc.management.addresses.{limit}", WAIT_S)
+    (address,) = free_addresses(1)
+    async with api(holder, address), receiver(address) as other:
+        log, request = other.consensus, MoveAddressRequest(address=PUBLIC, to=OTHER)
+        setattr(other.dataplane, obstacle, True)
+        moving = asyncio.create_task(ask(other.api, "MoveAddress", request, WAIT_S))
+        await asyncio.sleep(1.5)
+        assert not log.state.floating[PUBLIC].to
+        setattr(other.dataplane, obstacle, False)
+        await eventually(lambda: log.state.floating[PUBLIC].to == OTHER)
+        await log.propose(Release(0, ADDRESS, PUBLIC, log.state.floating[PUBLIC].index))
+        assert (await moving).holder == OTHER
 
 
 async def test_a_slow_receiver_gets_everything_again(holder: Box, monkeypatch: pytest.MonkeyPatch) -> None:

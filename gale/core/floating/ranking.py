@@ -72,7 +72,7 @@ class Standing(NamedTuple):
     @property
     def refuses_move(self) -> bool:
         """Return whether an operator's move to this candidate would be undone at once."""
-        return self.impairment in (Impairment.PROGRAM_FAILS, Impairment.CUT_OFF)
+        return self.impairment in (Impairment.PROGRAM_FAILS, Impairment.CUT_OFF, Impairment.INELIGIBLE)
 
     def beats(self, other: "Standing") -> bool:
         """Return whether this candidate is so much better that the address should move from the other one."""
