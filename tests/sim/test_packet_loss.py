@@ -6,8 +6,7 @@ from unittest import mock
 
 import pytest
 
-from gale.raft.transport import STUCK_S
-from tests.sim.cluster import CONVERGE_S, Cluster, Setting
+from tests.sim.cluster import Cluster, Setting
 from tests.sim.network import Host
 
 pytestmark = pytest.mark.release("its runs are long")
@@ -32,8 +31,6 @@ def changes(seed: int, *, datagrams: bool = True) -> tuple[int, int]:
     with ExitStack() as stack:
         if not datagrams:
             stack.enter_context(mock.patch.object(Host, "send"))
-            # Only heartbeats distinguish TCP's backoff from a starved peer, whose connection is kept for STUCK_S.
-            stack.enter_context(mock.patch("tests.sim.cluster.CONVERGE_S", STUCK_S + CONVERGE_S))
         cluster.run()
     return len(cluster.checker.leaders) - before[0], cluster.checker.acked - before[1]
 
