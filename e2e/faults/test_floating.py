@@ -34,6 +34,8 @@ SETTLES_S = 3.0  # The clients watch this long after a move, so that they would 
 MIRRORED = 'gale_packets_total{action="keep",verdict="flow_mirrored"}'
 DOWNLOAD = 16 << 20  # It exceeds the sockets' buffers. The lab's servers keep each response in memory.
 DOWNLOADS, PIECES = 100, 256
+at_usual_wait = pytest.mark.fresh_lab
+"""The brief faults of earlier tests count as false alarms, after which a silent machine gets more time."""
 
 
 def check(results: Results, loads: Sequence[FailoverLoad], what: str, how: str, bound_s: float) -> None:
@@ -72,6 +74,7 @@ def count(long: bool) -> int:
 
 
 @pytest.mark.release
+@at_usual_wait
 def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: Results, count: int, long: bool) -> None:
     leading, following = list[FailoverLoad](), list[FailoverLoad]()
     for _ in range(20 if long else 2):
@@ -265,6 +268,7 @@ def test_an_operator_moves_the_address_and_drains_its_holder(lab: Lab, results: 
 
 @pytest.mark.release
 @pytest.mark.parametrize("interface", ["public", "private"])
+@at_usual_wait
 def test_a_link_of_the_holder_is_unplugged(
     lab: Lab, faults: HostFaults, results: Results, count: int, interface: str
 ) -> None:
@@ -280,6 +284,7 @@ def test_a_link_of_the_holder_is_unplugged(
 
 
 @pytest.mark.release
+@at_usual_wait
 def test_the_holder_is_cut_off_from_the_others(lab: Lab, faults: HostFaults, results: Results, count: int) -> None:
     name = wait_for_holder(lab)
     with under_flows(lab, count) as load:
