@@ -2,10 +2,12 @@
 
 import itertools
 from contextlib import ExitStack
+from dataclasses import replace
 from unittest import mock
 
 import pytest
 
+from gale.raft.transport import STUCK_S
 from tests.sim.cluster import Cluster, Setting
 from tests.sim.network import Host
 
@@ -18,8 +20,12 @@ NO_FAULTS = Setting(weights={"flap": 1}, faults_a_second=1e-9, seconds=FOR_S)
 
 
 def changes(seed: int, *, datagrams: bool = True) -> tuple[int, int]:
-    """Return the number of leader changes and of commits while every link loses 30 % of its packets."""
-    cluster = Cluster(seed, NO_FAULTS)
+    """Return the number of leader changes and of commits while every link loses 30 % of its packets.
+
+    Without datagrams, a connection in TCP's backoff looks like one to a starved peer, which is kept for STUCK_S. The
+    cluster then gets that much time without loss before the simulation's final checks.
+    """
+    cluster = Cluster(seed, NO_FAULTS if datagrams else replace(NO_FAULTS, seconds=FOR_S + STUCK_S))
     before: list[int] = []
 
     def lose() -> None:
@@ -30,6 +36,7 @@ def changes(seed: int, *, datagrams: bool = True) -> tuple[int, int]:
     cluster.outside.call_at(3.0, lose)
     with ExitStack() as stack:
         if not datagrams:
+            cluster.outside.call_at(FOR_S, cluster.network.heal)
             stack.enter_context(mock.patch.object(Host, "send"))
         cluster.run()
     return len(cluster.checker.leaders) - before[0], cluster.checker.acked - before[1]
