@@ -15,6 +15,7 @@ from gale.conditions import ConditionTracker
 from gale.contracts import Clock, DataplaneControl
 from gale.core.checks.tracker import HealthTracker
 from gale.core.conditions import Condition, Severity
+from gale.core.floating.confirmation import STARTS
 from gale.core.flow_rules import FlowRules
 from gale.core.key_rotation import keys_in_force
 from gale.core.member_replacement import view_during_replacement
@@ -39,7 +40,7 @@ ATTACH_MS = 2_000  # While the previous programs forward, next hops and nodes ge
 WRITES_MAX = 250  # One step performs at most this many writes.
 SLICE_S = 0.02  # One step spends at most this long on writes, and as long on computing the view.
 
-STARTING = Condition("starting", "it starts", severity=Severity.STATE, blocks_addresses=True)
+STARTING = Condition("starting", STARTS, severity=Severity.STATE, blocks_addresses=True)
 ADDRESS_MISSING = Condition(
     "address missing", "it cannot set up a floating address", severity=Severity.STATE, blocks_addresses=True
 )

@@ -234,16 +234,18 @@ async def test_a_move_waits_for_the_flows_that_its_target_has_just_missed(holder
         assert (await moving).holder == OTHER
 
 
+@pytest.mark.parametrize(("reason", "is_temporary"), [("it reaches no server", False), ("it starts", True)])
 async def test_a_move_is_refused_if_the_address_would_not_work_on_its_target(
-    holder: Box, monkeypatch: pytest.MonkeyPatch
+    holder: Box, monkeypatch: pytest.MonkeyPatch, reason: str, is_temporary: bool
 ) -> None:
     monkeypatch.setattr("gale.rpc.management.addresses.CONFIRMATION_TIMEOUT_S", 0.5)
     (address,) = free_addresses(1)
     async with api(holder, address), receiver(address) as other:
-        status = replace(other.operator.local_status(), ineligible={PUBLIC: "it reaches no server"})
+        status = replace(other.operator.local_status(), ineligible={PUBLIC: reason})
         monkeypatch.setattr(other.operator, "local_status", lambda: status)
-        with pytest.raises(RemoteError, match=rf"would not work on {OTHER} \(it reaches no server\)"):
+        with pytest.raises(RemoteError, match=rf"would not work on {OTHER} \({reason}\)") as refusal:
             await ask(other.api, "MoveAddress", MoveAddressRequest(address=PUBLIC, to=OTHER), WAIT_S)
+        assert refusal.value.temporary == is_temporary
         assert not any(isinstance(proposal.command, MoveAddress) for proposal in other.consensus.log)
 
 

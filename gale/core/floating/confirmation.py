@@ -17,6 +17,8 @@ CONFIRMATION_TIMEOUT_S = 4.0
 OVERDUE_MS = 2_000
 """After this long without a confirmation, the leader warns, and also asks the next best target."""
 
+STARTS = "it starts"
+"""Every version gives this as its reason for being ineligible until its programs forward."""
 # A holder sends these to the leader as its reason for being ineligible. All versions send the first in these words.
 STOPS = "it stops"
 STOPS_UNCONFIRMED = "it stops, and no other load balancer has confirmed its flows"
