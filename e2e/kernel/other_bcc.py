@@ -17,7 +17,8 @@ from gale.linux.bpf import compiler, package_build, program_cache
 
 def main() -> None:
     debian, *sys.argv = sys.argv[1:]
-    inside = ["unshare", "--mount", "sh", "-ec", CHROOT_SCRIPT, "sh", debian, str(Path.cwd()), "/usr/bin/python3", "-B"]
+    folders = f"{Path.cwd()} /proc"  # A package's build identifies BCC by the libraries in /proc/self/maps.
+    inside = ["unshare", "--mount", "sh", "-ec", CHROOT_SCRIPT, "sh", debian, folders, "/usr/bin/python3", "-B"]
     with tempfile.TemporaryDirectory() as folder:
         python = Path(folder, "python")
         python.write_text(f'#!/bin/sh\nexec {shlex.join(inside)} "$@"\n')
@@ -25,6 +26,7 @@ def main() -> None:
         with (
             patch.object(compiler, "sys", SimpleNamespace(executable=str(python))),
             patch.object(package_build, "sys", SimpleNamespace(executable=str(python))),
+            patch.object(package_build, "SYSTEM_PYTHON", str(python)),  # It must not fall back to this machine's BCC.
             patch.object(program_cache, "DIRECTORY", Path(debian, "var/cache/gale")),
         ):
             runpy.run_module(sys.argv[0], run_name="__main__")
