@@ -10,6 +10,16 @@
 #include <linux/types.h>
 
 /*
+ * Hide a variable's value from compilers after LLVM 14. LLVM 19 makes optimisations that the verifier cannot follow.
+ * LLVM 14 does not, and would only generate more instructions.
+ */
+#if __clang_major__ > 14
+#define HIDE_FROM_NEWER_LLVM(variable) asm volatile("" : "+r"(variable))
+#else
+#define HIDE_FROM_NEWER_LLVM(variable)
+#endif
+
+/*
  * Return a number unchanged, but make the verifier forget its value and its bounds. The verifier takes the difference
  * of two pointers to be unknown, while the CPU knows that a register minus itself is zero, and does not wait for it.
  */

@@ -21,7 +21,11 @@ enum tcp_option {
 static __always_inline struct splice_work *current_work(void) {
     struct scratch *scratch = this_scratch();
 
-    return scratch ? &scratch->splice_work : NULL;
+    if (scratch) {
+        HIDE_FROM_NEWER_LLVM(scratch); /* It would add the offset before the check for NULL. */
+        return &scratch->splice_work;
+    }
+    return NULL;
 }
 
 /* Add to a number in a packet, and return the change to the checksum. */
