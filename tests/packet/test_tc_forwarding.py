@@ -48,7 +48,7 @@ from tests.packet.network import (
 )
 from tests.packet.oracle.proxy import header
 from tests.packet.restarts import start_of
-from tests.packet.spliced import ADDRESSES, Site, statistic
+from tests.packet.spliced import ADDRESSES, Site, firewall, statistic, sysctl
 from tests.packet.two_balancers import FLOATING, FLOATING6, FOR_EVER_MS, mac_of, resolve_mac
 from tests.support.timeouts import WAIT_S, is_readable
 
@@ -171,8 +171,20 @@ def test_a_local_server_can_join_segments_that_arrive_one_by_one(site: Site, add
 
 @pytest.mark.parametrize(("service", "address"), list(product(("named", "text", "cookies"), ADDRESSES)))
 def test_spliced_uploads_stay_whole(site: Site, service: str, address: str) -> None:
-    with site.connection(service, address, padding=4000) as (client, server):
+    """TC leaves segments with SACK blocks to XDP, and it is a matter of chance how many a client would send."""
+    with sysctl(site.net.client, "tcp_sack", "0"), site.connection(service, address, padding=4000) as (client, server):
         assert_stays_whole(site.net, client, server, DetourPair("public"))
+
+
+@pytest.mark.parametrize("address", ADDRESSES)
+def test_the_sack_blocks_of_a_spliced_client_are_translated(site: Site, address: str) -> None:
+    net = site.net
+    recoveries, invalid = (statistic(net.node, f"TcpExtTCP{name}") for name in ("SackRecovery", "SACKDiscard"))
+    loss = "meta l4proto tcp meta length > 1000 numgen inc mod 9999 { 2, 10, 20 } drop"
+    with site.connection("cookies", address) as (client, server), firewall(net.client, loss):
+        assert send_both_directions(client, server, DATA) == (DATA, DATA)
+    assert statistic(net.node, "TcpExtTCPSackRecovery") > recoveries
+    assert statistic(net.node, "TcpExtTCPSACKDiscard") == invalid
 
 
 @contextmanager
