@@ -322,9 +322,10 @@ long plan_replayed_segment(struct splice_work *work) {
     const struct opening *opening = &hello->opening;
     const struct replay *replay = &work->replay;
     struct own_segment *own = &work->own;
-    __u32 size = replay->to - replay->from, most = opening->node_mss;
+    __u32 size = replay->to - replay->from, most = opening->node_mss, options = opening->stamped * STAMPS_SIZE;
 
-    most = most < REPLAY_PIECE_MIN + STAMPS_SIZE ? REPLAY_PIECE_MIN : most - STAMPS_SIZE;
+    /* Use all of a small MSS. If the client's segments are larger than these, Linux can overrun its own buffer. */
+    most = most < REPLAY_PIECE_MIN + options ? REPLAY_PIECE_MIN : most - options;
     if (most > OWN_DATA_MAX)
         most = OWN_DATA_MAX;
     *own = (struct own_segment){.seq = hello->first - replay->header_size + replay->from, .ack = work->isn};

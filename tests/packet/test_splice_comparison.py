@@ -23,7 +23,17 @@ from gale.dataplane.settings import Listener
 from gale.lb.checks.splice_offers import SpliceOffers
 from tests.packet.live import SIDES, SLOTS, verdicts_since
 from tests.packet.network import NODE, PRIVATE, PRIVATE6, PUBLIC, PUBLIC6, Network, namespace
-from tests.packet.spliced import ADDRESSES, SERVICES, SETTINGS, Site, client_hello, firewall, proxy_header, spliced_site
+from tests.packet.spliced import (
+    ADDRESSES,
+    SERVICES,
+    SETTINGS,
+    Site,
+    client_hello,
+    firewall,
+    proxy_header,
+    spliced_site,
+    statistic,
+)
 from tests.packet.tcp_stacks import Stack, configured, imitate_wires, upload_and_download
 
 pytestmark = pytest.mark.thorough("waits for TCP's timeouts")
@@ -36,6 +46,10 @@ FACTOR, SLACK_S = 2, 0.15
 SMALL_BUFFER, LENIENT = 4_096, (4, 1.0)
 """gale cannot fully make up for a server with such a buffer, and the status says so. Its small segments make a loss
 cost more timeouts, and a PROXY header takes a part of the first window. These cases get another factor and slack.
+"""
+TIMEOUT_S = 0.2
+"""A server with a fixed buffer can drop data within its own window. If it does that to the ordinary connection too, the
+spliced one may need one TCP timeout more. Which of the two needs it depends on the exact size of the buffer.
 """
 PATIENCE_S = 10
 TRIES = 7
@@ -140,8 +154,13 @@ def difference(site: Site, case: Case) -> str:
     (factor, slack_s), times = LENIENT if is_hard else (FACTOR, SLACK_S), []
     for shift in range(TRIES):
         tried = replace(case, lost=tuple(number + shift for number in case.lost))
-        ordinary_s, spliced_s = (seconds_through(site, name, tried) for name in ("ordinary", case.service))
-        if ordinary_s < math.inf and spliced_s <= factor * ordinary_s + slack_s:
+        drops = statistic(site.net.node, "TcpExtTCPRcvQDrop")
+        ordinary_s = seconds_through(site, "ordinary", tried)
+        has_overrun = statistic(site.net.node, "TcpExtTCPRcvQDrop") > drops
+        spliced_s = seconds_through(site, case.service, tried)
+        if ordinary_s == math.inf and case.server.buffer == 1 and spliced_s < PATIENCE_S:
+            return ""  # With its smallest buffer, Linux can offer less than a segment, so each one needs a timeout.
+        if ordinary_s < math.inf and spliced_s <= factor * ordinary_s + slack_s + has_overrun * TIMEOUT_S:
             return ""
         times.append(f"{spliced_s:.2f} s instead of {ordinary_s:.2f} s")
     return f"{case}: {', '.join(times)}"
@@ -154,6 +173,7 @@ KNOWN = [
     Case(server=Stack(buffer=4_096), padding=6_000),
     Case(server=Stack(mtu=1000, window_scaling=False, buffer=1), service="binary"),
     Case(Stack(timestamps=False, window_scaling=False), Stack(buffer=4_096), address=PUBLIC6),
+    Case(server=Stack(mtu=576, timestamps=False, buffer=16_384), service="binary", padding=6_000),
 ]
 """Each of these has once stalled."""
 MATRIX, SAMPLE, BATCH = matrix(), 24, 32

@@ -81,7 +81,7 @@ class Opening:
 
     def replay(self, splice: "Splice", start: int) -> Iterator[Tcp]:
         """Yield the segments that give the node the kept bytes from this offset on, and those behind gaps."""
-        most = min(max(self.node_mss - 12, 256), 1200)
+        most = min(max(self.node_mss - (0 if self.stamp is None else 12), 256), 1200)
         window = rescaled(self.window, *splice.client_scales)
         options = timestamps(self.stamp, self.expected + splice.stamp_shift)
         for begin, end in ((start, self.stream.length), *self.stream.islands()):
