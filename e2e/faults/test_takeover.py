@@ -36,12 +36,21 @@ PROBES_PER_S = {False: 1_000, True: 5_000}
 
 @dataclass(slots=True)
 class Probe:
-    """A Probe counts the datagrams that were sent and lost, and the longest run of losses. It is filled in at the
-    end."""
+    """A Probe counts the datagrams that were sent and lost, and the longest run of losses. It is filled in at the end.
+
+    `overflowed` counts those that gale delivered, but that found a full socket because its process lacked a CPU.
+    """
 
     sent: int = 0
     lost: int = 0
     longest: int = 0
+    overflowed: int = 0
+
+
+def socket_overflows(lab: Lab) -> int:
+    """Return how many datagrams the client and the nodes have dropped because a socket's buffer was full."""
+    ends = (lab.topology.client, *lab.topology.node_instances)
+    return sum(int(lab.run(end.name, ["nstat", "-asz", "UdpRcvbufErrors"]).stdout.split()[2]) for end in ends)
 
 
 @contextmanager
@@ -49,14 +58,16 @@ def probing(lab: Lab, target: str, rate: int) -> Iterator[Probe]:
     """Send datagrams at a steady rate from the client to the echo server behind a load balancer."""
     address, _, port = target.rpartition(":")
     command = lab.command("client", [sys.executable, str(PROBE), address, port, str(rate)])
-    probe = Probe()
+    probe, overflows = Probe(), socket_overflows(lab)
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield probe
         finally:
             process.send_signal(signal.SIGTERM)
             output, _ = process.communicate(timeout=WAIT_S)
-        probe.sent, probe.lost, probe.longest = map(int, output.split())
+        probe.sent, unanswered, probe.longest = map(int, output.split())
+        probe.overflowed = socket_overflows(lab) - overflows
+        probe.lost = unanswered - probe.overflowed
 
 
 def check_under_load(
@@ -84,7 +95,8 @@ def check_under_load(
         "takeover",
         f"{fault}, {PROBES_PER_S[long]} datagrams/s",
         f"0 failed requests, 0 of {KEPT} flows broken" + (", 0 datagrams lost" if forbid_loss else ""),
-        f"{load.summary}, {len(broken)} flows broken, {probe.lost} of {probe.sent} datagrams lost",
+        f"{load.summary}, {len(broken)} flows broken, {probe.lost} of {probe.sent} datagrams lost,"
+        f" {probe.overflowed} delivered to a full socket",
         not load.failed and not broken and alive == KEPT and (not forbid_loss or not probe.lost),
     )
 
