@@ -75,12 +75,17 @@ class TutorialCluster:
             self.await_health()
         failed, counts = self._failed() - failed, self._requests.between(began_s)
         print(f"{title}: {failed} requests failed, and {counts.ok} were answered")  # noqa: T201  pytest -s shows it
-        assert failed == self._excused, counts.listed
+        assert failed == self._excused, f"{counts.listed}\n{self._journals()}"
         assert not [block for block in procedure.blocks if block not in self._typed]
         for machine in self.machines.values():
             assert self.key_copies(machine) == ([AUTHORITY_KEY] if machine in self.load_balancers else [])
             assert not machine.run("systemctl list-units --failed --no-legend 'gale*'")
             assert "Traceback" not in machine.run("journalctl --no-pager --unit='gale-*'")
+
+    def _journals(self) -> str:
+        """Return the latest lines that the load balancers have logged, on the same clock as the failed requests."""
+        command = "journalctl --no-pager --unit=gale-lb --lines=40 --output=short-monotonic"
+        return "\n".join(machine.run(command) for machine in self.load_balancers)
 
     @contextmanager
     def outage(self) -> Iterator[None]:
