@@ -110,6 +110,10 @@ def test_the_cluster_becomes_more_patient_after_a_false_alarm(seed):
             changes.append(len(site.holders) + status(site).term)
         assert changes[-1] - changes[0] <= 1, "only the first stop of the holder and that of the leader may count"
 
+        if leader(site) is site.forwarder():  # Its death would need an election, until it has handed over that role.
+            site.wait(RECENT_MS / 1_000 + 5)
+        lb = leader(site)
+        assert lb.loop.ask(lambda: lb.consensus.leases.wait).daemon_ms > USUAL_WAIT.daemon_ms
         site.inject(Fault(Kind.POWER, site.forwarder().role))
         assert watch(site, 3) < SECOND_REPEAT_S, "a starved daemon is no reason to wait longer for a dead machine"
 
