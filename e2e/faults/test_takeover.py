@@ -38,7 +38,7 @@ PROBES_PER_S = {False: 1_000, True: 5_000}
 class Probe:
     """A Probe counts the datagrams that were sent and lost, and the longest run of losses. It is filled in at the end.
 
-    `overflowed` counts those that gale delivered, but that found a full socket because its process lacked a CPU.
+    `overflowed` helps to explain losses. It counts the datagrams that found a full socket at the client or a node.
     """
 
     sent: int = 0
@@ -65,9 +65,8 @@ def probing(lab: Lab, target: str, rate: int) -> Iterator[Probe]:
         finally:
             process.send_signal(signal.SIGTERM)
             output, _ = process.communicate(timeout=WAIT_S)
-        probe.sent, unanswered, probe.longest = map(int, output.split())
+        probe.sent, probe.lost, probe.longest = map(int, output.split())
         probe.overflowed = socket_overflows(lab) - overflows
-        probe.lost = unanswered - probe.overflowed
 
 
 def check_under_load(
@@ -96,7 +95,7 @@ def check_under_load(
         f"{fault}, {PROBES_PER_S[long]} datagrams/s",
         f"0 failed requests, 0 of {KEPT} flows broken" + (", 0 datagrams lost" if forbid_loss else ""),
         f"{load.summary}, {len(broken)} flows broken, {probe.lost} of {probe.sent} datagrams lost,"
-        f" {probe.overflowed} delivered to a full socket",
+        f" {probe.overflowed} dropped at full sockets",
         not load.failed and not broken and alive == KEPT and (not forbid_loss or not probe.lost),
     )
 
