@@ -51,7 +51,7 @@ class TutorialCluster:
         try:
             printed = machine.type(text.replace("--token TOKEN", f"--token {self.token}"), user)
         except RuntimeError as error:
-            error.add_note(machine.run("journalctl --no-pager --unit='gale-*' --lines=40"))
+            error.add_note(_journal(machine, lines=40))
             raise
         print(f"{machine.name}$ {text.strip()}\n{printed}")  # noqa: T201  pytest shows it after a failure
         if token := re.search(r"--token (\S+)", printed):
@@ -75,17 +75,14 @@ class TutorialCluster:
             self.await_health()
         failed, counts = self._failed() - failed, self._requests.between(began_s)
         print(f"{title}: {failed} requests failed, and {counts.ok} were answered")  # noqa: T201  pytest -s shows it
-        assert failed == self._excused, f"{counts.listed}\n{self._journals()}"
+        assert failed == self._excused, "\n".join(
+            [str(counts.listed), *(_journal(machine, lines=40) for machine in self.load_balancers)]
+        )
         assert not [block for block in procedure.blocks if block not in self._typed]
         for machine in self.machines.values():
             assert self.key_copies(machine) == ([AUTHORITY_KEY] if machine in self.load_balancers else [])
             assert not machine.run("systemctl list-units --failed --no-legend 'gale*'")
-            assert "Traceback" not in machine.run("journalctl --no-pager --unit='gale-*'")
-
-    def _journals(self) -> str:
-        """Return the latest lines that the load balancers have logged, on the same clock as the failed requests."""
-        command = "journalctl --no-pager --unit=gale-lb --lines=40 --output=short-monotonic"
-        return "\n".join(machine.run(command) for machine in self.load_balancers)
+            assert "Traceback" not in _journal(machine)
 
     @contextmanager
     def outage(self) -> Iterator[None]:
@@ -233,5 +230,9 @@ def tutorial_cluster(suite: str, package: Path, folder: Path) -> Iterator[Tutori
         finally:
             for machine in machines.values():
                 with suppress(RuntimeError):  # A test that failed may have left it off.
-                    journal = machine.run("journalctl --output=short-monotonic --unit='gale-*'")
-                    (folder / f"{machine.name}.log").write_text(journal)
+                    (folder / f"{machine.name}.log").write_text(_journal(machine))
+
+
+def _journal(machine: Machine, lines: int | str = "all") -> str:
+    """Return the latest lines that gale's daemons have logged, on the same clock as the clients' requests."""
+    return machine.run(f"journalctl --no-pager --unit='gale-*' --output=short-monotonic --lines={lines}")

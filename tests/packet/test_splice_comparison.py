@@ -9,7 +9,7 @@ import math
 import random
 import socket
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from itertools import product
 
@@ -127,11 +127,11 @@ def offers_for(site: Site, case: Case) -> SpliceOffers:
 
 
 def seconds_through(site: Site, service: str, case: Case) -> float:
-    """Return how long the work takes through a service, which is for ever if it fails or stalls for PATIENCE_S."""
+    """Return how long the work takes through a service: infinity if it stalls for PATIENCE_S, and NaN if it fails."""
     net, listener, (node, source) = site.net, LISTENERS[service], SIDES[case.address]
     family = socket.AF_INET6 if ":" in case.address else socket.AF_INET
     offers = offers_for(site, case)
-    with ExitStack() as stack, suppress(TimeoutError, ConnectionError):
+    with ExitStack() as stack:
         stack.enter_context(configured(net, net.client, case.address, case.client, case.lost))
         stack.enter_context(configured(net, net.node, source, case.server, case.lost))
         listening = stack.enter_context(net.listen(listener.target_port, PATIENCE_S, node))
@@ -141,11 +141,15 @@ def seconds_through(site: Site, service: str, case: Case) -> float:
             client = stack.enter_context(socket.socket(family))
         case.client.limit_buffer(client)
         client.settimeout(PATIENCE_S)
-        client.connect((case.address, listener.port))
-        header = proxy_header(service, client) if service in SERVICES else b""
-        hello = client_hello(f"{case.service}.example", case.padding)
-        return upload_and_download(client, listening, header, hello, case.client_resets)
-    return math.inf
+        try:
+            client.connect((case.address, listener.port))
+            header = proxy_header(service, client) if service in SERVICES else b""
+            hello = client_hello(f"{case.service}.example", case.padding)
+            return upload_and_download(client, listening, header, hello, case.client_resets)
+        except TimeoutError:
+            return math.inf
+        except ConnectionError:
+            return math.nan
 
 
 def difference(site: Site, case: Case) -> str:

@@ -124,7 +124,7 @@ STEPS = {
     **_kernel("mesh", "mesh"),
     **_kernel("cards-12", "cards", "DEBIAN=12"),
     **_kernel("cards-13", "cards", "DEBIAN=13"),
-    # Most of these run once for each Debian release, so that two parts are one release each.
+    # Most of these tests run once for each Debian release.
     **_containers("units", _files("e2e/containers", "imported_checks units")),
     **_containers("build", "e2e/containers/test_package.py::test_what_an_operator_expects_is_installed"),
     **_containers("package", "e2e/containers/test_package.py"),
