@@ -189,6 +189,21 @@ async def test_without_a_majority_a_proposal_ends_with_an_error(tmp_path: Path) 
         await eventually(lambda: not leader.status().quorum)
 
 
+@pytest.mark.thorough("it waits for a timeout")
+async def test_a_leader_that_reports_no_quorum_appends_no_proposal(tmp_path: Path) -> None:
+    async with trio(tmp_path) as cluster:
+        leader = await cluster.leader()
+        me = str(leader.status().leader)
+        await leader.propose(announce(me))
+        for address in set(cluster.quorum) - {me}:
+            await cluster.kill(address)
+        await eventually(lambda: not leader.status().quorum)
+        last_entry = leader.status().last_entry
+        with pytest.raises(ConsensusError, match="there is no leader"):
+            await leader.propose(announce(me))
+        assert leader.status().last_entry == last_entry, "it would be committed when the others return"
+
+
 async def test_a_connection_from_an_unlisted_address_is_dropped_unread(tmp_path: Path) -> None:
     async with trio(tmp_path) as cluster:
         await cluster.leader()
