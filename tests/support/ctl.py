@@ -27,7 +27,9 @@ from click.testing import CliRunner
 
 import gale.rpc  # noqa: F401 - it sets what grpc reads from the environment
 from gale.cli.ctl import main
+from gale_lab.clients.feed import python
 from gale_lab.cluster import Lab
+from tests.support import forks
 from tests.support.timeouts import WAIT_S
 
 PROGRAM = (sys.executable, "-m", "gale.cli.ctl")
@@ -70,7 +72,7 @@ class Ctl:
         arguments = [*shlex.split(line), *map(str, words)]
         if self.server and "--server" not in arguments:
             arguments += ["--server", self.server]
-        done = self._as_process(arguments, stdin) if self.program else self._in_this_process(arguments, stdin)
+        done = self._execute(arguments, stdin)
         is_expected = code is None or done.returncode in ((code,) if isinstance(code, int) else code)
         assert is_expected, f"gale-ctl {shlex.join(arguments)}: exit code {done.returncode}: {done.stdout}{done.stderr}"
         return done
@@ -84,6 +86,9 @@ class Ctl:
         """Run a command with `-o json`, and return its result, or None if it has printed none."""
         output = self.run(line, *words, "-o", "json", code=code).stdout
         return json.loads(output) if output else None
+
+    def _execute(self, arguments: Sequence[str], stdin: str | bytes) -> Finished:
+        return self._as_process(arguments, stdin) if self.program else self._in_this_process(arguments, stdin)
 
     def _as_process(self, arguments: Sequence[str], stdin: str | bytes) -> Finished:
         done = subprocess.run(
@@ -113,6 +118,22 @@ class Ctl:
             ):  # click turns Ctrl-C into an exit code, but it was meant for pytest.
                 raise cause
         return Finished(arguments, result.exit_code, result.stdout, result.stderr, result.output)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ForkedCtl(Ctl):
+    """A ForkedCtl runs each command in a fork of this process, which enters `namespace`.
+
+    Tests that fork their daemons need it: once a process has used gRPC itself, gRPC hangs in its later forks.
+    """
+
+    namespace: str
+
+    def _execute(self, arguments: Sequence[str], stdin: str | bytes) -> Finished:
+        assert not stdin, "forks have no standard input"
+        command = python("gale.cli.ctl", *arguments)
+        code, stdout, stderr = forks.run(self.namespace, command, self.environment, self.timeout_s)
+        return Finished(arguments, code, stdout, stderr, stdout + stderr)
 
 
 @functools.cache

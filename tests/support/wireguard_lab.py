@@ -14,7 +14,7 @@ from gale_lab.clients.feed import python
 from gale_lab.processes import Process
 from gale_lab.topology import Instance, NetworkLayout, Topology, endpoint
 from tests.support import download, evidence, forks
-from tests.support.ctl import PROGRAM, Ctl
+from tests.support.ctl import PROGRAM, Ctl, ForkedCtl
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 PORT = 8080
@@ -132,7 +132,7 @@ class WireguardLab:
 
     def key(self, lb: str) -> str:
         """Return a load balancer's public key, and create the key first if there is none."""
-        return Ctl().run("wireguard key --file", self.directory / lb / "wireguard.key").stdout.strip()
+        return self.ctl(lb).run("wireguard key --file", self.directory / lb / "wireguard.key").stdout.strip()
 
     def start(self, name: str) -> None:
         instance = self.topology.instance(name)
@@ -179,11 +179,12 @@ class WireguardLab:
 
     def ctl(self, name: str, *, process: bool = False) -> Ctl:
         """Return gale-ctl for a load balancer, or with `process` one that runs on any machine."""
+        namespace = self.topology.instance(name).namespace
+        if forks.wanted():
+            return ForkedCtl(namespace=namespace, environment=SERVER)
         if process:
-            return Ctl(
-                program=processes.namespace_command(self.topology.instance(name).namespace, PROGRAM), environment=SERVER
-            )
-        return Ctl(f"unix:{self.directory / name}.sock")
+            return Ctl(program=processes.namespace_command(namespace, PROGRAM), environment=SERVER)
+        return Ctl(environment={"GALE_SERVER": f"unix:{self.directory / name}.sock"})
 
     def phases(self, lb: str = "lb-0") -> dict[str, str]:
         return {node["id"]: node["phase"] for node in self.ctl(lb).json("node list")}
