@@ -118,6 +118,9 @@ def test_everything_comes_back_after_all_three_machines_are_lost_and_after_two_a
     lab.stop("lb-2")
     for name in ("journal", "meta", "snapshot"):
         (lab.store.state("lb-2") / name).unlink(missing_ok=True)
+    logged = len(lab.log("lb-2"))
     lab.start("lb-2")
     await_cluster(lab, "lb-2")
+    # The two logs number the nodes differently, so the connections of the previous programs end at the takeover.
+    until(lambda: None if "event=forwarding" in lab.log("lb-2")[logged:] else "no takeover", STARTS_WITHIN_S)
     serves_as_before(lab, before, "lb-2")
