@@ -106,5 +106,13 @@ def wait_for_holder(lab: Lab) -> str:
 
 
 def is_leader(lab: Lab, name: str) -> bool:
-    status = Ctl.of(lab, name).json("cluster status", code=(0, 1))
-    return bool(helpers.name_of(lab, status["leader"].rpartition(":")[0]) == name)
+    """Return whether a load balancer leads. During an election or a hand-over, wait for the result."""
+    leader = ""
+
+    def missing() -> str | None:
+        nonlocal leader
+        leader = Ctl.of(lab, name).json("cluster status", code=(0, 1))["leader"]
+        return None if leader else f"a leader at {name}"
+
+    until(missing, within_s=5)
+    return bool(helpers.name_of(lab, leader.rpartition(":")[0]) == name)
