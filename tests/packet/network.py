@@ -9,6 +9,7 @@ import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from ipaddress import IPv6Address
 from pathlib import Path
 from time import monotonic, sleep
 
@@ -21,6 +22,7 @@ CLIENT6, PUBLIC6 = "2001:db8:1::7", "2001:db8:1::1"
 PRIVATE6, NODE6 = "fd00::1", "fd00::11"
 _COUNT = itertools.count()
 _CLONE_NEWNET = 0x40000000
+_IFA_F_TENTATIVE = 0x40
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
@@ -79,10 +81,12 @@ class Network:
 
     def connect(self, port: int, within_s: float = WAIT_S, address: str = PUBLIC) -> socket.socket:
         with namespace(self.client):
+            _wait_until_usable(CLIENT6 if ":" in address else CLIENT)
             return socket.create_connection((address, port), within_s)
 
     def listen(self, port: int, within_s: float = WAIT_S, address: str = NODE) -> socket.socket:
         with namespace(self.node):
+            _wait_until_usable(address)
             listening = socket.create_server((address, port), family=_family(address))
         listening.settimeout(within_s)
         return listening
@@ -90,6 +94,7 @@ class Network:
     def datagrams(self, of: str, address: str, port: int = 0, within_s: float = WAIT_S) -> socket.socket:
         """Return a UDP socket that is bound to this address in the namespace `of`."""
         with namespace(of):
+            _wait_until_usable(address)
             end = socket.socket(_family(address), socket.SOCK_DGRAM)
             end.bind((address, port))
         end.settimeout(within_s)
@@ -119,6 +124,22 @@ class Network:
         for address in addresses:
             self.ip(of, "address", "add", f"{address}/{64 if ':' in address else 24}", "dev", interface)
         self.ip(of, "link", "set", interface, "up")
+
+
+def _wait_until_usable(address: str) -> None:
+    """Wait until an address of this thread's namespace is no longer tentative.
+
+    Even without duplicate address detection, a new IPv6 address is tentative until a kernel worker has run, which can
+    take long on a busy machine.
+    """
+
+    def usable() -> bool:
+        rows = (line.split() for line in Path("/proc/thread-self/net/if_inet6").read_text().splitlines())
+        return not any(row[0] == wanted and int(row[4], 16) & _IFA_F_TENTATIVE for row in rows)
+
+    if ":" in address:
+        wanted = IPv6Address(address).packed.hex()
+        eventually(usable)
 
 
 def _family(address: str) -> socket.AddressFamily:
