@@ -148,8 +148,9 @@ def seconds_through(site: Site, service: str, case: Case) -> float:
             return upload_and_download(client, listening, header, hello, case.client_resets)
         except TimeoutError:
             return math.inf
-        except ConnectionError:
-            return math.nan
+        except ConnectionError as error:
+            # A client that times out closes its socket, so the server then fails as well.
+            return math.inf if isinstance(error.__context__, TimeoutError) else math.nan
 
 
 def difference(site: Site, case: Case) -> str:
