@@ -85,7 +85,7 @@ STEPS = {
     ),
     **_tests("docs", _files("e2e", "demo docs")),
     **_tests("monitoring", "e2e/test_monitoring.py", "--monitoring", "chromium prometheus"),
-    **_tests("parity", "e2e/parity", apt=f"{_NGINX} haproxy postgresql redis-server"),
+    **_tests("parity", "e2e/parity", apt=f"{_NGINX} dnsmasq-base haproxy postgresql redis-server"),
     **_tests("parity-keepalived", "e2e/parity/test_keepalived.py", apt="curl haproxy keepalived"),
     **_tests("chaos", "e2e/chaos", apt="bird2", parts=2),
     **_tests("chaos-replication", "e2e/chaos/test_seeds.py::test_missed_replication_misdirects_no_data", apt="bird2"),
