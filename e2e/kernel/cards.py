@@ -189,17 +189,13 @@ def setup(case: Case) -> str:
 
 
 def teardown(case: Case) -> str:
-    """Return shell commands that undo `setup` and remove what gale-lb has left behind."""
+    """Return shell commands that undo `setup` and remove gale-lb's state, after it has been detached."""
     cards = [card_name(card, side) for card, side in required_cards([case])]
-    lines = [
-        "rm -rf /sys/fs/bpf/gale /run/gale*",
-        "for pair in /sys/class/net/near-gale-*; do ip link del ${pair##*/}; done",
-    ]
+    lines = ["rm -rf /run/gale*"]
     if case.layer:
         lines.append(f"ip link del {case.layer}{VLAN}")
     for card in cards:
-        lines += [f"ip link set {card} {mode} off" for mode in ("xdpdrv", "xdpgeneric")]
-        lines += [f"tc qdisc del dev {card} clsact", f"ip addr flush dev {card}", f"ip link set {card} down"]
+        lines += [f"ip addr flush dev {card}", f"ip link set {card} down"]
     return "\n".join(lines) + "\n"
 
 

@@ -36,6 +36,7 @@ from e2e.kernel.guest import Guest
 from e2e.kernel.guest_network import GuestNetwork
 
 HERE = Path.cwd()
+WAIT_FOR_EXIT = f"while kill -0 $(cat {PID_FILE}); do sleep 0.5; done\n"
 PARTS = 3
 ROUTES_WITHIN_S = 500.0
 UPLOADS, UPLOAD_BYTES = 4, 200_000
@@ -120,10 +121,16 @@ def write_files(work: Path, wanted: tuple[Case, ...]) -> None:
     )
     for number, case in enumerate(wanted):
         (work / f"{number}.toml").write_text(configuration(case, f"/run/gale-state-{number}"))
-        (work / f"{number}-begin.sh").write_text(f"{setup(case)}echo {work}/{number}.toml >/run/starts\n")
+        start, detach = (start_gale_lb(f"--config {work}/{number}.toml{more}") for more in ("", " --detach"))
+        (work / f"{number}-begin.sh").write_text(setup(case) + start)
         (work / f"{number}-end.sh").write_text(
-            f"kill $(cat {PID_FILE})\nwhile kill -0 $(cat {PID_FILE}); do sleep 0.5; done\n{teardown(case)}"
+            f"kill $(cat {PID_FILE})\n{WAIT_FOR_EXIT}{detach}{WAIT_FOR_EXIT}{teardown(case)}"
         )
+
+
+def start_gale_lb(arguments: str) -> str:
+    """Return shell commands that start gale-lb in the guest, and wait until PID_FILE names it."""
+    return f"rm -f {PID_FILE}\necho {arguments} >/run/starts\nuntil [ -s {PID_FILE} ]; do sleep 0.5; done\n"
 
 
 def compile_for(work: Path) -> None:
@@ -138,7 +145,7 @@ def try_case(guest: Guest, network: GuestNetwork, work: Path, number: int, case:
     """Run one case. For each mode, return how the programs are attached and how many requests succeeded."""
     began = time.monotonic()
     network.configure(case)
-    guest.run(f"sh -x {work}/{number}-begin.sh")
+    guest.run(f"sh -x {work}/{number}-begin.sh", ROUTES_WITHIN_S)
     with node(network, work):
         routes = wait_for_node(network)
         report(

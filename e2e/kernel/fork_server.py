@@ -1,9 +1,10 @@
-"""Imports gale-lb once, and forks a copy for each path of a configuration that it reads from standard input.
+"""Imports gale-lb once, and forks a copy for each line of arguments that it reads from standard input.
 
 This saves time, because the import takes most of a minute in a guest.
 """
 
 import os
+import shlex
 import signal
 import sys
 from pathlib import Path
@@ -20,7 +21,7 @@ def main() -> None:
         pid = os.fork()
         if pid == 0:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            gale_lb(["--config", line.strip()])
+            gale_lb(shlex.split(line))
         PID_FILE.write_text(str(pid))
 
 
