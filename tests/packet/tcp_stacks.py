@@ -58,6 +58,8 @@ def configured(net: Network, host: str, peer: str, stack: Stack, lost: Sequence[
         undo.callback(net.ip, host, "route", "del", peer)
         rules = f"meta length > {stack.mtu} drop"
         if lost:
+            # BBR can mistake regular losses for a rate limit, and then slows down ordinary connections too.
+            undo.enter_context(sysctl(host, "tcp_congestion_control", "reno"))
             rules += f"; meta l4proto tcp meta length > 130 numgen inc mod 9999 {set(lost)} drop"
         undo.enter_context(firewall(host, rules))
         yield
