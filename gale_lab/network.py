@@ -31,6 +31,7 @@ from gale_lab.topology import (
 SIOCETHTOOL = 0x8946
 ETHTOOL_STXCSUM = 0x17
 ETHTOOL_SGRO = 0x2C
+IFA_F_NODAD = 0x2
 IFA_F_NOPREFIXROUTE = 0x200
 SYSCTL = Path("/proc/sys/net")
 TUNNELS = Path("/run/gale-lab/wireguard")
@@ -149,6 +150,8 @@ def _configure(topology: Topology, instance: Instance) -> None:
 
 
 def _add_address(route: IPRoute, index: int, segment: Segment, host: int, version: int, flags: int = 0) -> None:
+    if version == 6:
+        flags |= IFA_F_NODAD  # Even with accept_dad off, the address would be tentative until a kernel worker has run.
     own = address(segment.number, host, version)
     route.addr(
         "add", index=index, family=FAMILIES[version], address=own, prefixlen=PREFIX_LENGTHS[version], flags=flags
