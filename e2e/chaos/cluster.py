@@ -300,8 +300,8 @@ class Cluster:
             copies = {host(peer): entry for peer, entry in status["replication"].items()}
             if not status["attachments"]:
                 return f"{name} does not forward"
-            for holder in set(self.holders.values()) - {name} if name not in self.outdated else ():
+            for holder in set(self.holders.values()) - {name}:
                 entry = copies.get(self.private_address(holder))
-                if not entry or entry["lag_ms"] >= NEVER_MS or not (entry["mirrored"] or holder in self.outdated):
+                if not entry or entry["lag_ms"] >= NEVER_MS or not entry["mirrored"]:
                     return f"{name} does not follow {holder}: {entry}"
         return None

@@ -27,7 +27,6 @@ STANDBY_RETURN_S = 2.0
 STANDBY_FAULT_BEGINS, STANDBY_FAULT_ENDS = "a standby's fault begins:", "the standby has recovered:"
 POWER_OFF, KILL, PAUSE, CUT_PRIVATE = FAILURES = ("power off", "kill", "pause", "cut private")
 CUT_PUBLIC, BACK = "cut public", "back"
-UPGRADED = "upgraded"
 GAP_BEGINS, GAP_ENDS = "replication begins to be lost from", "the failover without replication is over for"
 OFF_FOR_S = READY_FOR_S = (0.0, 0.5, 2.0, 5.0, 12.0)
 NODE_OFF, NODE_BACK, SLOTS_MOVED = "node off", "node back", "slots moved"
@@ -308,7 +307,7 @@ class Injector:
         with self.cluster.lab.edit_record() as record:
             del record.environments[name]
         self.cluster.outdated.remove(name)
-        self.note(UPGRADED, name)
+        self.note("upgraded", name)
         await self.recover(name, self.cluster.start)
 
     # The faults that lose replication

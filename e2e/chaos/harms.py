@@ -25,7 +25,6 @@ from e2e.chaos.faults import (
     SLOTS_MOVED,
     STANDBY_FAULT_BEGINS,
     STANDBY_FAULT_ENDS,
-    UPGRADED,
 )
 from e2e.chaos.records import MOVED, NEVER, NODE_DIED, OK, OPEN, WRONG_BYTES, Connection, End, Timeline
 
@@ -221,10 +220,6 @@ def excuse(harm: Harm, timeline: Timeline) -> str | None:
             return "a killed gale-lb loses the records that it was writing"
     if harm.detail.startswith(TOO_FEW_BYTES) and _second_record_may_be_lost(opened, ended, timeline):
         return "its other bytes passed a new holder, whose record was lost with its power"
-    if harm.kind in (Kind.HUNG, Kind.RESET, Kind.LEFT_OPEN) and _release_took_part(opened, opened, timeline):
-        return "it opened while the address moved from or to the previous release"
-    if harm.kind in (Kind.LEAKED_FLOW, Kind.WRONG_LOG) and _release_took_part(opened, ended, timeline):
-        return "the previous release does not replicate closes in time"
     return None
 
 
@@ -246,8 +241,6 @@ def _excuse_for_udp(kind: Kind, connection: Connection, timeline: Timeline) -> s
             return "the UDP flow was too young to be replicated"
     if kind is Kind.REOPENED and _was_rerouted_young(connection.servers, timeline):
         return "the UDP flow was too young to be replicated"
-    if _release_took_part(began, connection.ended, timeline):
-        return "the previous release does not replicate all UDP flows"
     return None
 
 
@@ -284,15 +277,6 @@ def _pin_may_be_lost(end: End, timeline: Timeline) -> bool:
     return (
         end.service.mode != "l4" and is_learning and (is_young or _is_in_gap(end.opened, timeline, STREAMED_WITHIN_S))
     )
-
-
-def _release_took_part(start: float, end: float, timeline: Timeline) -> bool:
-    """Return whether the address moved from or to the previous release, during a span of time or just after it."""
-    for move in timeline.between(start - 0.5, end + STREAMED_WITHIN_S, MOVED):
-        outdated = {upgrade.subject for upgrade in timeline.between(move.at, NEVER, UPGRADED)}
-        if outdated & {move.previous, move.subject}:
-            return True
-    return False
 
 
 def _node_died(connection: Connection, timeline: Timeline) -> bool:

@@ -64,7 +64,6 @@ async def serving(cluster: Cluster, folder: Path) -> AsyncIterator[Workload]:
     """Build the cluster, and yield its workload once every service answers. Remove everything afterwards."""
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     workload = Workload(cluster.lab.prefix, cluster.targets, cluster.sources)
-    workload.may_share_udp_ports = lambda: not cluster.outdated
     observers = []
     try:
         await asyncio.to_thread(cluster.build)

@@ -70,8 +70,6 @@ class Workload:
         self._tasks: dict[asyncio.Task[None], End | None] = {}
         self._listeners = 0
         self._shared_uses: Counter[Address] = Counter()
-        # Versions before 0.7.0 mix up the UDP flows of clients with the same port when an address moves.
-        self.may_share_udp_ports = lambda: True
         self._errors: list[BaseException] = []
         self.connections: dict[int, Connection] = {}
         self.unidentified: dict[int, End] = {}
@@ -121,9 +119,7 @@ class Workload:
             kind = random.choice(list(plans) if service.protocol == "tcp" else datagrams.UDP_KINDS)
             plan = plans[kind](random) if service.protocol == "tcp" else []
             # If the server closed first, gale would keep the port from other clients for a minute.
-            shares_port = first_to_close(len(self.connections)) == "client"
-            if service.protocol == "udp":
-                shares_port = self.may_share_udp_ports()
+            shares_port = service.protocol == "udp" or first_to_close(len(self.connections)) == "client"
             self.open(service, kind, plan, random.choice(list(self._targets)), random, shares_port)
             due = max(due + 1 / rate, time.monotonic() - 0.1)  # After a stall, it does not catch up in a burst.
             if (pause_s := due - time.monotonic()) > 0 or len(self.connections) % BURST_MAX == 0:
