@@ -48,13 +48,10 @@ def package(suite: str) -> Path:
 
 @pytest.fixture(scope="session")
 def released_package(suite: str) -> Path:
-    """Build the Debian package of the previous release, from the history of this clone.
-
-    The rules of 0.6.0 let pip resolve dependencies, which fails once a locked package has a newer release.
-    """
+    """Build the Debian package of the previous release, from the history of this clone."""
     commit = COMMITS[PREVIOUS]
     folder = CACHE_DIRECTORY / "released" / suite / commit
-    return _built(folder, suite, partial(copy_commit, commit), "PIP_NO_DEPS=1 scripts/deb --no-lintian")
+    return _built(folder, suite, partial(copy_commit, commit), "scripts/deb --no-lintian")
 
 
 @pytest.fixture(scope="module")

@@ -42,8 +42,8 @@ def is_ready(lab: Lab, name: str) -> bool:
 
 
 def run_release(lab: Lab, names: list[str], tree: Path) -> None:
-    """Restart these load balancers with the previous release."""
-    released.unpack(tree, released.PREVIOUS)
+    """Restart these load balancers with 0.6.0, the last release with long leases and without frequent beacons."""
+    released.unpack(tree, "0.6.0")
     for name in names:
         lab.stop(name)
         HostFaults(lab).detach(name)
@@ -147,7 +147,7 @@ def test_two_never_answer_in_a_cluster_of_mixed_versions(lab: Lab, faults: HostF
 @pytest.mark.release
 @pytest.mark.discards
 @pytest.mark.lab(PAIR)
-def test_a_partner_of_the_last_release_is_not_taken_for_dead(lab: Lab, faults: HostFaults, tmp_path: Path) -> None:
+def test_a_partner_of_version_0_6_is_not_taken_for_dead(lab: Lab, faults: HostFaults, tmp_path: Path) -> None:
     """It sends no frequent beacons, so its silence on the public link says nothing for the first second."""
     old, new = helpers.others(lab)
     run_release(lab, [old], tmp_path)

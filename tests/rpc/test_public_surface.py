@@ -5,7 +5,10 @@ from pathlib import Path
 
 from tests.rpc.surface import surface
 
-RELEASED = [Path(__file__).parents[1] / f"unit/samples/surface-{commit}.txt.xz" for commit in ("10c1a33e", "9263665f")]
+RELEASED = [
+    Path(__file__).parents[1] / f"unit/samples/surface-{commit}.txt.xz"
+    for commit in ("10c1a33e", "9263665f", "17ebf789")
+]
 """This is what surface.py prints with the source of each release. Never edit one; add a file for the next release."""
 
 

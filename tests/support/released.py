@@ -13,7 +13,14 @@ import gale
 from gale_lab.options import lb_toml
 from tests.support.labs import SITE
 
-COMMITS = {"0.2.0": "dfab0e4", "0.3.0": "b15b232", "0.4.0": "3a514f4", "0.5.0": "10c1a33e", "0.6.0": "9263665f"}
+COMMITS = {
+    "0.2.0": "dfab0e4",
+    "0.3.0": "b15b232",
+    "0.4.0": "3a514f4",
+    "0.5.0": "10c1a33e",
+    "0.6.0": "9263665f",
+    "0.7.0": "17ebf789",
+}
 *_, LATEST = COMMITS
 *_, PREVIOUS = (version for version in COMMITS if version != gale.__version__)
 """This is the latest release whose version number differs from that of the present code."""

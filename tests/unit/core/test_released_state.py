@@ -24,7 +24,7 @@ from tests.unit.strategies import OTHER, PLAIN, proposed
 
 SAMPLES = Path(__file__).parents[1] / "samples"
 # The samples "state-" were written by running load balancers. The samples "log-" have about 600 random commands, which
-# the release encoded. In that of 0.6.0, first two and then three load balancers disagree about their nodes. The
+# the release encoded. In those since 0.6.0, first two and then three load balancers disagree about their nodes. The
 # fingerprints are what replay.py prints with the source of that release.
 FINGERPRINTS = json.loads((SAMPLES / "fingerprints.json").read_text())
 
