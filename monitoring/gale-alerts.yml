@@ -40,9 +40,9 @@ groups:
           runbook: docs/TROUBLESHOOTING.md#no-quorum
           summary: "{{ $labels.instance }} has no quorum"
           description: >-
-            It cannot reach a majority of the load balancers, so nothing can change. It keeps forwarding by the last
-            committed state, and stops using nodes that fall silent. Start the missing load balancers, or repair the
-            private network.
+            It cannot reach a majority of the load balancers, so it refuses operators' changes. Forwarding, health
+            checks, lookups of host names and the expiry of bans continue. Start the missing load balancers, or repair
+            the private network.
 
       - alert: GalePeerLost
         expr: gale_raft_peer_connected == 0

@@ -59,7 +59,7 @@ def test_the_units_that_gale_ctl_installs_serve_and_survive_a_reboot(machines: d
     first, second, server = machines.values()
     server.run("hostname >/srv/index.html; systemd-run --quiet python3 -m http.server 80 --directory /srv")
     token = token_in(ctl(first, "cluster init --address 192.168.1.50"))
-    assert "accepts no changes" in ctl(second, f"cluster join 192.168.1.2 --token {token}")
+    assert "has 2 load balancers" in ctl(second, f"cluster join 192.168.1.2 --token {token}")
     ctl(server, f"node join 192.168.1.3 --token {token_in(ctl(first, 'cluster token create --role node'))}")
     ctl(first, "service set web --port 80 --node web-1")
     until(unanswered, SERVES_WITHIN_S)

@@ -143,7 +143,7 @@ def summary(status: Plain) -> str:
     """Return the line that sums up the leader, the quorum and the nodes."""
     healthy = sum(node["phase"] == "routing" for node in status["nodes"])
     leader = f"leader {status['leader']}" if status["leader"] else "no leader"
-    quorum = "quorum" if status["quorum"] else "NO QUORUM: nothing can change"
+    quorum = "quorum" if status["quorum"] else "NO QUORUM: operators cannot change anything"
     line = (
         f"{leader}, term {status['term']}, {quorum}; {counted(status['generation'], 'forwarding update')},"
         f" {healthy} of {len(status['nodes'])} nodes healthy"

@@ -516,10 +516,10 @@ def _warnings(file: LbFile) -> list[str]:
             f" and load_balancer_port is {expected}: peers connect to the entry's port,"
             " so this load balancer listens there"
         )
-    if len(file.load_balancer_quorum.addresses) % 2 == 0 and not file.load_balancer_quorum.managed:
+    load_balancers = len(file.load_balancer_quorum.addresses)
+    if load_balancers > 2 and load_balancers % 2 == 0 and not file.load_balancer_quorum.managed:
         warnings.append("an even number of load balancers survives no more failures than one fewer: list an odd number")
     sources = sum(bool(floating.get("source")) for floating in file.floating_address)
-    load_balancers = len(file.load_balancer_quorum.addresses)
     if file.public_interface.announce == "route" and 0 < sources < load_balancers:
         warnings.append(
             f"{sources} [[floating_address]] have a source, and there are {load_balancers} load balancers: one without"

@@ -149,12 +149,12 @@ def removing(roster: Roster, address: str, working: Set[str]) -> Roster | None:
 
 
 def failure_tolerance_warning(roster: Roster) -> str:
-    """Return a warning if the cluster has two voters, and so needs both for a quorum, or else an empty string."""
+    """Return a warning for a removal that leaves two voters, which are both needed for a quorum."""
     if len(roster.voters) != 2:
         return ""
     return (
-        "if one of these two load balancers fails, the other keeps serving, but has no quorum, so nothing can be"
-        " changed; to avoid that, add a third with gale-ctl cluster join"
+        "if one of these two load balancers fails, the other keeps serving, but has no quorum, so it refuses"
+        " operators' changes; to avoid that, add a third with gale-ctl cluster join"
     )
 
 

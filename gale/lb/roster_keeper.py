@@ -8,7 +8,7 @@ from dataclasses import replace
 from gale.core.commands import SetRoster
 from gale.core.conditions import Condition, Severity
 from gale.core.readiness import KEEPS_ADDRESS
-from gale.core.roster import RosterEntry, failure_tolerance_warning
+from gale.core.roster import RosterEntry
 from gale.core.roster_changes import next_roster
 from gale.core.state import ClusterState
 from gale.errors import ConsensusError
@@ -16,7 +16,6 @@ from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.lb.proposer import Proposer
 
-TWO_VOTERS = Condition("two load balancers", severity=Severity.WARNING)
 UNFINISHED = Condition("unfinished change of load balancers", severity=Severity.WARNING)
 NOT_LISTED = Condition("not listed", blocks_readiness=True, blocks_addresses=True)
 NO_CONTACTS = Condition("no log", blocks_readiness=True)
@@ -84,7 +83,6 @@ class RosterKeeper(Feature):
             )
         if status.leader != self._me.address or not status.quorum:  # The commands that they advise need a quorum.
             return
-        yield TWO_VOTERS.because(failure_tolerance_warning(roster))
         for address in roster.joining:
             yield UNFINISHED.because(
                 f"{address} is joining, and does not vote until it has caught up",

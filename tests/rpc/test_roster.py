@@ -71,7 +71,7 @@ async def test_an_interrupted_join_costs_no_quorum_and_can_be_repeated(site: Sit
     await refused(lambda: site.ask_to_remove(first, first), "the last load balancer that votes")
 
     second = await site.join(first, 2)
-    await eventually(lambda: any("a third" in "".join(lb.controller.local_status().warnings) for lb in (first, second)))
+    await eventually(lambda: not any(lb.controller.local_status().warnings for lb in (first, second)))
     with pytest.raises(ValueError, match="in the cluster already"):
         await site.admit(first, site.machine(2))
 

@@ -83,8 +83,7 @@ def join(address: str, token_text: str, interface: str | None, debug: bool) -> N
             once_ready(_require_ready, LOADS_WITHIN_S)
         except HostError as error:
             click.echo(f"warning: {error}", err=True)
-        advice = " If one of two fails, the other keeps serving, but accepts no changes." if count == 2 else ""
-        click.echo(f"This machine has joined. The cluster has {count} load balancers.{advice}")
+        click.echo(f"This machine has joined. The cluster has {count} load balancers.")
     elif installation().is_image:
         click.echo(f"Then `{installation().while_running('gale-ctl status')}` shows whether this machine has joined.")
 

@@ -27,7 +27,7 @@ async def status(session: Session, strong: bool, details: bool) -> CommandResult
     The first line is a summary. Problems follow, each with its cause and the next step, and then the services and the
     load balancers. `gale-ctl status` is short for `gale-ctl cluster status`.
 
-    Exit code 1 means that there is no quorum. Forwarding continues without one, but the cluster cannot be changed.
+    Exit code 1 means that there is no quorum. Forwarding and health checks continue, but changes are refused.
     For other trouble, scripts can read "impact" in -o json, which is none, in_doubt or not_served.
     """
     cluster = await fetch_overview(session, strong)

@@ -73,6 +73,11 @@ class ClusterFacts:
         """Return the load balancers that have reported their status and are not ignored."""
         return [lb for lb in self.load_balancers if lb.role not in (UNREACHABLE, SLOW, IGNORED)]
 
+    @property
+    def is_alone(self) -> bool:
+        """Return whether only one load balancer is known to work."""
+        return len(self.reporting) == 1 and all(lb.role != SLOW for lb in self.load_balancers)
+
     @cached_property
     def spare_voters(self) -> int:
         """Return how many more voters may fail before the majority is lost. It is negative if that has happened."""

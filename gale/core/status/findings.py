@@ -73,16 +73,19 @@ def _service_problems(cluster: ClusterFacts) -> Iterator[Problem]:
 
 
 def _no_quorum(cluster: ClusterFacts) -> Problem:
-    text = "There is NO QUORUM, so nothing can change."
+    """Describe the missing quorum. It casts no doubt if absent machines explain it, and a survivor forwards."""
+    impact, text = Impact.IN_DOUBT, "There is NO QUORUM, so operators cannot change anything."
     if not any(lb.attachments for lb in cluster.load_balancers):
         text += " No reachable load balancer has begun to forward."
     elif forwarding := [lb.name for lb in cluster.reporting if _forwards(cluster, lb)]:
-        text += f" Forwarding continues on {', '.join(forwarding)}."
+        impact = Impact.NONE if cluster.spare_voters < 0 else impact
+        alone = ", which has no partner" if cluster.is_alone else ""
+        text += f" Forwarding and health checks continue on {', '.join(forwarding)}{alone}."
     if cluster.spare_voters >= 0:
         step = "Enough load balancers run. If this lasts, open the Raft port between them for both TCP and UDP."
     else:
         step = f"Start the other load balancers. {_recovery_step(cluster)}"
-    return Problem(Impact.IN_DOUBT, text, step, code=causes.NO_QUORUM)
+    return Problem(impact, text, step, code=causes.NO_QUORUM)
 
 
 def _forwards(cluster: ClusterFacts, lb: LoadBalancerHealth) -> bool:
@@ -110,7 +113,9 @@ def _load_balancer_problems(cluster: ClusterFacts, lb: LoadBalancerHealth) -> It
     if lb.role == UNREACHABLE:
         since = f"has been unreachable for {_duration(lb.lost_s)}" if lb.lost_s else "is unreachable"
         cause = f" ({lb.reason})" if lb.reason else ""
-        risk = " One more failure would stop all changes." if cluster.quorum and cluster.spare_voters <= 0 else ""
+        risk = " One more failure would end the quorum." if cluster.quorum and cluster.spare_voters <= 0 else ""
+        if cluster.quorum and cluster.is_alone:
+            risk = f" Meanwhile, {cluster.reporting[0].name} has no partner."
         replace = "If the machine is lost for good, replace it as docs/RECOVERY.md describes."
         step = replace if cluster.quorum else _recovery_step(cluster)
         yield absent(f"{since}{cause}.{risk}", f"Check gale-lb there. {step}")

@@ -42,7 +42,7 @@ def test_problems_follow_the_verdict_with_their_cause_and_the_next_step() -> Non
     assert max(map(len, text.splitlines())) <= 80
     expected = (
         "Serving 1 of 1 service, with 2 problems.",
-        "lb-2 has been unreachable for 40 s (192.168.100.103:5555: no connection). One more failure would stop",
+        "lb-2 has been unreachable for 40 s (192.168.100.103:5555: no connection). One more failure would end",
         "Next: Check gale-lb there.",
         "Member db has failed in web-0: tcp 25: no route to host. Next:",
         "1 healthy, 1 failed",

@@ -145,10 +145,21 @@ def test_the_survivor_of_a_pair_is_shown_as_the_holder_and_has_one_problem() -> 
     survivor = lb(B, holds=True, quorum=False)
     (problem,) = verdict(survivor, dead=[A]).problems
     assert problem.text.startswith(f"Load balancer {A} is unreachable")
-    assert problem.text.endswith(f"NO QUORUM, so nothing can change. Forwarding continues on {B}.")
+    assert problem.text.endswith(f"Forwarding and health checks continue on {B}, which has no partner.")
+    assert problem.impact is Impact.NONE
     assert problem.next_step.endswith(f"cluster recover on {B}.")
     assert [row["holds"] for row in describe_cluster(STATE, survivor, {A: DEAD})["load_balancers"]] == [[], [VIP]]
     assert f"{VIP} {B} 300 ms" in address_list(survivor, dead=[A])
+
+
+def test_a_survivor_reports_harm_only_if_clients_may_feel_it() -> None:
+    def impact(service, *problems):
+        return verdict(lb(B, *problems, holds=True, quorum=False), dead=[A], services=[service]).impact
+
+    assert impact(ALL_FAILED._replace(states={"healthy": 1, "failed": 1})) is Impact.NONE
+    assert impact(ALL_FAILED) is Impact.NOT_SERVED
+    assert impact(WEB, "public link") is Impact.IN_DOUBT
+    assert impact(WEB._replace(addresses=[])) is Impact.IN_DOUBT  # Clients may use the dead machine's own address.
 
 
 def test_two_holders_are_a_problem_unless_the_address_moved_between_their_reports() -> None:
@@ -174,7 +185,7 @@ def test_lost_servers_are_reported_without_a_quorum(agentless, failing, unanswer
     lost = servers_lost(ClusterState(nodes={"db": node}), failing)
     judged = verdict(lb(B, holds=True, quorum=False, servers_lost=lost, unanswered=unanswered), dead=[A])
     assert (judged.impact, codes(judged)) == (impact, [causes.SERVERS_LOST, causes.ABSENT])
-    assert "Forwarding continues" not in said(judged)
+    assert "checks continue" not in said(judged)
 
 
 @pytest.mark.parametrize(
@@ -208,7 +219,7 @@ def test_a_recovery_is_advised_only_where_it_would_be_accepted() -> None:
     ):
         assert "NO QUORUM" in said(judged)
         assert "cluster recover" not in said(judged)
-        assert "Forwarding continues" not in said(judged)
+        assert "checks continue" not in said(judged)
 
 
 @pytest.mark.parametrize("command", ["cluster drain", "cluster transfer", "config undo", "member add"])
