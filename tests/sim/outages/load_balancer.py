@@ -3,7 +3,7 @@
 import asyncio
 import errno
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import gale
@@ -13,8 +13,11 @@ from gale.core.changes.validation import Reserved
 from gale.core.checks.data_paths import OwnSources
 from gale.core.checks.tally import CheckTarget
 from gale.core.commands import Announce
+from gale.core.dns.tracking import Reply
 from gale.core.handshake import Hello
+from gale.core.plan import Write
 from gale.core.services.check import Check
+from gale.core.view import View
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.checks.prober import Prober
@@ -24,13 +27,15 @@ from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.leader_placement import LeaderPlacement
 from gale.lb.floating.local_check import LocalCheck
 from gale.lb.floating.reach_monitor import ReachMonitor
+from gale.lb.hostnames import HostnameLookups
 from gale.log import Refusals
 from gale.net.probe import Result
 from gale.raft.consensus import RaftConsensus
 from tests.sim.disk import Drive, SimDisk
 from tests.sim.machine import SimClock
-from tests.sim.outages.faults import SERVERS, Kind
+from tests.sim.outages.faults import FIRST_SERVER, Kind
 from tests.sim.outages.ideal_log import IdealReplica
+from tests.sim.outages.servers import ROUND_TRIP_S
 from tests.support.fakes import MemoryDataplane
 
 if TYPE_CHECKING:
@@ -38,7 +43,6 @@ if TYPE_CHECKING:
 
 ADDRESS, SOURCE, ROUTER = "203.0.113.50", "10.0.0.50", "203.0.113.1"
 GRACE_S = 2.0  # This is LEASE_GRACE in bpf/failover/floating.c.
-ROUND_TRIP_S = 0.001
 LOCAL_CHECK = LocalProbe(Check(tcp=443))
 
 
@@ -50,6 +54,23 @@ class Kernel(MemoryDataplane):
         self._lb = lb
         self.until_s = self.announced_s = -math.inf
         self.known_holder: LoadBalancer | None = None
+        self._previous_view = View()
+
+    @property
+    def forwarding_view(self) -> View:
+        """Return the view that packets meet. A new gale-lb fills its own maps, and then replaces the old programs."""
+        return self.view if self.attachments else self._previous_view
+
+    def load_programs(self) -> None:
+        self._previous_view, self.view, self.attachments = self.forwarding_view, View(), {}
+
+    def attach(self) -> None:
+        super().attach()
+        self._lb.site.kernel_changed()
+
+    def perform(self, write: Write) -> None:
+        super().perform(write)
+        self._lb.site.kernel_changed()
 
     @property
     def answers(self) -> bool:
@@ -71,9 +92,10 @@ class Kernel(MemoryDataplane):
         site.note_holder(lb)
         if site.paths.clients(lb.role):
             site.neighbour_entries[ROUTER] = lb
-        site.neighbour_entries.update({server: lb for server in SERVERS if site.paths.server(lb.role, server, True)})
+        site.neighbour_entries |= {s: lb for s in site.servers.addresses if site.paths.server(lb.role, s, True)}
         for peer in lb.public_peers() if site.paths.may_use_address(lb.role) else ():
             peer.kernel.known_holder = lb
+        site.kernel_changed()
 
     def find_holders(self) -> set[int]:
         paths = self._lb.site.paths
@@ -132,14 +154,27 @@ class LoadBalancer:
     def __init__(self, site: "Site", role: str, address: str) -> None:
         self.site, self.role, self.address = site, role, address
         self.ip = address.partition(":")[0]
-        self.loop = site.world.make_loop(role)
-        self.loop.lb = self
         self.clock = SimClock(site.world)
-        self.clock.loop, self.clock.on_s = self.loop, -site.rng.uniform(100, 101)
+        self.drive = Drive(site.rng)
+        self.boot()
+
+    def boot(self) -> None:
+        """Switch the machine on. Its disk has only what was safe from a power cut."""
+        self.clock.on_s = self.site.world.now_s - self.site.rng.uniform(100, 101)
+        if self.drive.names:
+            self.drive.cut_power()
         self.kernel = Kernel(self)
+        self.start()
+
+    def start(self) -> None:
+        """Start a new gale-lb. The loop of the previous one stays paused."""
+        site = self.site
+        self.loop = self.clock.loop = site.world.make_loop(self.role)
+        self.loop.lb = self
+        self.kernel.load_programs()
         self.public = PublicSide(self)
         self.is_running = True
-        self.host = site.network.attach(address, self.loop)
+        self.host = site.network.attach(self.address, self.loop)
         self.host.listed = site.members
         self._task = self.loop.create_task(self._run())
 
@@ -147,9 +182,12 @@ class LoadBalancer:
         others = (other for other in self.site.lbs.values() if other is not self)
         return [other for other in others if self.site.paths.public_peers(self.role, other.role)]
 
-    def servers_in_use(self) -> set[str]:
-        view = self.kernel.view
-        return {view.nodes[number].address for number in view.owners("web")} if view.slots else set()
+    def has_quorum(self) -> bool:
+        return self.is_running and self.loop.ask(self.consensus.status).quorum
+
+    def servers_in_use(self, service: str = "web") -> set[str]:
+        view = self.kernel.forwarding_view
+        return {view.nodes[number].address for number in view.owners(service)}
 
     async def probe_server(self, target: CheckTarget, timeout_s: float) -> Result:
         """Answer a probe in place of the machine's sockets."""
@@ -161,11 +199,12 @@ class LoadBalancer:
         gets_reply = not from_source or (
             self.kernel.answers and self.site.neighbour_entries.get(target.address) is self
         )
-        if gets_reply and paths.server(self.role, target.address, from_source):
-            await asyncio.sleep(ROUND_TRIP_S)
-            return Result()
-        await asyncio.sleep(timeout_s)
-        return Result(f"no answer within {timeout_s:.3g} s", error_number=errno.ETIMEDOUT)
+        is_reached = gets_reply and paths.server(self.role, target.address, from_source)
+        return await self.site.servers.answer(target, timeout_s, is_reached)
+
+    async def _look_up(self, name: str, versions: Collection[int]) -> Reply:
+        """Ask the name server, which is on the servers' network."""
+        return await self.site.servers.look_up(name, versions, self.site.paths.server(self.role, FIRST_SERVER, False))
 
     def probe_program(self) -> Result:
         if self.site.paths.has(self.role, Kind.LOCAL_ERROR):
@@ -177,7 +216,7 @@ class LoadBalancer:
         if site.log:
             self.consensus = IdealReplica(site.log, self)
         else:
-            hello, disk = Hello(self.address, site.members, site.shared, False), SimDisk(Drive(site.rng), "/state")
+            hello, disk = Hello(self.address, site.members, site.shared, False), SimDisk(self.drive, "/state")
             self.consensus = RaftConsensus(hello, disk, LogCodec(), self.host, self.clock, Refusals("refused"), False)
         me = Announce(0, self.address, f"{self.ip}:5555", gale.__version__, site.shared, False, False, site.members)
         self.controller = controller = Controller(me, self.consensus, self.kernel, self.clock, resumes=True)
@@ -194,6 +233,8 @@ class LoadBalancer:
         controller.features += [Configurator(controller, Reserved()), floating, checks, local_check, monitor]
         if not site.log:
             controller.features.append(LeaderPlacement(controller))
+        if site.shared.hostnames:
+            controller.features.append(HostnameLookups(controller, self._look_up))
         await self.consensus.start(changed=controller.wake, status_changed=controller.hurry)
         await asyncio.gather(controller.run(), checks.run())
 

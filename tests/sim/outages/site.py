@@ -1,4 +1,4 @@
-"""Simulates a site: load balancers with one floating address, two servers, and clients behind a router.
+"""Simulates a site: load balancers with one floating address, some servers, and clients behind a router.
 
 The case seeds whatever it leaves open: the order of the list, the leader, the phases of all timers, whether the load
 balancers have a route through the router, and whether it answers pings.
@@ -7,13 +7,17 @@ balancers have a route through the router, and whether it answers pings.
 import asyncio
 import math
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from itertools import permutations
 from types import SimpleNamespace
 from unittest import mock
 
 from gale.core.checks.tally import CheckTarget
+from gale.core.commands import Ban, BanClients, Command, Drain, Unban
+from gale.core.outcome import Applied
+from gale.core.services.check import PROBE_REASON_PREFIX
 from gale.core.services.service import read_service
 from gale.core.shared_config import FloatingAddress, HealthPolicy, SharedConfig
 from gale.core.state import NodeInfo
@@ -26,6 +30,9 @@ from tests.sim.network import Network
 from tests.sim.outages.faults import HOLDER, ROLES, SERVERS, Case, Fault, Kind, Paths
 from tests.sim.outages.ideal_log import NOTICED_S, TICK_S, IdealLog
 from tests.sim.outages.load_balancer import ADDRESS, ROUTER, SOURCE, LoadBalancer
+from tests.sim.outages.servers import Servers
+from tests.sim.outages.setups import ALL_SERVERS, NAMED_SERVERS, A, Setup
+from tests.sim.outages.single import SingleLoadBalancer
 from tests.sim.trace import Trace
 
 TIMEOUT_S = HealthPolicy().checks_timeout_ms / 1_000
@@ -34,28 +41,41 @@ BUSY_S, RARE_S = 0.2, 11.0  # the time between two clients
 
 
 class Site:
-    """A Site runs one case, on the real Raft or on the ideal log."""
+    """A Site runs one case, on the real Raft or on the ideal log.
 
-    def __init__(self, case: Case, real_raft: bool = False, seed: int = 0, check: dict | None = None) -> None:
+    With a Setup in place of the case, it always uses the real Raft, and a single load balancer runs beside the cluster.
+    """
+
+    def __init__(self, case: Case | Setup, real_raft: bool = False, seed: int = 0, check: dict | None = None) -> None:
         self.case = case
+        self.setup = case if isinstance(case, Setup) else Setup(case.size, case.agents)
+        self.kernel_changed: Callable[[], None] = lambda: None  # It follows every write and every announcement.
+        self._blocked: list[tuple[str, str]] = []
         self.rng = rng = random.Random(f"{seed} {case}")
         self.world, self.trace, self.paths = World(), Trace(), Paths()
         self.world.after_turn = _raise_failures
         self.outside = self.world.make_loop("site")
         self.network = Network(self.world, rng, 0.001, 1e9)
-        self.log = None if real_raft else IdealLog()
+        self.log = None if real_raft or isinstance(case, Setup) else IdealLog()
         self.has_route, self.answers_pings = rng.random() < 0.7, rng.random() < 0.7
         self.splices = random.Random(f"{seed} {case} splices").random() < 0.5  # gale then answers handshakes itself.
         self.neighbour_entries: dict[str, LoadBalancer] = {}  # where the router and the servers send floating addresses
         self.holders: list[tuple[float, str]] = []  # when the address arrived where
         self.members = tuple(f"10.0.0.{number + 1}:9090" for number in range(case.size))
         addresses = rng.sample(self.members, case.size)
-        nodes = {} if case.agents else {"nodes": list(SERVERS)}
-        service = read_service(
-            {"name": "web", "port": 80, "addresses": [ADDRESS], **nodes, **({"check": check} if check else {})}
-        )
-        floating = FloatingAddress((ADDRESS,), (SOURCE,), prefer=addresses[0].partition(":")[0])
-        self.shared = SharedConfig(HealthPolicy(), (service,), (floating,))
+        floating = FloatingAddress((ADDRESS,), (SOURCE,))
+        if isinstance(case, Setup):
+            self.servers = Servers((*ALL_SERVERS, *NAMED_SERVERS), case.off, named=NAMED_SERVERS[0])
+            self.servers.primaries = {A}
+            self.shared = SharedConfig(case.health, case.services(), (floating,))
+            self.single = SingleLoadBalancer(self)
+        else:
+            keys = ({} if case.agents else {"nodes": list(SERVERS)}) | ({"check": check} if check else {})
+            service = read_service({"name": "web", "port": 80, "addresses": [ADDRESS], **keys})
+            floating = replace(floating, prefer=addresses[0].partition(":")[0])
+            self.servers = Servers(SERVERS)
+            self.shared = SharedConfig(HealthPolicy(), (service,), (floating,))
+            self.single = None
         self.lbs = {role: LoadBalancer(self, role, address) for role, address in zip(ROLES, addresses, strict=False)}
 
     @contextmanager
@@ -87,14 +107,30 @@ class Site:
             stack.callback(lambda: [self.world.kill(loop) for loop in self.world.loops[:]])
             self.wait(0.01)
             self._reconnect(0)
-            for server in SERVERS if self.case.agents else ():
+            web_servers = ALL_SERVERS if self.single else SERVERS
+            for server in web_servers if self.case.agents else ():
                 self.outside.call_later(self.rng.uniform(0, TIMEOUT_S / 3), self._send_heartbeats, server)
             self.outside.call_later(self.rng.uniform(0, BUSY_S if self.case.busy else RARE_S), self._connect_client)
             self.wait(self.rng.uniform(7, 8.7))
+            if self.single:
+                self._name_roles()
             assert self.forwarder() is self.lbs[HOLDER], "the site does not start"
-            assert self.usable_servers() == set(SERVERS), "the servers do not join"
-            assert not self.warnings(), "a healthy site has warnings"
+            regular = set(web_servers) - {*self.setup.off, *self.setup.backups}
+            assert self.usable_servers() == regular, "the servers do not join"
+            assert self.single or not self.warnings(), "a healthy site has warnings"
             yield
+
+    def _name_roles(self) -> None:
+        """Give the role "holder" to the load balancer that the cluster has chosen."""
+        self.lbs = dict(zip(ROLES, sorted(self.lbs.values(), key=lambda lb: lb is not self.forwarder()), strict=False))
+        for role, lb in self.lbs.items():
+            lb.role = lb.loop.name = role
+        self.holders = [(self.holders[-1][0], HOLDER)]
+        self.trace.last.clear()
+        self._note(", ".join(f"the {role} is {lb.address}" for role, lb in self.lbs.items()))
+
+    def _note(self, text: str) -> None:
+        self.trace.add(f"SITE: {text}", self.world.now_s)
 
     def wait(self, seconds: float) -> None:
         self.world.run_until(self.world.now_s + seconds)
@@ -110,19 +146,40 @@ class Site:
         lb = self.lbs.get(fault.role)
         if fault.kind is Kind.STOPPED and lb.is_running:
             lb.stopping = lb.loop.create_task(lb.stop())
-        elif fault.kind in (Kind.POWER, Kind.FROZEN):
+        elif fault.kind is Kind.FROZEN:
+            lb.is_running = False
+            lb.loop.pause(math.inf)
+            self._reconnect(NOTICED_S)
+        elif fault.kind is Kind.POWER:
             self.end_process(lb, silently=True)
-            lb.host.powered = lb.host.powered or not self.paths.has(fault.role, Kind.POWER)
-        if fault.kind is Kind.POWER:
             lb.kernel.until_s = -math.inf
         self._reconnect(NOTICED_S)
 
-    def repair(self) -> None:
-        """End all faults. This does not start any gale-lb again."""
-        self.trace.add("REPAIR", self.world.now_s)
-        self.paths = Paths()
-        self.network.heal()
+    def repair(self, *faults: Fault) -> None:
+        """End these faults, or all. On the real Raft, that also boots a machine, and starts or thaws a gale-lb."""
+        faults = faults or self.paths.faults
+        self.trace.add(f"REPAIR: {', '.join(map(str, faults))}", self.world.now_s)
+        ended = Paths(faults)
+        for role, lb in self.lbs.items():
+            while ended.has(role, Kind.STOPPED) and lb.is_running:  # Like systemd, wait until it has stopped.
+                self.wait(0.05)
+        self.paths = Paths(fault for fault in self.paths.faults if fault not in faults)
+        for role, lb in () if self.log else self.lbs.items():
+            if ended.has(role, Kind.POWER):
+                lb.boot()
+            elif ended.has(role, Kind.STOPPED):
+                lb.start()
+            elif ended.has(role, Kind.FROZEN):
+                lb.is_running = True
+                lb.loop.resume()
         self._reconnect(NOTICED_S)
+        self.world.run_until(self.world.now_s)  # A new gale-lb builds its parts in its first turn.
+
+    def cut_power(self, role: str) -> None:
+        self.inject(Fault(Kind.POWER, role))
+
+    def boot(self, role: str) -> None:
+        self.repair(Fault(Kind.POWER, role))
 
     def end_process(self, lb: LoadBalancer, silently: bool) -> None:
         lb.is_running = False
@@ -132,7 +189,10 @@ class Site:
 
     def _reconnect(self, noticed_s: float) -> None:
         pairs = permutations(self.lbs.values(), 2)
-        self.network.block(*((a.ip, b.ip) for a, b in pairs if not self.paths.private_peers(a.role, b.role)))
+        blocked = [(a.ip, b.ip) for a, b in pairs if not self.paths.private_peers(a.role, b.role)]
+        self.network.block(*blocked)
+        self.network.unblock(*self._blocked)  # The network counts the blocks of each link.
+        self._blocked = blocked
         if self.log:
             for lb in self.lbs.values():
                 lb.consensus.reached = frozenset(other.address for other in self._private_peers(lb))
@@ -142,13 +202,75 @@ class Site:
         running = (other for other in self.lbs.values() if other.is_running and lb.is_running)
         return [other for other in running if other is lb or self.paths.private_peers(lb.role, other.role)]
 
-    # Servers and clients.
+    # Changes of the servers.
 
-    def _send_heartbeats(self, server: str) -> None:
-        info = NodeInfo(f"web-{server[-1]}", server, reports_to=self.case.size)
+    def kill_server(self, server: str) -> None:
+        self._note(f"{server} loses power")
+        self.servers.off.add(server)
+
+    def crash_web_server(self, server: str) -> None:
+        self._note(f"the web server on {server} crashes")
+        self.servers.crashed.add(server)
+
+    def stop_agent(self, server: str) -> None:
+        self._note(f"the agent on {server} says goodbye")
+        self.servers.without_agent.add(server)
+        for lb, info in self._agent_contacts(server):
+            lb.loop.create_task(lb.heartbeats.goodbye(info))
+
+    def revive_server(self, server: str) -> None:
+        """Start whatever does not run on a server. Its database keeps its role."""
+        self._note(f"{server} works again")
+        for broken in (self.servers.off, self.servers.crashed, self.servers.without_agent):
+            broken.discard(server)
+
+    def set_primaries(self, *servers: str) -> None:
+        """Let these databases claim to be the primary, and make the others replicas."""
+        self._note(f"the primary is {' and '.join(servers)}")
+        self.servers.primaries = set(servers)
+
+    def move_host_name(self, server: str) -> None:
+        self._note(f"the host name moves to {server}")
+        self.servers.named = server
+
+    # Operators' commands. They need a quorum, and also go to the single load balancer.
+
+    def ban(self, server: str, seconds: int = 0) -> None:
+        self.command(Ban(0, self.setup.node(server), 1_000 * seconds))
+
+    def unban(self, server: str) -> None:
+        self.command(Unban(0, self.setup.node(server)))
+
+    def drain(self, server: str, on: bool = True) -> None:
+        self.command(Drain(0, self.setup.node(server), on))
+
+    def ban_client(self, client: str, seconds: int = 0) -> None:
+        self.command(BanClients(0, (client,), True, 1_000 * seconds))
+
+    def command(self, command: Command) -> None:
+        self._note(f"an operator sends {command}")
+        member = next(lb for lb in self.lbs.values() if lb.has_quorum())
+        command = replace(command, time_ms=member.clock.wall_ms())
+        tasks = [lb.loop.create_task(lb.consensus.propose(command)) for lb in (member, self.single) if lb]
+        while not all(task.done() for task in tasks):
+            self.wait(0.05)
+        assert all(isinstance(task.result(), Applied) for task in tasks), [task.result() for task in tasks]
+
+    # Agents and clients.
+
+    def _agent_contacts(self, server: str) -> Iterator[tuple[LoadBalancer | SingleLoadBalancer, NodeInfo]]:
+        info = NodeInfo(self.setup.node(server), server, reports_to=self.case.size, backup=server in self.setup.backups)
         for lb in self.lbs.values():
             if lb.is_running and self.paths.server(lb.role, server, from_source=False):
-                lb.loop.call_soon(lb.heartbeats.check, info, True)
+                yield lb, info
+        if self.single:
+            yield self.single, replace(info, reports_to=1)
+
+    def _send_heartbeats(self, server: str) -> None:
+        if server not in self.servers.off | self.servers.without_agent:
+            reason = f"{PROBE_REASON_PREFIX}Connection refused" if server in self.servers.crashed else ""
+            for lb, info in self._agent_contacts(server):
+                lb.loop.call_soon(lb.heartbeats.check, info, not reason, reason)
         self.outside.call_later(TIMEOUT_S / 3, self._send_heartbeats, server)
 
     def _connect_client(self) -> None:
@@ -165,10 +287,10 @@ class Site:
         lb = self.neighbour_entries.get(ROUTER)
         return lb if lb and self.paths.clients(lb.role) and lb.kernel.opens_flows else None
 
-    def usable_servers(self) -> set[str]:
+    def usable_servers(self, service: str = "web") -> set[str]:
         """Return the servers from which a client would get an answer now."""
         lb = self.forwarder()
-        in_use = lb.servers_in_use() if lb else ()
+        in_use = lb.servers_in_use(service) - self.servers.off if lb else ()
         return {s for s in in_use if self.paths.server(lb.role, s, True) and self.neighbour_entries.get(s) is lb}
 
     def warnings(self) -> list[str]:

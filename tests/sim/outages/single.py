@@ -1,0 +1,54 @@
+"""Runs a real gale on one machine that never fails. The histories compare the cluster with it."""
+
+import asyncio
+import random
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import gale
+from gale.codec.log import LogCodec
+from gale.core.changes.validation import Reserved
+from gale.core.checks.data_paths import OwnSources
+from gale.core.commands import Announce
+from gale.core.handshake import Hello
+from gale.lb.checks.heartbeats import HeartbeatReceiver
+from gale.lb.checks.node_checks import NodeChecks
+from gale.lb.configuration import Configurator
+from gale.lb.controller import Controller
+from gale.lb.hostnames import HostnameLookups
+from gale.log import Refusals
+from gale.raft.consensus import RaftConsensus
+from tests.sim.disk import Drive, SimDisk
+from tests.sim.machine import SimClock
+from tests.sim.network import Network
+from tests.support.fakes import MemoryDataplane
+
+if TYPE_CHECKING:
+    from tests.sim.outages.site import Site
+
+IP = "10.0.0.9"
+
+
+class SingleLoadBalancer:
+    """A SingleLoadBalancer has the site's services and reaches all of its servers. It needs no floating address."""
+
+    def __init__(self, site: "Site") -> None:
+        self.loop = site.world.make_loop("single")
+        self.kernel = MemoryDataplane()
+        self._task = self.loop.create_task(self._run(site))
+
+    async def _run(self, site: "Site") -> None:
+        address, rng, clock = f"{IP}:9090", random.Random(0), SimClock(site.world)
+        clock.on_s = -100.0
+        shared = replace(site.shared, floating=())
+        host = Network(site.world, rng, 0.001, 1e9).attach(address, self.loop)
+        hello, disk = Hello(address, (address,), shared, False), SimDisk(Drive(rng), "/state")
+        self.consensus = RaftConsensus(hello, disk, LogCodec(), host, clock, Refusals("refused"), False)
+        me = Announce(0, address, f"{IP}:5555", gale.__version__, shared, False, False, (address,))
+        controller = Controller(me, self.consensus, self.kernel, clock)
+        self.heartbeats = HeartbeatReceiver(controller)
+        checks = NodeChecks(controller, lambda: OwnSources(IP, "", frozenset()), site.servers.answer)
+        lookups = HostnameLookups(controller, site.servers.look_up)
+        controller.features += [Configurator(controller, Reserved()), lookups, checks]
+        await self.consensus.start(changed=controller.wake, status_changed=controller.hurry)
+        await asyncio.gather(controller.run(), checks.run())
