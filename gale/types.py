@@ -142,7 +142,7 @@ class LocalStatus:
     @property
     def reasons(self) -> Reasons:
         """Return why nodes and members are out of service, as gale/core/status/ takes it."""
-        return Reasons(self.not_serving, self.check_reasons, dict(self.refusing), frozenset(self.degraded))
+        return Reasons(self.not_serving, self.check_reasons, dict(self.refusing))
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from gale.core.ban_table import BanGroup
 from gale.core.config_change import Change
 from gale.core.roster import Roster
 from gale.core.shared_config import SharedConfig
-from gale.core.state import Answer, NodeInfo
+from gale.core.state import Answer, Node, NodeInfo, Transition
 
 
 @dataclass(frozen=True, slots=True)
@@ -425,6 +425,18 @@ class Resolve:
     answers: Mapping[str, Answer]
 
 
+@dataclass(frozen=True, slots=True)
+class ReportVerdicts:
+    """ReportVerdicts carries what a load balancer has decided while there was no quorum (verdict_reports.py)."""
+
+    time_ms: int
+    load_balancer: str
+    nodes: tuple[Node, ...] = ()
+    gone: tuple[str, ...] = ()  # the nodes that it has forgotten
+    answers: Mapping[str, Answer] = field(default_factory=dict)
+    events: tuple[Transition, ...] = ()
+
+
 NodeCommand = Drain | Ban | Unban | SetWeight
 AddressCommand = MoveAddress | DrainLoadBalancer
 WireGuardCommand = Admit | Rekey | Expel
@@ -457,6 +469,7 @@ Command = (
     | Restore
     | ReportMembers
     | Resolve
+    | ReportVerdicts
 )
 
 

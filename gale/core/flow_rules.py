@@ -96,13 +96,13 @@ def _tables_of(service: Service) -> tuple[str, str]:
 class FlowRules:
     """FlowRules applies the rules to one state and the view that was made from it.
 
-    `removed_here` has the nodes and members that this load balancer has removed without a quorum (checks/overlay.py).
+    `is_private` says that this load balancer has reached the state's verdicts alone (private_state.py).
     Everything is computed on demand, because most states end no flow.
     """
 
     state: ClusterState = field(default_factory=ClusterState)
     view: View = field(default_factory=View)
-    removed_here: Mapping[str, str] = field(default_factory=dict)
+    is_private: bool = False
 
     @cached_property
     def nodes(self) -> Mapping[int, Node]:
@@ -150,8 +150,6 @@ class FlowRules:
         """Decide whether a slot table's flows to a member must end, given that its node is still in the view."""
         service, node = service_of_table(table), self.nodes.get(number)
         if number in self.view.failed.get(service, ()):
-            if node and node.info.id in self.removed_here:
-                return EndCause(Reason.NO_QUORUM, self.removed_here[node.info.id])
             return self._failure(node)
         if ending := self._outranked(table).get(number):
             return ending
@@ -167,8 +165,6 @@ class FlowRules:
             return EndCause(Reason.NODE_REMOVED, node.stop_reason)
         if self.owners(table) <= {number}:
             return None  # No other member serves, so the flow loses nothing by staying.
-        if why := self.removed_here.get(node.info.id) or self.removed_here.get(f"{node.info.id}/{member.key}"):
-            return EndCause(Reason.NO_QUORUM, why)
         return None if member.state in ("routing", "draining") else self._failure(node)
 
     def for_departure(self, name: str, address: str, address6: str) -> EndCause:
@@ -178,8 +174,6 @@ class FlowRules:
             return EndCause(Reason.NODE_REMOVED)
         if address and (node.info.address != address or address6 not in ("", node.info.address6)):
             return EndCause(Reason.NODE_CHANGED, f"it is now at {' and '.join(node.info.addresses)}")
-        if name in self.removed_here:
-            return EndCause(Reason.NO_QUORUM, self.removed_here[name])
         if node.phase in _REASON_BY_PHASE:
             return self._failure(node)
         return EndCause(Reason.MEMBER_REMOVED, "the number of its former port was needed for another member")
@@ -250,6 +244,8 @@ class FlowRules:
         """Blame the node if it is out of service as a whole, and else its member."""
         if node is None:
             return EndCause(Reason.MEMBER_FAILED)
-        if node.phase in _REASON_BY_PHASE:
-            return EndCause(_REASON_BY_PHASE[node.phase], self._causes.get((f"node {node.info.id}", node.phase), ""))
-        return EndCause(Reason.MEMBER_FAILED, self._causes.get((f"member {node.info.id}", "failed"), ""))
+        if reason := _REASON_BY_PHASE.get(node.phase):
+            cause = self._causes.get((f"node {node.info.id}", node.phase), "")
+        else:
+            reason, cause = Reason.MEMBER_FAILED, self._causes.get((f"member {node.info.id}", "failed"), "")
+        return EndCause(Reason.NO_QUORUM if self.is_private else reason, cause)

@@ -60,15 +60,20 @@ def next_proposal(
     for address, load_balancer in sorted(state.load_balancers.items()):
         if load_balancer.alive != (address in connected):
             return SetAlive(time_ms, address, address in connected)
-    if _has_expired_ban(state, time_ms):
-        return LiftBans(time_ms)
-    if step_is_due(state, time_ms) and oldest >= SLOW_START_SINCE:
-        return SlowStart(time_ms)
+    if timed := timed_proposal(state, time_ms):
+        return timed
     if secret and state.shared.floating and not state.secret and oldest >= FLOATING_SINCE:
         return ShareSecret(time_ms, secret)
     if secret and is_rotation_due(state, time_ms):
         return RotateKey(time_ms, state.signing.stage, secret)
     return None
+
+
+def timed_proposal(state: ClusterState, time_ms: int) -> LiftBans | SlowStart | None:
+    """Return the command that ends bans or advances slow starts, if one is due."""
+    if _has_expired_ban(state, time_ms):
+        return LiftBans(time_ms)
+    return SlowStart(time_ms) if step_is_due(state, time_ms) and not state.why_unsupported(SLOW_START_SINCE) else None
 
 
 def is_timed_proposal_due(state: ClusterState, time_ms: int) -> bool:

@@ -127,6 +127,11 @@ class Transition:
     who: str = ""  # the operator who gave the command, or the load balancer that proposed it
     index: int = 0  # the index of the log entry that caused it
 
+    @property
+    def identity(self) -> tuple[object, ...]:
+        """Return what stays the same when an event from a time without a quorum enters the log."""
+        return self.time_ms, self.subject, self.before, self.after, self.cause
+
 
 @dataclass(frozen=True, slots=True)
 class ClusterState:
@@ -175,6 +180,16 @@ class ClusterState:
     def revision(self) -> int:
         """Return the number of the configuration's latest revision, or 0 while the log holds no configuration."""
         return self.history[-1].number if self.history else 0
+
+    @property
+    def view_key(self) -> object:
+        """Return a key for caches. The generation is not enough, because a private state counts its own."""
+        return self.generation, self.tables
+
+    @property
+    def last_event(self) -> int:
+        """Return the sequence number of the newest event."""
+        return self.transitions[-1].sequence if self.transitions else 0
 
     @property
     def config_in_log(self) -> bool:
@@ -333,8 +348,7 @@ class ClusterState:
     def weights(self, table: str, without: Container[object] = ()) -> Mapping[int, int]:
         """Map the number of each member that takes new flows of a slot table to its weight.
 
-        Only the healthy members with the best priority take flows. `without` leaves out nodes by their name, and
-        members by a pair of the node's name and the check's key.
+        Only the healthy members with the best priority take flows. `without` leaves out nodes by their name.
         """
         service = self.shared.by_name.get(service_of_table(table))
         if service is None:
@@ -368,7 +382,7 @@ class ClusterState:
                     by_priority[int(info.backup)][known.number] = (known.ordered_weight or info.weight) * step
         for member in members:
             node = member.node
-            if node is None or node.info.id in without or (node.info.id, member.key) in without:
+            if node is None or node.info.id in without:
                 continue
             weight = member.weight * (node.slow_start.get(name, SLOW_START_STEPS) if slow else 1)
             if member.state == "routing":

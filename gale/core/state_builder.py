@@ -316,6 +316,12 @@ class StateBuilder:
         """Return the events that this command has recorded so far."""
         return tuple(self._new_events)
 
+    def replace_events(self, events: Iterable[Transition]) -> None:
+        """Record these earlier events instead of the command's own, unless the state has them already."""
+        known = {event.identity for event in self.state.transitions}
+        new = enumerate((event for event in events if event.identity not in known), self.state.last_event + 1)
+        self._new_events = [replace(event, sequence=sequence, index=self.index) for sequence, event in new]
+
     def finish(self) -> ClusterState:
         """Return the next state. It keeps only the newest MAX_TRANSITIONS events."""
         if self._new_events:

@@ -1,6 +1,7 @@
 """Writes a log line for each committed change, such as a node's new phase or a new leader."""
 
 from collections.abc import Sequence
+from itertools import takewhile
 
 import structlog
 
@@ -18,6 +19,7 @@ CHANGES_MAX = 100  # This is the limit of lines per second.
 EVENT_BY_SUBJECT = {
     "leader": "leader changed",
     "members": "list of load balancers changed",
+    "quorum": "quorum changed",
     "reference configuration": "reference configuration changed",
     "signing key": "signing key changed",
 }
@@ -39,7 +41,7 @@ class EventLog:
     """The EventLog logs each transition of the replicated state once."""
 
     def __init__(self) -> None:
-        self._last_sequence = 0
+        self._seen: Sequence[Transition] = ()
         self._lines = LogRateLimiter(
             "log lines about committed changes were suppressed: gale-ctl events shows them", CHANGES_MAX
         )
@@ -50,10 +52,14 @@ class EventLog:
         Pass `replayed` while the replica catches up. Those transitions were logged before the restart, and are skipped.
         """
         self._lines.settle(now_ms)
-        if not transitions or transitions[-1].sequence == self._last_sequence:
+        if transitions is self._seen:
             return
-        for transition in transitions:
-            if transition.sequence > self._last_sequence and not replayed and self._lines.allows(now_ms):
+        seen, self._seen = self._seen, transitions
+        new = list(takewhile(lambda transition: not seen or transition is not seen[-1], reversed(transitions)))
+        # Sequence numbers change when the quorum is back, and events from the time without it enter the log.
+        logged = {transition.identity for transition in seen} if len(new) == len(transitions) else ()
+        for transition in () if replayed else reversed(new):
+            if transition.identity not in logged and self._lines.allows(now_ms):
                 event, subject_fields = classify_stored_subject(transition)
                 log.info(
                     event,
@@ -65,7 +71,6 @@ class EventLog:
                     sequence=transition.sequence,
                     text=describe_event(transition.subject, transition.before, transition.after, transition.cause),
                 )
-        self._last_sequence = transitions[-1].sequence
 
 
 def classify_stored_subject(transition: Transition) -> tuple[str, dict[str, str]]:

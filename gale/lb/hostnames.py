@@ -1,4 +1,4 @@
-"""Looks up the configuration's host names while this load balancer leads, and proposes the addresses that change.
+"""Looks up the configuration's host names on the leader or without a quorum, and proposes the addresses that change.
 
 gale/core/dns/ makes the decisions. Trouble with DNS is this load balancer's condition, and never enters the log.
 """
@@ -43,7 +43,7 @@ class HostnameLookups(Feature):
         super().__init__(controller.clock)
         self._lb = controller
         self._look_up = look_up
-        self._proposer = Proposer(controller.consensus, lambda *_: controller.wake())
+        self._proposer = Proposer(controller.in_force, lambda *_: controller.wake())
         self._trackers: dict[str, NameTracker] = {}
         self._running: dict[str, asyncio.Task[None]] = {}
         self._to_review: dict[str, None] = {}  # the names whose finding may have changed, the oldest first
@@ -57,7 +57,7 @@ class HostnameLookups(Feature):
     def reload(self) -> None:
         """Have all names looked up again, by this load balancer or by the one that leads."""
         self._outdated.update(self._trackers)
-        self._must_ask_leader = not self._lb.leads
+        self._must_ask_leader = not self._lb.decides
         self._lb.wake()
 
     def step(self, state: ClusterState) -> None:
@@ -67,9 +67,9 @@ class HostnameLookups(Feature):
                 self._proposer.propose(Resolve(self._lb.clock.wall_ms(), {}))
 
     def _round(self) -> None:
-        """Start the lookups that are due, and review their results. Only the leader tracks any names."""
+        """Start the lookups that are due, and review their results. A follower tracks no names."""
         state, now_ms = self._state, self._clock.monotonic_ms()
-        if not (state.config_in_log and state.shared.written.hostnames and self._lb.leads):
+        if not (state.config_in_log and state.shared.written.hostnames and self._lb.decides):
             self._forget_all()
             return
         if state.shared is not self._shared:
@@ -79,7 +79,7 @@ class HostnameLookups(Feature):
         waiting = sorted(set(due) - self._running.keys(), key=lambda name: self._trackers[name].due_ms)
         for name in waiting[: min(STARTS_MAX, RUNNING_MAX - len(self._running))]:
             self._running[name] = asyncio.create_task(self._refresh(self._trackers[name]))
-        if self._to_review and self._proposer.idle and self._lb.consensus.status().quorum:
+        if self._to_review and self._proposer.idle:
             self._review(state)
 
     def idle_ms(self, now_ms: int) -> float:
@@ -91,7 +91,7 @@ class HostnameLookups(Feature):
         """Bring lookups forward after a reload, and for names whose servers fail, because those may have moved."""
         if has_lookup_request(state, self._event_seen):
             self._outdated.update(self._trackers)
-        self._event_seen = state.transitions[-1].sequence if state.transitions else 0
+        self._event_seen = state.last_event
         for name in self._outdated - self._running.keys():
             self._trackers[name].hasten(RELOAD_PAUSE_MS)
         self._outdated.intersection_update(self._running)

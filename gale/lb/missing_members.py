@@ -22,12 +22,12 @@ class MissingMembers(Feature):
     def __init__(self, clock: Clock) -> None:
         super().__init__(clock)
         self._job = self.add_job(self._examine, every_ms=None)
-        self._generation = 0
+        self._examined: object = None
         self._since_ms: dict[str, int] = {}  # by the text of each finding
 
     def step(self, state: ClusterState) -> None:
-        if state.generation != self._generation:
-            self._generation = state.generation
+        if state.view_key != self._examined:
+            self._examined = state.view_key
             self._job.request()
         now_ms = self._clock.monotonic_ms()
         texts = [text for text, since_ms in self._since_ms.items() if now_ms - since_ms >= HOLD_MS]

@@ -24,6 +24,7 @@ class Operations:
 
     def __init__(self, controller: Controller, floating: FloatingAddresses) -> None:
         self._consensus = controller.consensus
+        self._in_force = controller.in_force
         self._dataplane = controller.dataplane
         self._clock = controller.clock
         self._reconciler = controller.reconciler
@@ -39,7 +40,8 @@ class Operations:
 
     @property
     def state(self) -> ClusterState:
-        return self._consensus.state
+        committed = self._consensus.state  # A private state includes a commit only after the next step.
+        return self._in_force.state if self._in_force.base is committed else committed
 
     @property
     def flows(self) -> FlowTable:

@@ -9,6 +9,7 @@ from gale.contracts import Consensus
 from gale.core.commands import Command
 from gale.core.outcome import Outcome
 from gale.errors import ConsensusError
+from gale.lb.state_in_force import StateInForce
 
 log = structlog.get_logger()
 
@@ -19,7 +20,7 @@ class Proposer:
     It does not retry. If a proposal is lost, its cause remains, so the caller makes it again in a later step.
     """
 
-    def __init__(self, consensus: Consensus, decided: Callable[[Command, Outcome], None]) -> None:
+    def __init__(self, consensus: Consensus | StateInForce, decided: Callable[[Command, Outcome], None]) -> None:
         self._consensus = consensus
         self._decided = decided
         self._task: asyncio.Task[None] | None = None

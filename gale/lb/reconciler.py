@@ -6,7 +6,7 @@ plan is safe to interrupt between any two writes, so a large one is spread over 
 """
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 
 import structlog
@@ -38,7 +38,7 @@ INTERFACES_MS = 200  # The attachment of the programs is checked at most this of
 VERIFY_MS = 60_000  # All maps are compared with what was written this often.
 ATTACH_MS = 2_000  # While the previous programs forward, next hops and nodes get at least this long to become ready.
 WRITES_MAX = 250  # One step performs at most this many writes.
-SLICE_S = 0.02  # One step spends at most this long on writes, and as long on computing the view.
+SLICE_S = 0.02  # One step spends at most this long on writes.
 
 STARTING = Condition("starting", STARTS, severity=Severity.STATE, blocks_addresses=True)
 ADDRESS_MISSING = Condition(
@@ -84,7 +84,7 @@ class Reconciler:
         self._wanted = View()
         self._writes = deque[Write]()  # the rest of the current plan
         self._planned: object = None  # the inputs from which the wanted view was computed
-        self._viewing: tuple[object, Steps[View]] | None = None  # an unfinished computation of a view, and its inputs
+        self._private_base: ClusterState | None = None
         self._rules = FlowRules()  # They follow from the wanted view and the newest state that has this view.
         self._complete_since_ms: int | None = None  # when the maps first held a committed view
         # After a failure every step tries again, so no step without a refresh can end the problem.
@@ -93,11 +93,16 @@ class Reconciler:
         self._verified_ms: int | None = None
         self._next_hop_lines = LogRateLimiter("further changes of next hops were not logged")
 
-    def step(self, state: ClusterState, own: SharedConfig, quorum: bool, now_ms: int) -> None:
-        """Do the work of one step of the controller. `own` is the configuration in this load balancer's own file."""
+    def step(self, state: ClusterState, own: SharedConfig, private_base: ClusterState | None, now_ms: int) -> None:
+        """Do the work of one step of the controller. `own` is the configuration in this load balancer's own file.
+
+        If the state is a private one, `private_base` is the committed state that it builds on.
+        """
         self._next_hop_lines.settle(now_ms)
         self._draining.forget_ended_drains(state)
-        self._update_local_removals(state, quorum, now_ms)
+        if private_base is not self._private_base:  # Each private state counts its generations by itself.
+            self._private_base = private_base
+            self.plan_again()
         self._reconcile(state, state.in_force(own), now_ms)
         self._verify_when_due(now_ms)
 
@@ -135,25 +140,6 @@ class Reconciler:
         for difference in differences:
             log.warning("data plane repaired: the kernel differed from what was written", difference=difference)
         return differences
-
-    def _update_local_removals(self, state: ClusterState, quorum: bool, now_ms: int) -> None:
-        """Tell the health tracker whether there is a quorum, and log the nodes that it removes or restores locally.
-
-        Without a quorum, silent nodes are removed from this load balancer's maps only. With a quorum, the log decides.
-        """
-        before = self.removed
-        self._health.update_quorum(state, quorum, now_ms)
-        removed = self.removed
-        for name in sorted(removed.keys() - before.keys()):
-            log.warning("no quorum: node removed on this load balancer only", node=name, cause=removed[name])
-        for name in sorted(before.keys() - removed.keys()):
-            cause = "the quorum is back, the log decides" if quorum else "it passed its checks again, or left the log"
-            log.info("node restored on this load balancer", node=name, cause=cause)
-
-    @property
-    def removed(self) -> Mapping[str, str]:
-        """Return the nodes that are removed on this load balancer only, each with the cause."""
-        return self._health.overlay.removed if self._health.overlay else {}
 
     def _reconcile(self, state: ClusterState, shared: SharedConfig, now_ms: int) -> None:
         """Perform the next writes. Once the maps hold the view, attach the programs and do the periodic work.
@@ -217,17 +203,13 @@ class Reconciler:
 
     def plan_again(self) -> None:
         """Compare the maps with the state again, even if they were already planned for its generation."""
-        self._planned = self._viewing = None
+        self._planned = None
 
     def _write(self, state: ClusterState, shared: SharedConfig) -> bool:
         """Perform the next writes, and return whether none is left. A plan is finished before the next one is made."""
-        refusing = self._health.overlay.refusing if self._health.overlay else {}
-        inputs = (state.generation, frozenset(self.removed), refusing, shared)
+        inputs = state.generation, shared
         if not self._writes and inputs != self._planned:
-            if (view := self._view(state, inputs)) is None:
-                self._wake()
-                return False
-            view = replace(view, bans=state.bans, services=shared.services, floating=shared.floating)
+            view = replace(state.view(), services=shared.services, floating=shared.floating)
             view = with_weights(state, view_during_replacement(state, view), self._dataplane.view)
             self._wanted = view
             self._writes = deque(plan(self._dataplane.view, view))
@@ -236,29 +218,13 @@ class Reconciler:
                 # The programs were loaded with the services of the file, which may differ from those of the log.
                 self._writes.append(SetServices(view.services, view.floating))
         if inputs == self._planned and (self._rules.state is not state or self._rules.view is not self._wanted):
-            self._rules = FlowRules(state, self._wanted, self.removed)
+            self._rules = FlowRules(state, self._wanted, is_private=self._private_base is not None)
         run_slice(self._perform_writes(), SLICE_S, self._now_s)
         if not self._writes:
             self.generation = self._wanted.generation
         if self._writes or inputs != self._planned:
             self._wake()
         return not self._writes
-
-    def _view(self, state: ClusterState, inputs: object) -> View | None:
-        """Return the view that the maps should hold, or None while it is still being computed.
-
-        That can take several steps without a quorum, because this load balancer may have to change many slot tables
-        itself.
-        """
-        if self._health.overlay is None:
-            self._viewing = None
-            return state.view()
-        if self._viewing is None or self._viewing[0] != inputs:
-            self._viewing = inputs, self._health.overlay.view_steps(state)
-        progress = run_slice(self._viewing[1], SLICE_S, self._now_s)
-        if progress.finished:
-            self._viewing = None
-        return progress.result
 
     def _now_s(self) -> float:
         return self._clock.monotonic_ms() / 1_000

@@ -158,8 +158,7 @@ class PageData:
                 phases[node.phase] += 1
                 if wanted.fits(node):
                     matching += 1
-                    is_removed = node.info.id in snapshot.local.degraded
-                    words = node_state(node.phase, rows.failed_in(node), node.drained, is_removed)
+                    words = node_state(node.phase, rows.failed_in(node), node.drained)
                     if len(group := groups.setdefault(urgency(words), [])) < NODES_MAX:
                         group.append(node)
         return phases, matching, [node for rank in sorted(groups) for node in groups[rank]][:NODES_MAX]

@@ -154,6 +154,25 @@ async def test_following_events_survives_a_failing_load_balancer(
         assert (await coming)["after"] == "weight 5"
 
 
+async def test_following_events_shows_each_one_once_when_the_quorum_renumbers_them(
+    box: Box, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(events, "FOLLOW_S", 0.01)
+    state = box.consensus.state
+
+    def history(*subjects: str) -> None:
+        numbered = enumerate(subjects, state.last_event + 1)
+        more = (replace(state.transitions[-1], sequence=number, subject=subject) for number, subject in numbered)
+        box.consensus.state = replace(state, transitions=(*state.transitions, *more))
+
+    async with asyncio.timeout(WAIT_S), operator_link(box.api) as link:
+        stream = follow_events(Session(link, 3), await fetch(Session(link, 3), 0, 1))
+        await anext(stream)
+        for subjects, expected in (("ab", "ab"), ("cabd", "cd"), ("cabdef", "ef"), ("cabdg", "g"), ("cabdgh", "h")):
+            history(*subjects)
+            assert [(await anext(stream))["subject"] for _ in expected] == list(expected)
+
+
 async def test_a_command_is_refused_while_an_older_load_balancer_does_not_know_it(box: Box) -> None:
     older = Announce(0, "127.0.0.1:9091", "127.0.0.1:1", "0.1.9", SHARED, enforces=False, leads=False)
     await box.consensus.propose(older)

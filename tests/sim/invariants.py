@@ -6,7 +6,7 @@ from typing import Any
 from pysyncobj.node import Node
 
 from gale.codec.log import LogCodec
-from gale.core.commands import Barrier, Command
+from gale.core.commands import Barrier, Command, Proposal, ProposalId, ReportVerdicts
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.state import ClusterState, Phase
 from gale.raft import consensus
@@ -89,6 +89,7 @@ class InvariantChecker:
 
     def proposal_begins(self, machine: Machine, command: Command) -> int:
         assert machine.process
+        command = _hashable(command)
         self.proposed[command] += 1
         key = sum(self.proposed.values())
         self._open.setdefault(machine.process, {})[key] = (machine.process.loop.ran_s, command)
@@ -149,9 +150,9 @@ class InvariantChecker:
                 if proposal.origin in self._origins:
                     raise Violation(f"{proposal.origin} takes effect twice, at index {index} again: {proposal.command}")
                 self._origins.add(proposal.origin)
-                self.effective[proposal.command] += 1
+                self.effective[_hashable(proposal.command)] += 1
                 if isinstance(outcome, Applied):
-                    self.first.setdefault(proposal.command, (index, now_s))
+                    self.first.setdefault(_hashable(proposal.command), (index, now_s))
 
     def _same_entry(self, machine: Machine, replica: Replica, index: int) -> None:
         journal = replica.journal
@@ -253,6 +254,14 @@ class InvariantChecker:
             raise Violation(
                 f"{machine.address} votes in term {term} for {self.votes[machine.address, term]} and for {candidate}"
             )
+
+
+def _hashable(command: Command) -> Any:
+    return (
+        LogCodec.encode_command(Proposal(ProposalId("", 0, 0), command))
+        if isinstance(command, ReportVerdicts)
+        else command
+    )
 
 
 def _difference(expected: ClusterState, actual: ClusterState) -> str:

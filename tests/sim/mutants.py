@@ -440,8 +440,8 @@ def fail_open_keeps_the_dead() -> Patches:
 
 
 def own_link_never_suspected() -> Patches:
-    """Let the overlay remove nodes although this load balancer reaches none of them."""
-    yield mock.patch.object(FailureDetector, "has_contact", return_value=True)
+    """Let a load balancer without a quorum remove nodes although it reaches none of them."""
+    yield mock.patch("gale.core.checks.self_doubt.SelfDoubt.hears_no_server", False)
 
 
 def closed_ports_unreported() -> Patches:

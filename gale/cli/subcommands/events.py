@@ -1,6 +1,7 @@
 """Implements `gale-ctl events`, which lists and follows the cluster's events."""
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Iterable, Mapping
 from datetime import datetime
 from functools import partial
@@ -13,7 +14,7 @@ from rich.table import Column, Table
 from gale.cli.command import Session, query
 from gale.cli.output import CommandResult
 from gale.cli.times import TIME_FORMS, time_ms
-from gale.core.state import Transition
+from gale.core.state import MAX_TRANSITIONS, Transition
 from gale.core.status.events import describe_event
 from gale.core.status.repeats import Repeated, group_repeats, operator_of
 from gale.core.steps import at_once
@@ -87,18 +88,31 @@ async def follow_events(session: Session, new: list[dict[str, Any]]) -> AsyncIte
     """Yield these latest events, and then each new one. Calls that fail are retried."""
     printed_error = ""
     after = 0
+    seen = deque[object](maxlen=2 * MAX_TRANSITIONS)
+    shown_from = new[0]["sequence"] if new else 0
+    latest: list[dict[str, Any]] = []
+    is_renumbered = False
     while True:
         for event in new:
-            if after and event["sequence"] > after + 1:
+            if after and event["sequence"] > after + 1 and not is_renumbered:
                 click.echo(
                     f"gale-ctl: missed {event['sequence'] - after - 1} events: the cluster keeps the last thousand",
                     err=True,
                 )
-            after = event["sequence"]
-            yield event
+            after, latest = event["sequence"], [event]
+            if not (is_renumbered and _transition(event).identity in seen):
+                seen.append(_transition(event).identity)
+                yield event
         await asyncio.sleep(FOLLOW_S)
         try:
-            new = await fetch(session, after, 0)
+            # Events from a time without a quorum get other numbers when it is back, or are discarded.
+            new = await fetch(session, max(0, after - 1), 0)
+            is_renumbered = new[:1] != latest and not (new and new[0]["sequence"] > after)
+            new = (
+                await fetch(session, max(0, shown_from - 1), 0)
+                if is_renumbered
+                else [e for e in new if e not in latest]
+            )
             printed_error = ""
         except RemoteError as error:
             new = []

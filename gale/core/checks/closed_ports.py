@@ -22,7 +22,7 @@ from gale.core.checks.tally import CHECKS_IN_TIMEOUT, CheckTarget, Subject
 from gale.core.commands import RefusingPorts
 from gale.core.on_failure import AGENT, MACHINE, member_endpoints
 from gale.core.shared_config import SharedConfig
-from gale.core.state import DOWN, ClusterState, Node, Refusing
+from gale.core.state import DOWN, ClusterState, Node
 from gale.core.versions import ON_FAILURE_SINCE
 
 PORTS_MAX = 64  # At most this many ports are probed after one failed check.
@@ -144,10 +144,6 @@ class ClosedPorts:
 
     def of(self, name: str, key: str) -> tuple[int, ...]:
         return self.by_node.get(name, {}).get(key, ())
-
-    def as_state(self, name: str) -> tuple[Refusing, ...]:
-        """Return a node's closed ports in the form that the replicated state uses."""
-        return tuple(Refusing(self._me, key, ports) for key, ports in self.by_node.get(name, {}).items())
 
     def add_refused(self, name: str, key: str, causes: Mapping[Endpoint, str]) -> None:
         self._add(name, key, (port for (_, port), cause in causes.items() if cause == REFUSED))

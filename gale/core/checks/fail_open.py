@@ -43,8 +43,8 @@ class FailOpen:
         """Update `kept` from the subjects whose checks fail, and return the control probes that have to run."""
         candidates = {*failing, *((name, MACHINE) for name in self.agent_reasons)} if enabled else set()
         subjects = {(name, key) for name, key in candidates if name in state.nodes and state.nodes[name].phase.forwards}
-        if self._compared_for != (subjects, state.generation):
-            self._compared_for = subjects, state.generation
+        if self._compared_for != (subjects, state.view_key):
+            self._compared_for = subjects, state.view_key
             self._compare_members(state, subjects)
         # A hold begins with the failure, and is renewed for as long as all members of a service fail.
         renewed_ms = now_ms + max(HOLD_MIN_MS, state.shared.health.checks_timeout_ms)

@@ -1,6 +1,6 @@
 """Lists the members that are out of their services because a check fails, with the reasons, for operators."""
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -26,7 +26,6 @@ class Reasons(NamedTuple):
     nodes: Mapping[str, str]  # LocalStatus.not_serving
     checks: Mapping[tuple[str, str], str]  # LocalStatus.check_reasons
     ejected: Mapping[tuple[int, int], str] = MappingProxyType({})  # LocalStatus.refusing
-    removed: Collection[str] = ()  # LocalStatus.degraded
 
 
 class FailedMember(NamedTuple):
@@ -60,7 +59,7 @@ def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[Fai
     info, shared, name = node.info, state.shared, node.info.id
     limit = shared.health.black_list_after_fails
     has_failed = node.phase is Phase.FAILED or (node.phase is Phase.BANNED and 0 < limit <= node.fails)
-    has_failed = has_failed or name in reasons.removed or is_missing_since_restore(state, node)
+    has_failed = has_failed or is_missing_since_restore(state, node)
     is_joining = node.phase is Phase.JOINING and name in reasons.nodes
     is_failing = name in reasons.nodes or any(votes.result == DOWN for votes in node.results.values())
     if not (has_failed or is_joining or (node.phase.forwards and is_failing)):
@@ -76,8 +75,6 @@ def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[Fai
         member_reason, votes = reasons.checks.get((name, key), ""), node.results.get(key)
         if votes and votes.result == DOWN:
             reason = member_reason or votes.reason or ELSEWHERE
-        elif member_reason and f"{name}/{key}" in reasons.removed:
-            reason = member_reason
         elif has_failed:
             silence = ELSEWHERE if info.agentless else AWAITED if node.is_awaited else SILENT
             reason = node_reason or member_reason or reasons.nodes.get(name) or silence

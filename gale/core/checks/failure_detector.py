@@ -14,7 +14,6 @@ from gale.core import commands as c
 from gale.core.state import DOWN, MAX_NODES, UP, ClusterState, Node, NodeInfo, Phase
 from gale.core.versions import ON_FAILURE_SINCE
 
-SAID_GOODBYE = "said goodbye"
 NODES_PER_MS, BATCH_MAX_MS = 4, 2_000
 """A report that lets a node join costs time in proportion to the size of the cluster. After such a report, further
 joining nodes are therefore batched for one millisecond per NODES_PER_MS nodes, but for at most BATCH_MAX_MS."""
@@ -32,7 +31,6 @@ class _Seen:
     seen_ms: int  # the time of its last heartbeat
     info: NodeInfo | None = None  # None if only the log says that this load balancer has seen the node
     serving: bool = True
-    streak: int = 0  # consecutive heartbeats that said that it serves, whether they were reported or not
     reason: str = ""  # why it does not serve, or why this load balancer's check of it fails
     probed: bool = False  # The "heartbeats" are checks that this load balancer runs, because of a [[node]].
     left: bool = False  # It said goodbye, or was dismissed.
@@ -82,13 +80,7 @@ class FailureDetector:
         previous = self._seen.pop(info.id, None)
         if previous is None and len(self._seen) >= MAX_NODES:
             return False  # There is capacity again when silent nodes are forgotten.
-        if not serving:
-            streak = 0
-        elif previous and not previous.left and now_ms - previous.seen_ms < self._timeout_ms:
-            streak = previous.streak + 1
-        else:
-            streak = 1
-        self._seen[info.id] = _Seen(now_ms, info, serving, streak, "" if serving else reason, probed)
+        self._seen[info.id] = _Seen(now_ms, info, serving, "" if serving else reason, probed)
         self._changed[info.id] = None
         if not assumed:
             self.note_contact(now_ms)
@@ -220,11 +212,6 @@ class FailureDetector:
         self._timeout_ms = timeout_ms
         self._shorter_from_ms = None
         self._timeout_is_committed = state.reference is not None
-
-    def count_silence_from(self, earliest_ms: int) -> None:
-        """Ignore all silence before this time, because this load balancer itself could reach no node until then."""
-        for seen in self._seen.values():
-            seen.seen_ms = max(seen.seen_ms, earliest_ms)
 
     def until_silence_ms(self, now_ms: int) -> int | None:
         """Return the time until the next node counts as silent, or None if one is silent already or none is known."""
@@ -361,22 +348,11 @@ class FailureDetector:
             return DOWN if name in self._missed else ""
         if name in self.unhealthy or self.is_silent(name, now_ms):
             return DOWN
-        return UP if self.streak(name, now_ms) else ""
+        return UP if self._seen[name].info else ""
 
     def reason(self, name: str) -> str:
         """Return the reason that a node has given for not serving, if any."""
         return self._seen[name].reason if name in self.unhealthy and not self._seen[name].left else ""
-
-    def streak(self, name: str, now_ms: int) -> int:
-        """Return how many consecutive good heartbeats the node has sent."""
-        if self.is_silent(name, now_ms) or self._seen[name].left:
-            return 0
-        return self._seen[name].streak
-
-    def has_recovered(self, name: str, needed: int, now_ms: int) -> bool:
-        """Return whether the node has sent `needed` consecutive good heartbeats, or its own check is up again."""
-        streak = self.streak(name, now_ms)
-        return streak >= needed or (streak > 0 and self._seen[name].probed)
 
     # Questions about all nodes.
 
@@ -407,21 +383,3 @@ class FailureDetector:
 
     def timeout_has_passed(self, since_ms: int, now_ms: int) -> bool:
         return now_ms - since_ms >= self._timeout_ms
-
-    def silent_nodes(self, now_ms: int) -> dict[str, str]:
-        """Return a reason for each silent node, including those that were reported as missed and then forgotten."""
-        names = (*self._silent(now_ms), *(name for name in self._missed if name not in self._seen))
-        return dict.fromkeys(names, f"silent for {self._timeout_ms} ms")
-
-    def unhealthy_nodes(self) -> dict[str, str]:
-        """Return a reason for each node that said goodbye, or that it is not serving."""
-        reasons = {}
-        for name in self.unhealthy:
-            seen = self._seen[name]
-            if seen.left:
-                reasons[name] = SAID_GOODBYE
-            elif seen.reason:
-                reasons[name] = f"says that it is not serving: {seen.reason}"
-            else:
-                reasons[name] = "says that it is not serving"
-        return reasons

@@ -84,6 +84,10 @@ class SelfDoubt:
         else:
             self.reason = CANNOT_PROBE if now_ms < self._errs_until_ms else ""
 
+    @property
+    def hears_no_server(self) -> bool:
+        return self._silent_since_ms is not None
+
     def needs_own_report(self, logged: str) -> bool:
         """Return whether the log must learn of `reason` even without a vote. One lost probe does not justify that."""
         return self.reason != logged and (self.reason != REACHES_NO_SERVER or self.is_cut_off)

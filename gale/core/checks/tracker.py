@@ -1,22 +1,21 @@
 """Turns everything that one load balancer observes into a status and a reason for each node and each member.
 
-Eight mechanisms steer traffic. Where two of them disagree, the one that is higher in this table wins. Rows 3 to 7
-make this load balancer's vote, and the majority of the votes in the Raft log decides. Rows 1 and 2 act after that,
-only in this load balancer's own maps, and they can only take traffic away.
+Seven mechanisms steer traffic. Where two of them disagree, the one that is higher in this table wins. Rows 2 to 6
+make this load balancer's vote, and the majority of the votes in the Raft log decides. Without a quorum, this vote alone
+does (private_state.py). Row 1 acts after that, only in this load balancer's own maps, and can only take traffic away.
 
 |   | mechanism           | judges | effect                                                   | module              |
 |---|---------------------|--------|----------------------------------------------------------|---------------------|
 | 1 | retry marks         | a port | New connections avoid it while it accepts none.          | outliers.py         |
-| 2 | no-quorum overlay   | both   | Without a quorum, the own vote is applied at once.       | overlay.py          |
-| 3 | data path probes    | both   | It is down if clients' packets reach it on no path. The  | data_paths.py       |
+| 2 | data path probes    | both   | It is down if clients' packets reach it on no path. The  | data_paths.py       |
 |   |                     |        | only load balancer that forwards them is not outvoted.   |                     |
-| 4 | fail-open           | both   | A failed check or probe of gale-node is held back while  | fail_open.py        |
+| 3 | fail-open           | both   | A failed check or probe of gale-node is held back while  | fail_open.py        |
 |   |                     |        | all members fail. Silence and goodbyes never are.        |                     |
-| 5 | second checks       | a node | Its heartbeats count only while the check passes too.    | this module         |
-| 6 | heartbeats, or else | a node | It is down after `checks_timeout` without a good one,    | failure_detector.py |
+| 4 | second checks       | a node | Its heartbeats count only while the check passes too.    | this module         |
+| 5 | heartbeats, or else | a node | It is down after `checks_timeout` without a good one,    | failure_detector.py |
 |   | machine checks      |        | or at once if it says so. A node that is down takes all  | tally.py            |
 |   |                     |        | of its members out.                                      |                     |
-| 7 | member checks       | member | It is up, draining or down in its own services only. A   | tally.py            |
+| 6 | member checks       | member | It is up, draining or down in its own services only. A   | tally.py            |
 |   |                     |        | listed node without a machine check is up while one of   |                     |
 |   |                     |        | its member checks passes. A member that claims to be the | primaries.py        |
 |   |                     |        | primary stays down while another one is in use.          |                     |
@@ -46,7 +45,7 @@ from gale.core.checks.fail_open import FailOpen
 from gale.core.checks.failure_detector import FailureDetector
 from gale.core.checks.heartbeat_refusals import HeartbeatRefusals, HeartbeatRefused
 from gale.core.checks.outliers import Outliers
-from gale.core.checks.overlay import NoQuorumOverlay
+from gale.core.checks.partitions import PartitionGrace
 from gale.core.checks.primaries import RivalPrimaries
 from gale.core.checks.retirement import Retirement
 from gale.core.checks.self_doubt import SERVER_REACH, SelfDoubt
@@ -58,11 +57,10 @@ from gale.core.listing import join_some
 from gale.core.member_health import next_report
 from gale.core.on_failure import AGENT
 from gale.core.shared_config import HealthPolicy, SharedConfig
-from gale.core.state import BLOCKED, DOWN, UP, ClusterState, MemberState, NodeInfo, Phase
+from gale.core.state import BLOCKED, DOWN, UP, ClusterState, Floating, MemberState, NodeInfo, Phase
 from gale.core.steps import Steps
 from gale.core.versions import ON_FAILURE_SINCE
 
-ELECTION_MS = 1_000  # An election takes up to this long, so a shorter time without a quorum is normal.
 TRIGGERING_CHECKS = 4  # Only the last few of a machine's checks trigger an evaluation, which reads all of them.
 NAMES_SHOWN = 3  # in one message
 
@@ -102,7 +100,8 @@ class HealthTracker:
         self.refusals = HeartbeatRefusals()
         self.outliers = Outliers()
         self.doubt = SelfDoubt()
-        self.overlay: NoQuorumOverlay | None = None  # It exists only while there is no quorum.
+        self._is_alone = False  # Its votes go to a private state.
+        self._grace = PartitionGrace()
         self.second_checks: dict[str, str] = {}
         """The nodes that have both gale-node and a [[node]] check, with the address of their last heartbeat."""
         self.check_reasons: dict[Subject, str] = {}
@@ -116,9 +115,8 @@ class HealthTracker:
         self._second_check_passed = set[str]()
         self._failing = set[Subject]()
         self._member_votes: dict[Subject, str] = {}
-        self._members_out: dict[str, str] = {}  # the reason for each "NODE/KEY" whose vote is not UP
+        self._members_out = set[Subject]()  # the members whose check fails, and whose vote is not UP
         self._control_targets = set[CheckTarget]()  # plain TCP probes that tell why something else fails
-        self._quorum_ms: int | None = None  # when there was a quorum last
         # These remember what was processed last, so that a step in a quiet cluster does not visit every node.
         self._listed_from: SharedConfig | None = None
         self._planned_for: tuple[tuple[object, ...], object] = (), None
@@ -160,16 +158,11 @@ class HealthTracker:
             or self.detector.has_news(state, self._leads)
         )
 
-    def update_quorum(self, state: ClusterState, quorum: bool, now_ms: int) -> None:
-        """Keep the overlay up to date while there is no quorum, and drop it when the quorum is back."""
-        if quorum:
-            if self.overlay:
-                self.detector.count_silence_from(self.overlay.since_ms)
-            self._quorum_ms = now_ms
-            self.overlay = None
-        elif self._quorum_ms is None or now_ms - self._quorum_ms >= ELECTION_MS:
-            self.overlay = self.overlay or NoQuorumOverlay()
-            self.overlay.update(state, self.detector, self._members_out, self.closed_ports, now_ms)
+    def follow_quorum(self, is_alone: bool, was_reported: bool, now_ms: int) -> None:
+        """Note whether the votes go to a private state, and whether the log has taken over the last one's verdicts."""
+        is_cut_off = self.doubt.hears_no_server if is_alone else self._is_alone and not was_reported
+        self._is_alone = is_alone
+        self._grace.update(is_cut_off, self.doubt.unanswered, self.tallies, self._policy.checks_timeout_ms, now_ms)
 
     def adopt_closed_ports(self, state: ClusterState, now_ms: int) -> None:
         """Take over the closed ports that the log lists under this load balancer's name."""
@@ -248,6 +241,8 @@ class HealthTracker:
         # A lease may be late or lapse for a moment, and the verdicts on data paths must outlast that.
         assigned = (name for name, floating in state.floating.items() if floating.holder == self._me)
         sources = sources._replace(held={*sources.held, *assigned})
+        if self._is_alone:  # It forwards for the addresses that it has taken over, whatever the log says.
+            state = replace(state, floating={**state.floating, **dict.fromkeys(sources.held, Floating(self._me))})
         return self._planner.plan_changes(state, file, sources, dict(self.second_checks), self.plan, load_balancers)
 
     def apply_plan(self, state: ClusterState, changes: Mapping[str, CheckedNode | None], now_ms: int) -> FollowUp:
@@ -286,7 +281,7 @@ class HealthTracker:
                 self.check_reasons.pop((name, key), None)
                 self._failing.discard((name, key))
                 self._primaries.services.pop((name, key), None)
-                self._members_out.pop(f"{name}/{key}", None)
+                self._members_out.discard((name, key))
 
     # Results of probes.
 
@@ -330,7 +325,7 @@ class HealthTracker:
         return FollowUp(dict.fromkeys(self.tallies.add(controls), False), list(previously_kept | self._fail_open.kept))
 
     def evaluate(self, state: ClusterState, subject: Subject, now_ms: int) -> None:
-        """Update the vote on one machine or member from its tallies, by rows 3 to 7 of the table."""
+        """Update the vote on one machine or member from its tallies, by rows 2 to 6 of the table."""
         name, key = subject
         node = self.plan.nodes.get(name)
         if node is None or (key not in node.checks and (node.checks or node.lacks_command)):
@@ -416,9 +411,9 @@ class HealthTracker:
         if not health.status or self._member_votes.get(subject) == health.status:
             return
         self._member_votes[subject] = health.status
-        self._members_out.pop("/".join(subject), None)
+        self._members_out.discard(subject)
         if health.status != UP and health.reason:
-            self._members_out["/".join(subject)] = health.reason
+            self._members_out.add(subject)
         self._reported = None
         self.report_is_urgent = True
 
@@ -505,7 +500,7 @@ class HealthTracker:
 
     def node_report(self, state: ClusterState, wall_ms: int, now_ms: int) -> Report | None:
         """Return the votes on nodes that the log lacks. Call it again only after the previous report has ended."""
-        due = self.detector.due(state, now_ms, self._leads, lambda name: self.closed_ports.delays_failure(state, name))
+        due = self.detector.due(state, now_ms, self._leads, lambda name: self._delays_failure(state, name, now_ms))
         self._fail_open.forget_agents_except(self.detector.knows)
         observed = Report(wall_ms, self._me, due, self._doubt(state))
         report, refusals = screen_report(state, observed)
@@ -514,16 +509,36 @@ class HealthTracker:
         has_new_doubt = known and self.doubt.needs_own_report(known.doubt) and weighs_votes(state)
         return report if report.observations or has_new_doubt else None
 
+    def _delays_failure(self, state: ClusterState, name: str, now_ms: int) -> bool:
+        node = self.plan.nodes.get(name)
+        if node and node.info.agentless:
+            is_excused = self._grace.excuses(chain(*node.checks.values())) or (self._is_alone and not node.checks)
+        else:
+            is_excused = self._grace.applies
+        return (is_excused and self.detector.is_silent(name, now_ms)) or self.closed_ports.delays_failure(state, name)
+
+    def _delays_vote(self, subject: Subject) -> bool:
+        """Return whether a vote on a member may rest on what a partition hid, such as another primary."""
+        checks = self.plan.nodes[subject[0]].checks.get(subject[1], ())
+        is_back = self._grace.applies and not self._is_alone
+        return self._grace.excuses(checks) or (is_back and any(target.check.role == "master" for target in checks))
+
     def _doubt(self, state: ClusterState) -> str:
         return self.doubt.reason if self.doubt.reason and weighs_votes(state) else ""
 
-    def member_report(self, state: ClusterState, wall_ms: int) -> ReportMembers | None:
+    def member_report(self, state: ClusterState, wall_ms: int, now_ms: int) -> ReportMembers | None:
         """Return the votes on members and the closed ports that the log lacks."""
         if self._reported and self._reported[0] is state.nodes and self._reported[1] == self.closed_ports.changes:
             return None
         ports = self.closed_ports.unreported(state)
-        report = next_report(state, self._me, self._member_votes, wall_ms, self.check_reasons, ports)
-        if report is None and self._me in state.voters():
+        votes = self._member_votes
+        for name, key in list(votes) if self._primaries.services else ():
+            if any(target.check.role == "master" for target in self.plan.nodes[name].checks.get(key, ())):
+                self.evaluate(state, (name, key), now_ms)  # The state may use the other primary by now.
+        if not self._grace.is_over:
+            votes = {subject: vote for subject, vote in votes.items() if not self._delays_vote(subject)}
+        report = next_report(state, self._me, votes, wall_ms, self.check_reasons, ports)
+        if report is None and self._me in state.voters() and self._grace.is_over:
             self._reported = state.nodes, self.closed_ports.changes
         return report and replace(report, doubt=self._doubt(state))
 

@@ -46,7 +46,7 @@ class NodeRows:
             node.info.why_not_in_all_services(state.shared.services),
             *(self._service_exceptions(node, how) for how in ("drained in", "left out of")),
         )
-        words = node_state(node.phase.value, services, node.drained, name in self._reasons.removed)
+        words = node_state(node.phase.value, services, node.drained)
         return NodeRow(words, "; ".join(filter(None, reasons)), services)
 
     def why_taken_out(self, node: Node, has_failed: bool = False) -> str:

@@ -103,12 +103,12 @@ class ServiceRows:
     @cached_property
     def _unusual_nodes(self) -> list[Node]:
         """Return the nodes that may not be healthy members of every service that takes them."""
-        ejected, removed = {number for number, _ in self._reasons.ejected}, self._reasons.removed
+        ejected = {number for number, _ in self._reasons.ejected}
         return [
             node
-            for name, node in self._state.nodes.items()
+            for node in self._state.nodes.values()
             if node.phase is not Phase.LEFT or node.is_awaited
-            if node.phase is not Phase.ROUTING or node.info.backup or node.number in ejected or name in removed
+            if node.phase is not Phase.ROUTING or node.info.backup or node.number in ejected
         ]
 
 

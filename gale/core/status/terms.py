@@ -41,13 +41,11 @@ def urgency(state: str) -> int:
     return _ORDER.index("ejected")
 
 
-def node_state(phase: str, failed_in: Sequence[str], drained: bool, removed_here: bool = False) -> str:
+def node_state(phase: str, failed_in: Sequence[str], drained: bool) -> str:
     """Describe a node's state in a few words, which begin with a phase.
 
     A node that has never passed its check stays in the phase "joining", but for people it has failed.
     """
-    if removed_here:
-        return "failed, on this load balancer only"
     words = ["failed" if failed_in and phase == Phase.JOINING else phase]
     if failed_in and phase in (Phase.ROUTING, Phase.DRAINING):
         words.append(f"failed in {join_some(failed_in, 3)}")

@@ -115,8 +115,8 @@ class FlowClassifier:
             return False
         before = self._rules or FlowRules()
         self._rules = rules
-        # If a node is no longer removed only here, the log has decided, and its departure may have a new cause.
-        has_changes = self._has_changes or not before.removed_here.keys() <= rules.removed_here.keys()
+        # When the log decides again, the copies of flows end too, and a departure may have a new cause.
+        has_changes = self._has_changes or (before.is_private and not rules.is_private)
         self._has_changes = False
         if has_changes:
             self._explain_departures(rules)
@@ -186,7 +186,8 @@ class FlowClassifier:
                 since = decision.quiet_since
                 if since is None or idle_seconds(words[index], now) > idle_seconds(since, now):
                     causes[index] = decision.ending
-        if local := [index for index, ending in causes.items() if ending.reason is Reason.NO_QUORUM]:
+        is_private = self._rules and self._rules.is_private
+        if local := [index for index, ending in causes.items() if is_private or ending.reason is Reason.NO_QUORUM]:
             is_own = cache(self._tables.is_own)  # Another load balancer may still reach the node, so copies stay.
             for index in local:
                 if not is_own(listeners[index], getattr(part.entry(index), "source", 0)):

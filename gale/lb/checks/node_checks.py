@@ -13,6 +13,7 @@ from gale.core.checks.data_paths import OwnSources
 from gale.core.checks.retirement import is_finishing_flows, may_leave, retiring_nodes
 from gale.core.checks.tally import CheckTally, CheckTarget, ProbeOutcome, Subject, usual_interval_s
 from gale.core.state import DOWN, ClusterState
+from gale.errors import DataplaneError
 from gale.lb.checks.port_probes import ClosedPortProber
 from gale.lb.checks.prober import Probe
 from gale.lb.checks.schedule import CheckSchedule
@@ -45,7 +46,7 @@ class NodeChecks(Feature):
         self._probe = probe
         self._schedule = CheckSchedule(self._health.tallies, self._interval_s, self._run_check)
         self._port_prober = ClosedPortProber(controller, probe)
-        self._proposer = Proposer(controller.consensus, lambda *_: controller.wake())
+        self._proposer = Proposer(controller.in_force, lambda *_: controller.wake())
         self._plan_is_outdated = asyncio.Event()
         self._health.follow_listed_nodes(controller.state.in_force(controller.me.shared))
 
@@ -56,8 +57,8 @@ class NodeChecks(Feature):
         health.adopt_closed_ports(state, self._now_ms())
         self._port_prober.step()
         health.detector.probes_are_late = self._schedule.is_behind
-        may_propose = self._proposer.idle and lb.consensus.status().quorum
-        if may_propose and (report := health.member_report(state, lb.clock.wall_ms())):
+        may_propose = self._proposer.idle and (lb.in_force.private or lb.consensus.status().quorum)
+        if may_propose and (report := health.member_report(state, lb.clock.wall_ms(), self._now_ms())):
             self._proposer.propose(report)
 
     def idle_ms(self, now_ms: int) -> float:
@@ -130,19 +131,24 @@ async def retire_delisted_nodes(lb: Controller, count_flows: CountFlows) -> None
 
     Every load balancer votes to drain such a node, but only the leader counts its flows and dismisses it.
     """
+
+    async def count_own_flows(name: str) -> Mapping[str, int | None]:
+        return {lb.address: lb.reconciler.flows_left(lb.state, name)}
+
     while True:
         await lb.pause(REVIEW_S)
         lb.health.drain_delisted_nodes(lb.state, lb.clock.monotonic_ms())
         nodes = retiring_nodes(lb.state, lb.health.plan)
         if not nodes:
             continue
-        with suppress(TimeoutError):
+        with suppress(TimeoutError, DataplaneError):
             async with asyncio.timeout(RETIREMENT_ROUND_S):
                 # The order is random, so that every node gets its turn even if rounds are cut short.
                 for node in random.sample(nodes, len(nodes)):
-                    if not lb.leads:
+                    if not lb.decides:
                         break
-                    flows_left = await count_flows(node.info.id) if is_finishing_flows(node) else {}
+                    count = count_own_flows if lb.in_force.private else count_flows
+                    flows_left = await count(node.info.id) if is_finishing_flows(node) else {}
                     if may_leave(lb.state, node, flows_left):
                         lb.health.dismiss(node.info.id, lb.clock.monotonic_ms())
                         lb.wake()

@@ -55,7 +55,7 @@ class ReachMonitor(Feature):
         self._partner = PartnerWatch(controller, self._exchange, self._probe_last_witness)
         floating.takeover.look_for_partner = self._partner.look
         self._servers: dict[Side, list[CheckTarget]] = {}
-        self._servers_generation = -1
+        self._servers_view: object = None
         self._local_error = ""
         self._published = Reach()  # This has the fields that other features supply.
         self.arriving: Collection[str] = ()
@@ -109,8 +109,8 @@ class ReachMonitor(Feature):
         """Return all that can be probed from one side of an address."""
         if not side.is_source:
             return self._own.witnesses.for_address(side.ip)
-        if self._servers_generation != self._state.generation:
-            self._servers, self._servers_generation = {}, self._state.generation
+        if self._servers_view != self._state.view_key:
+            self._servers, self._servers_view = {}, self._state.view_key
         if side not in self._servers:
             self._servers[side] = servers_to_probe(self._state, side)
         return self._servers[side]

@@ -53,7 +53,7 @@ async def cluster_status(state: ClusterState, asked: pb.LocalStatus, others: Ans
     status = status_without_nodes(state, asked, others)
     not_serving = {name: why for answer in _answered(asked, others) for name, why in answer.not_serving.items()}
     also_probed = frozenset(asked.doubted)
-    nodes, rows = nodes_to_show(state), NodeRows(state, Reasons(not_serving, {}, removed=frozenset(asked.degraded)))
+    nodes, rows = nodes_to_show(state), NodeRows(state, Reasons(not_serving, {}))
     async for name in in_slices(sorted(nodes)):
         status.nodes.append(node_status(nodes[name], state, rows, name in also_probed))
     return status

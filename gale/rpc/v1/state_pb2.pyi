@@ -87,6 +87,7 @@ class Command(_message.Message):
     RESOLVE_FIELD_NUMBER: _builtins.int
     SET_CLOCK_FIELD_NUMBER: _builtins.int
     ROTATE_KEY_FIELD_NUMBER: _builtins.int
+    REPORT_VERDICTS_FIELD_NUMBER: _builtins.int
     GIVEN_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     @_builtins.property
@@ -152,6 +153,8 @@ class Command(_message.Message):
     @_builtins.property
     def rotate_key(self) -> Global___RotateKey: ...
     @_builtins.property
+    def report_verdicts(self) -> Global___ReportVerdicts: ...
+    @_builtins.property
     def given(self) -> Global___Given:
         """For an admin command, this says who gave it and why."""
 
@@ -190,13 +193,14 @@ class Command(_message.Message):
         resolve: Global___Resolve | None = ...,
         set_clock: Global___SetClock | None = ...,
         rotate_key: Global___RotateKey | None = ...,
+        report_verdicts: Global___ReportVerdicts | None = ...,
         given: Global___Given | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "resolve", b"resolve", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "rotate_key", b"rotate_key", "set_alive", b"set_alive", "set_clock", b"set_clock", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "report_verdicts", b"report_verdicts", "resolve", b"resolve", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "rotate_key", b"rotate_key", "set_alive", b"set_alive", "set_clock", b"set_clock", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "unban", b"unban"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "resolve", b"resolve", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "rotate_key", b"rotate_key", "set_alive", b"set_alive", "set_clock", b"set_clock", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "report_verdicts", b"report_verdicts", "resolve", b"resolve", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "rotate_key", b"rotate_key", "set_alive", b"set_alive", "set_clock", b"set_clock", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members", "ban_clients", "remove_node", "restore", "add_join_token", "revoke_join_token", "set_roster", "resolve", "set_clock", "rotate_key"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members", "ban_clients", "remove_node", "restore", "add_join_token", "revoke_join_token", "set_roster", "resolve", "set_clock", "rotate_key", "report_verdicts"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -357,6 +361,97 @@ class Resolve(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Resolve: _TypeAlias = Resolve  # noqa: Y015
+
+@_typing.final
+class ReportVerdicts(_message.Message):
+    """A load balancer reports what it has decided while there was no quorum. This command exists since 0.8.0."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class AnswersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Answer: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Answer | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    LOAD_BALANCER_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    GONE_FIELD_NUMBER: _builtins.int
+    ANSWERS_FIELD_NUMBER: _builtins.int
+    EVENTS_FIELD_NUMBER: _builtins.int
+    load_balancer: _builtins.str
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Node]: ...
+    @_builtins.property
+    def gone(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These are the names of the nodes that it has forgotten."""
+
+    @_builtins.property
+    def answers(self) -> _containers.MessageMap[_builtins.str, Global___Answer]: ...
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___Transition]: ...
+    def __init__(
+        self,
+        *,
+        load_balancer: _builtins.str = ...,
+        nodes: _abc.Iterable[Global___Node] | None = ...,
+        gone: _abc.Iterable[_builtins.str] | None = ...,
+        answers: _abc.Mapping[_builtins.str, Global___Answer] | None = ...,
+        events: _abc.Iterable[Global___Transition] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "events", b"events", "gone", b"gone", "load_balancer", b"load_balancer", "nodes", b"nodes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportVerdicts: _TypeAlias = ReportVerdicts  # noqa: Y015
+
+@_typing.final
+class StoredVerdicts(_message.Message):
+    """This is the content of the file `verdicts`. The first two fields identify the committed state that it builds on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BIRTH_FIELD_NUMBER: _builtins.int
+    LAST_EVENT_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    REPORT_FIELD_NUMBER: _builtins.int
+    birth: _builtins.str
+    last_event: _builtins.int
+    time_ms: _builtins.int
+    @_builtins.property
+    def report(self) -> Global___ReportVerdicts: ...
+    def __init__(
+        self,
+        *,
+        birth: _builtins.str = ...,
+        last_event: _builtins.int = ...,
+        time_ms: _builtins.int = ...,
+        report: Global___ReportVerdicts | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["birth", b"birth", "last_event", b"last_event", "report", b"report", "time_ms", b"time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoredVerdicts: _TypeAlias = StoredVerdicts  # noqa: Y015
 
 @_typing.final
 class Answer(_message.Message):

@@ -29,8 +29,8 @@ def serving(**keys: Any) -> Log:
     return log
 
 
-def rules(log: Log, **removed_here: str) -> FlowRules:
-    return FlowRules(log.state, replace(log.state.view(), services=log.state.shared.services), removed_here)
+def rules(log: Log, is_private: bool = False) -> FlowRules:
+    return FlowRules(log.state, replace(log.state.view(), services=log.state.shared.services), is_private)
 
 
 def reasons(log: Log, node: str = "one") -> tuple[Reason | None, ...]:
@@ -98,11 +98,11 @@ def test_udp_leaves_a_node_that_was_taken_out_of_the_file() -> None:
 
 def test_the_reason_says_why_a_node_has_left_the_view() -> None:
     log, agent = serving(), NodeInfo("agent", "10.1.0.9")
-    assert rules(log, one="it is silent").for_departure("one", ONE, "") == (Reason.NO_QUORUM, "it is silent")
     assert rules(log).for_departure("one", "10.1.0.7", "") == (Reason.NODE_CHANGED, f"it is now at {ONE}")
     assert rules(log).for_departure("forgotten", ONE, "").reason is Reason.NODE_REMOVED
     log.put(Ban(0, "one"))
     reason, cause = rules(log).for_departure("one", ONE, "")
+    assert rules(log, is_private=True).for_departure("one", ONE, "") == (Reason.NO_QUORUM, cause)
     assert (reason, cause) == (Reason.NODE_BANNED, log.state.transitions[-1].cause)
     log.put(Report(0, A, (Passed(agent, 3), Goodbye("agent"))))
     assert rules(log).for_departure("agent", agent.address, "").reason is Reason.NODE_REMOVED

@@ -6,13 +6,14 @@ from typing import Any
 import pytest
 
 from gale.core.changes.edits import Edit, edited, find_members
-from gale.core.checks.overlay import NoQuorumOverlay
-from gale.core.commands import Announce, Ban, Unban
+from gale.core.commands import Announce, Ban, Missed, Report, Unban
 from gale.core.flow_rules import FlowRules
 from gale.core.ip_versions import why_clients_are_unserved
 from gale.core.plan import SetSlots, plan
+from gale.core.private_state import apply_alone
 from gale.core.services.keys import InvalidKeyError
 from gale.core.shared_config import SharedConfig
+from gale.core.steps import at_once
 from gale.core.view import ipv6_table
 from tests.unit.hostnames import cluster
 from tests.unit.service_log import ONE, TWO, WEB, Log, file_of
@@ -73,9 +74,7 @@ def test_a_cluster_with_an_older_load_balancer_keeps_its_rule_until_that_is_upgr
 
 def test_without_a_quorum_a_backup_gets_only_clients_of_its_version() -> None:
     log = running(DUAL, BOTH, {"address": ONE, "backup": True})
-    overlay = NoQuorumOverlay()
-    overlay.removed = {"both": "it is silent"}
-    view = overlay.view(log.state)
+    view = at_once(apply_alone(log.state, A, Report(0, A, (Missed("both"),))))[0].view()
     assert (list(log.state.tables), view.owners("web"), view.owners(WEB6)) == (
         ["web"],
         {log.state.nodes[ONE].number},

@@ -94,7 +94,7 @@ async def test_without_a_quorum_nothing_is_proposed_and_dead_nodes_leave_the_loc
     assert box.addresses() == {DB.address}
     assert (box.phase(), len(box.consensus.log)) == (Phase.ROUTING, commands)
     assert box.controller.local_status().degraded == ("web",)
-    await box.steps(70, (WEB, DB))
+    await box.steps(220, (WEB, DB))  # Its failure has got it banned for ten seconds.
     assert (box.dataplane.view, box.controller.local_status().degraded) == (before, ())
 
 
@@ -129,14 +129,14 @@ async def test_an_election_removes_no_node() -> None:
     assert box.controller.local_status().degraded == ()
 
 
-async def test_without_a_quorum_bans_and_drains_are_frozen() -> None:
+async def test_without_a_quorum_bans_end_but_operators_change_nothing() -> None:
     box = await Box().routing(WEB, DB)
     await box.steps(70, (DB,))
     assert box.phase() is Phase.BANNED
     box.consensus.quorum = False
     await box.steps(500, (WEB, DB))  # longer than the ban
     assert box.phase() is Phase.BANNED
-    assert box.addresses() == {DB.address}
+    assert box.addresses() == {WEB.address, DB.address}
     for call in (box.operator.commit_command(Drain(0, "db", True)), box.operator.barrier()):
         with pytest.raises(ConsensusError):
             await call
@@ -328,13 +328,13 @@ async def test_the_reason_for_not_serving_is_kept_until_the_node_serves_again() 
 async def test_without_a_quorum_the_cause_of_a_removal_includes_the_nodes_own_reason(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    box = await Box().routing(WEB, DB)
+    box = await Box("0.5.0").routing(WEB, DB)
     box.consensus.quorum = False
     await box.steps(25, (WEB, DB))
     box.gate.check(WEB, serving=False, reason="port 80: refused")
     await box.steps(2, (DB,))
     assert box.controller.local_status().degraded == ("web",)
-    assert "cause='says that it is not serving: port 80: refused'" in capsys.readouterr().out
+    assert "that it is not serving: port 80: refused" in capsys.readouterr().out
 
 
 async def test_while_the_previous_programs_forward_the_new_ones_wait_for_nodes_to_prepare() -> None:

@@ -160,7 +160,7 @@ def test_unknown_nodes_neither_fill_the_memory_nor_displace_others() -> None:
         world.detector.record(NodeInfo(f"stranger-{i}", "10.9.0.1"), True, world.now_ms)
     world.check()
     assert len(world.detector._seen) == MAX_NODES
-    assert world.detector.streak("web", world.now_ms) > 3
+    assert world.detector.is_heard("web", world.now_ms)
     world.elapse(TIMEOUT_MS)
     world.state, _ = put(world.state, Report(0, ME, ()))
     while len(world.detector._seen) > 1:

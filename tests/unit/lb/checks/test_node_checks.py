@@ -82,12 +82,19 @@ def test_a_closed_port_affects_only_its_own_service(rig: Rig, quorum: bool) -> N
 
 def test_without_a_quorum_a_broken_link_removes_nothing(rig: Rig) -> None:
     rig.load(MAIL_TOO + BOTH)
-    rig.consensus.quorum, rig.answer = False, lambda *_: FAILING
+    rig.consensus.quorum, rig.answer = False, lambda *_: Result("no answer within 1 s")
     rig.wait(8)
     rig.answer = lambda *_: PASSING
     for _ in range(8):
         assert rig.serving() == {A, B}
         rig.wait(1)
+
+
+def test_without_a_quorum_servers_that_refuse_are_removed_even_if_all_do(rig: Rig) -> None:
+    rig.load(MAIL_TOO + BOTH)
+    rig.consensus.quorum, rig.answer = False, lambda *_: FAILING
+    rig.wait(6)
+    assert not rig.serving()
 
 
 def test_equal_checks_run_once_and_may_say_drain(rig: Rig) -> None:

@@ -1,0 +1,119 @@
+"""Lets a load balancer without a quorum make all automatic decisions itself, by the usual rules.
+
+It applies its own health reports, lookups and expiries to a private copy of the state, in which only its votes count.
+The copy differs from the committed state only in nodes, slot tables, bans, the addresses of host names, and events.
+Operators' commands never reach it.
+
+When the quorum is back, the copy stays in force until the log agrees with it, so that no outdated verdict returns. The
+halves of a split cluster may have judged differently. The one that keeps the floating address then reports its verdicts
+(verdict_reports.py), because the clients are there, and the other one discards its own.
+"""
+
+from collections.abc import Collection, Iterator, Set
+from dataclasses import replace
+from enum import Enum, auto
+
+from gale.core import commands as c
+from gale.core.apply import apply_in_steps
+from gale.core.outcome import Outcome
+from gale.core.state import BLOCKED, DOWN, UP, ClusterState, Node, Votes
+from gale.core.steps import Steps
+
+Automatic = c.Report | c.ReportMembers | c.Resolve | c.LiftBans | c.SlowStart | c.SetClock
+"""These are the commands that are applied to the private state while there is one."""
+
+CLAIM_MS = 10_000  # It is clear by then who keeps a floating address.
+RECHECK_TIMEOUTS = 2  # Within so many times `checks_timeout`, checks and heartbeats notice that a partition has ended.
+
+
+def apply_alone(state: ClusterState, me: str, command: c.Command) -> Steps[tuple[ClusterState, Outcome]]:
+    """Apply a command as if the leader had lost all other load balancers."""
+    only_me = {address: replace(known, alive=address == me) for address, known in state.load_balancers.items()}
+    alone = replace(state, load_balancers=only_me, proposers={}, forgotten_epoch=0)
+    new, outcome = yield from apply_in_steps(alone, c.Proposal(c.ProposalId(me, 1, 1), command), 0, 0)
+    return replace(new, load_balancers={**state.load_balancers, me: new.load_balancers[me]}), outcome
+
+
+def private_copy(committed: ClusterState, report: c.ReportVerdicts) -> Steps[ClusterState]:
+    """Return the private state that consists of a committed one and of the verdicts that were reached since."""
+    me, nodes = report.load_balancer, {}
+    for name, node in committed.nodes.items():
+        nodes[name] = _as_own_verdict(node, me, committed.shared.health.checks_before_routing)
+        yield
+    known = dict(committed.load_balancers)
+    if committed.ignored(me):
+        known[me] = replace(known[me], shared=committed.file)
+    return (yield from apply_alone(replace(committed, nodes=nodes, load_balancers=known), me, report))[0]
+
+
+def _as_own_verdict(node: Node, me: str, needed: int) -> Node:
+    """Withdraw the votes in which this load balancer was outvoted. It casts them again if they are still true."""
+    checks = {voter: count for voter, count in node.checks.items() if voter == me or node.info.agentless}
+    if node.phase.forwards and (me in checks or node.info.agentless):
+        checks[me] = needed
+    elif checks.get(me, 0) >= needed:
+        checks[me] = needed - 1
+    results = {
+        key: replace(votes, by={voter: vote for voter, vote in votes.by.items() if voter != me})
+        for key, votes in node.results.items()
+        if votes.by.get(me, "").replace(BLOCKED, DOWN) != votes.result
+    }
+    closed = {entry.check: replace(entry, load_balancer=me) for entry in node.refusing}
+    return replace(node, checks=checks, results={**node.results, **results}, refusing=tuple(sorted(closed.values())))
+
+
+def removed_privately(private: ClusterState, committed: ClusterState) -> Iterator[str]:
+    """Yield the nodes that only the committed state uses, and such members as "NODE/KEY"."""
+    for name, known in committed.nodes.items():
+        if known.phase.forwards and (node := private.nodes.get(name)):
+            if not node.phase.forwards:
+                yield name
+            for key, votes in node.results.items():
+                if votes.result not in ("", UP) and known.results.get(key, Votes()).result in ("", UP):
+                    yield f"{name}/{key}"
+
+
+class Handover(Enum):
+    """A Handover is what becomes of a private state now that the quorum is back."""
+
+    WAIT = auto()
+    REPORT = auto()
+    DISCARD = auto()
+
+
+def handover(
+    private: ClusterState,
+    before: ClusterState,
+    committed: ClusterState,
+    me: str,
+    *,
+    answers_for: Collection[str],
+    leased: Set[str],
+    connected: Set[str],
+    quorum_for_ms: int,
+) -> Handover:
+    """Decide whether a load balancer's own verdicts are the ones that the cluster should continue with.
+
+    `before` is the committed state from when the quorum was lost. `answers_for` has the floating addresses that it
+    serves, and `leased` those for which it has a lease again.
+    """
+    if committed.floating and not committed.shared.routed:
+        if leased == committed.floating.keys():
+            return Handover.REPORT
+        if not leased:
+            is_undecided = answers_for or any(floating.holder == me for floating in committed.floating.values())
+            return Handover.WAIT if is_undecided and quorum_for_ms < CLAIM_MS else Handover.DISCARD
+    elif len(committed.members) > 2 and any(
+        (event.subject, event.after) == (f"load balancer {me}", "dead") and event.sequence > before.last_event
+        for event in committed.transitions
+    ):
+        return Handover.DISCARD  # The majority has continued without it, so the log is not outdated.
+    # Others forward too. If one of them has run all the time, it may be using servers that the partition hid from here.
+    was_split = any(_epoch(before, peer) == _epoch(committed, peer) for peer in connected - {me})
+    is_early = quorum_for_ms < RECHECK_TIMEOUTS * committed.shared.health.checks_timeout_ms
+    return Handover.WAIT if was_split and is_early and any(removed_privately(private, committed)) else Handover.REPORT
+
+
+def _epoch(state: ClusterState, load_balancer: str) -> int:
+    """Return a number that changes with a load balancer's first proposal after each start."""
+    return state.proposers.get(load_balancer, (0, 0))[0]

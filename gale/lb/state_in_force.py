@@ -1,0 +1,191 @@
+"""Provides the state that a load balancer acts on: the committed one, or without a quorum a private copy of it.
+
+The rules are in gale/core/private_state.py.
+"""
+
+import asyncio
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import replace
+
+from gale.codec.verdicts import entries
+from gale.contracts import Clock, Consensus
+from gale.core.commands import Barrier, Command, Noted, ReportVerdicts
+from gale.core.conditions import Condition
+from gale.core.next_proposal import timed_proposal
+from gale.core.outcome import Outcome
+from gale.core.private_state import RECHECK_TIMEOUTS, Automatic, Handover, apply_alone, handover, private_copy
+from gale.core.state import ClusterState
+from gale.core.verdict_reports import as_votes, verdict_report
+from gale.core.versions import VERDICTS_SINCE
+from gale.errors import ConsensusError
+from gale.lb.feature import Feature
+from gale.lb.verdict_file import VerdictFile
+from gale.runner import Run, run_steps
+
+ELECTION_MS = 1_000  # An election takes up to this long, so a shorter time without a quorum is normal.
+NOT_STORED = Condition("disk", "the verdicts that it has reached without a quorum would not survive a restart")
+
+
+class StateInForce(Feature):
+    """StateInForce makes the private state, applies proposals to it, and hands it over when the quorum is back.
+
+    It calls `changed` whenever the private state has changed.
+    """
+
+    name = "consensus"
+
+    def __init__(
+        self, me: str, consensus: Consensus, clock: Clock, changed: Callable[[], None], file: VerdictFile | None
+    ) -> None:
+        super().__init__(clock)
+        self._me, self._consensus, self._changed, self._file = me, consensus, changed, file
+        self.private: ClusterState | None = None
+        self.base = ClusterState()  # the newest committed state that the private one includes
+        self.was_reported = False  # The log has taken over the verdicts of the last private state.
+        self.answers_for: Callable[[], Collection[str]] = tuple  # FloatingAddresses sets this.
+        self._before = self.base  # the committed state from when the quorum was lost
+        self._stored: ReportVerdicts | None = None  # what the previous gale-lb has left in the file
+        self._lock = asyncio.Lock()  # A change of a large private state takes several turns of the event loop.
+        self._quorum_ms: int | None = None  # when there was a quorum last
+        self._returned_ms: int | None = None  # when it caught up with the log after the quorum had returned
+        self._is_new = True  # This process has proposed nothing here yet.
+        self._served: Collection[str] = ()
+        self._sent_votes = set[str]()
+        self.add_job(self._follow_quorum, 0)
+        self.add_job(self._hand_over_if_due, 0)
+        self._saving = self.add_job(self._save, None, kind=NOT_STORED)
+
+    @property
+    def state(self) -> ClusterState:
+        return self.private or self._consensus.state
+
+    @property
+    def is_due(self) -> bool:
+        """Return whether a private state is needed, and has yet to be made."""
+        if self.private or self._me not in self._consensus.state.load_balancers or self._consensus.status().quorum:
+            return False
+        return self._quorum_ms is None or self._clock.monotonic_ms() - self._quorum_ms >= ELECTION_MS
+
+    def load(self) -> None:
+        """Read the file. Call it after the stored log has been applied, and before anything newer arrives."""
+        stored = self._file.read(self._consensus.state) if self._file else None
+        self._stored = stored if stored and stored.load_balancer == self._me else None
+
+    async def propose(self, command: Command) -> Outcome:
+        """Apply an automatic decision to the private state if there is one. Everything else goes to the log."""
+        outcome = await self._apply(command) if isinstance(command, Automatic) else None
+        return outcome or await self._consensus.propose(command)
+
+    async def _apply(self, command: Command) -> Outcome | None:
+        async with self._lock:
+            if not self.private:
+                return None
+            private, outcome = await run_steps(apply_alone(self.private, self._me, command))
+            self._set(private, self.base)
+            return outcome
+
+    async def _record(self, subject: str, before: str, after: str, cause: str) -> None:
+        await self._apply(Noted(self._clock.wall_ms(), subject, before, after, cause))
+
+    def _set(self, private: ClusterState | None, base: ClusterState) -> None:
+        self.private, self.base = private, base
+        self._saving.request()
+        self._changed()
+
+    async def _save(self) -> None:
+        private, base = self.private, self.base
+        if self._file:
+            report = await run_steps(verdict_report(private, base, base, self._me)) if private else None
+            await self._file.write(report, base)
+
+    def _follow_quorum(self) -> Run:
+        if self._consensus.status().quorum:
+            self._quorum_ms = self._clock.monotonic_ms()
+        else:
+            self._returned_ms = None
+        return self._follow() if self.private else self._begin() if self.is_due else None
+
+    async def _begin(self) -> None:
+        me, committed = self._me, self._consensus.state
+        self._before, self._sent_votes, self.was_reported = committed, set(), False
+        self._served = [name for name, floating in committed.floating.items() if floating.holder == me]
+        async with self._lock:
+            self._set(await run_steps(private_copy(committed, self._stored or ReportVerdicts(0, me))), committed)
+        self._stored = None
+        missing = ", ".join(sorted(set(committed.members) - self._consensus.status().connected)) or "a leader"
+        how = "has started without" if self._quorum_ms is None else "cannot reach"
+        await self._record("quorum", "present", "lost", f"{me} {how} {missing}, and judges the servers alone")
+
+    async def _follow(self) -> None:
+        """Include new commits, and record the floating addresses that were taken over."""
+        await self._rebase()
+        served, self._served = self._served, {*self._served, *self.answers_for()}
+        for name in sorted(self._served.difference(served)) if not self._consensus.status().quorum else ():
+            await self._record(f"address {name}", "unanswered", f"served by {self._me}", "there is no quorum")
+
+    async def _rebase(self) -> None:
+        async with self._lock:
+            private, committed = self.private, self._consensus.state
+            if private and self._me not in committed.load_balancers:
+                self._set(None, committed)
+            elif private and committed is not self.base:
+                report = await run_steps(verdict_report(private, self.base, committed, self._me))
+                with_own_slots = replace(committed, tables=private.tables)
+                self._set(await run_steps(private_copy(with_own_slots, report)), committed)
+
+    def _hand_over_if_due(self) -> Run:
+        is_wanted = self.private or (self._is_new and len(self._consensus.state.members) > 1)
+        return self._hand_over() if is_wanted and self._consensus.status().quorum else None
+
+    async def _hand_over(self) -> None:
+        """Catch up with the log, and report or discard the private state. The next step continues what is left."""
+        with suppress(ConsensusError):
+            if self._returned_ms is None:
+                # After a start, this also shows the others that this load balancer has not been judging servers.
+                await self._consensus.propose(Barrier(0))
+                if self._stored and not self._consensus.state.why_unsupported(VERDICTS_SINCE):
+                    for part in entries(ReportVerdicts(0, self._me, events=self._stored.events)):
+                        await self._consensus.propose(part)
+                self._returned_ms, self._is_new, self._stored = self._clock.monotonic_ms(), False, None
+                self._saving.request()
+                await self._record("quorum", "lost", "present", f"{self._me} follows the cluster's decisions again")
+            while self.private and (commands := await self._missing_commands()):
+                for command in commands:
+                    await self._consensus.propose(command)
+
+    async def _missing_commands(self) -> list[Command]:
+        """Return what the log has to learn now. If it needs nothing more, end the private state."""
+        await self._rebase()
+        async with self._lock:
+            private, committed, now_ms = self.private, self.base, self._clock.monotonic_ms()
+            if not private or self._returned_ms is None:
+                return []
+            quorum_for_ms = now_ms - self._returned_ms
+            own = {name: held for name, held in committed.floating.items() if held.holder == self._me}
+            decision = handover(
+                private,
+                self._before,
+                committed,
+                self._me,
+                answers_for=self.answers_for(),
+                leased={name for name, held in own.items() if self._consensus.leases.until_ms(held.index) > now_ms},
+                connected=self._consensus.status().connected,
+                quorum_for_ms=quorum_for_ms,
+            )
+            if decision is Handover.WAIT:
+                return []
+            if decision is Handover.REPORT:
+                report = await run_steps(verdict_report(private, committed, committed, self._me))
+                if not committed.why_unsupported(VERDICTS_SINCE):
+                    if part := next(entries(report), None):
+                        return [part]
+                elif quorum_for_ms < RECHECK_TIMEOUTS * committed.shared.health.checks_timeout_ms:
+                    commands = timed_proposal(committed, report.time_ms), *as_votes(report)
+                    votes = {repr(replace(vote, time_ms=0)): vote for vote in commands if vote}
+                    sent, self._sent_votes = self._sent_votes, set(votes)
+                    if votes:
+                        return [vote for key, vote in votes.items() if key not in sent]
+            self.was_reported = decision is Handover.REPORT
+            self._set(None, committed)
+            return []
