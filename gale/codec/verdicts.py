@@ -4,7 +4,7 @@ The file has the magic and version (8 bytes), a little-endian CRC-32 of the rest
 """
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from gale.codec.fields import from_message, to_message
@@ -18,8 +18,9 @@ ITEMS_MAX = 200  # A longer report is divided without measuring it.
 
 
 def entries(report: ReportVerdicts) -> Iterator[ReportVerdicts]:
-    """Divide a report into parts that fit into the log. A node that fits into none is left to the ordinary votes."""
-    lists = {"gone": report.gone, "nodes": report.nodes, "answers": (*report.answers.items(),), "events": report.events}
+    """Divide a report into parts that fit into the log. What fits into none is left to the ordinary votes."""
+    lists: dict[str, Iterable[object]] = {"gone": report.gone, "nodes": report.nodes, "answers": report.answers.items()}
+    lists |= {"tables": report.tables.items(), "events": report.events}
     items = [(name, item) for name, values in lists.items() for item in values]
     if 0 < len(items) <= ITEMS_MAX and _message(report).ByteSize() <= REPORT_BYTES_MAX:
         yield report

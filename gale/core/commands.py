@@ -435,6 +435,7 @@ class ReportVerdicts:
     gone: tuple[str, ...] = ()  # the nodes that it has forgotten
     answers: Mapping[str, Answer] = field(default_factory=dict)
     events: tuple[Transition, ...] = ()
+    tables: Mapping[str, bytes] = field(default_factory=dict, repr=False)  # as `SlotTable.packed` has them
 
 
 NodeCommand = Drain | Ban | Unban | SetWeight

@@ -4,13 +4,15 @@ A packet's hash selects a slot, and the slot's owner gets the flow. A table is b
 as few slots as possible. A node that comes back gets its own slots back, and with them its previous clients.
 """
 
+import sys
+import zlib
 from array import array
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 
-from gale.core.shared_config import Service
+from gale.core.shared_config import SLOTS, Service
 from gale.core.view import NO_NODE, ipv6_table
 
 
@@ -39,6 +41,27 @@ class SlotTable:
     @classmethod
     def empty(cls, slots: int) -> "SlotTable":
         return cls(bytes(2 * slots), bytes(2 * slots))
+
+    @cached_property
+    def packed(self) -> bytes:
+        """Return the table in a form that usually fits into the log, because a node owns long runs of slots."""
+        return zlib.compress(little_endian(self.owners + self.previous))
+
+    @classmethod
+    def unpacked(cls, packed: bytes) -> "SlotTable":
+        """Reverse `packed`. Raises ValueError or zlib.error."""
+        both = little_endian(zlib.decompressobj().decompress(packed, 4 * SLOTS))
+        if not both or len(both) % 4:
+            raise ValueError("it is cut off")
+        return cls(both[: len(both) // 2], both[len(both) // 2 :])
+
+
+def little_endian(numbers: bytes) -> bytes:
+    """Convert an array of 16-bit numbers from host byte order to little-endian, or back."""
+    swapped = array("H", numbers)
+    if sys.byteorder == "big":
+        swapped.byteswap()
+    return swapped.tobytes()
 
 
 def rebalance(table: SlotTable, weights: Mapping[int, int]) -> SlotTable:

@@ -2,10 +2,12 @@
 
 Ordinary votes cannot do that. The votes of machines that were off would outvote them until those machines had checked
 every server again, and a new node could get another number than the one by which its open connections know it.
+The slots could go to other members too, and with them the clients that have an affinity.
 
-A report has only the nodes and host names on which the log is outdated. It never undoes what an operator has decided.
+A report has only what the log lacks, and never undoes what an operator has decided.
 """
 
+import zlib
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -14,6 +16,7 @@ from gale.core.bans import lift_expired_bans
 from gale.core.dns.answers import apply_resolve
 from gale.core.listed_nodes import rename_listed_nodes
 from gale.core.outcome import Applied, Outcome, Rejected
+from gale.core.slots import SlotTable
 from gale.core.state import MAX_NODES, ClusterState, Node, Phase
 from gale.core.state_builder import StateBuilder
 from gale.core.steps import Steps
@@ -34,9 +37,14 @@ def verdict_report(private: ClusterState, base: ClusterState, log: ClusterState,
         if is_news and (node.phase is not Phase.BANNED or is_banned_for_fails):
             nodes.append(_with_votes_of(node, me))
         yield
+    tables = {}
+    for name, table in private.tables.items():
+        if table != log.tables.get(name):
+            tables[name] = table.packed
+            yield
     answers = {name: answer for name, answer in private.answers.items() if answer != log.answers.get(name)}
     events = tuple(event for event in private.transitions if event.sequence > base.last_event)
-    return c.ReportVerdicts(private.clock_ms, me, tuple(nodes), tuple(sorted(gone)), answers, events)
+    return c.ReportVerdicts(private.clock_ms, me, tuple(nodes), tuple(sorted(gone)), answers, events, tables)
 
 
 def _verdict(node: Node) -> object:
@@ -71,6 +79,10 @@ def apply_verdicts(draft: StateBuilder, report: c.ReportVerdicts) -> Steps[Outco
     taken = {number for number in numbers if 0 < number <= MAX_NODES}
     if len(taken) < len(numbers):
         return Rejected("the numbers of the reported nodes are not valid")
+    try:
+        draft.tables = {**draft.tables, **{name: SlotTable.unpacked(packed) for name, packed in report.tables.items()}}
+    except (ValueError, zlib.error) as error:
+        return Rejected(f"a reported slot table is not valid: {error}")
     for name in report.gone:
         if (known := draft.nodes.get(name)) and not _stays_banned(draft, known):
             draft.forget(draft.set_phase(known, Phase.LEFT, ""), "")

@@ -49,9 +49,9 @@ class StateInForce(Feature):
         self._lock = asyncio.Lock()  # A change of a large private state takes several turns of the event loop.
         self._quorum_ms: int | None = None  # when there was a quorum last
         self._returned_ms: int | None = None  # when it caught up with the log after the quorum had returned
+        self._sent = list[Command]()  # what the log has got since then, without the times
         self._is_new = True  # This process has proposed nothing here yet.
-        self._served: Collection[str] = ()
-        self._sent_votes = set[str]()
+        self._served: Collection[str] = ()  # the floating addresses that need no further event
         self.add_job(self._follow_quorum, 0)
         self.add_job(self._hand_over_if_due, 0)
         self._saving = self.add_job(self._save, None, kind=NOT_STORED)
@@ -108,7 +108,7 @@ class StateInForce(Feature):
 
     async def _begin(self) -> None:
         me, committed = self._me, self._consensus.state
-        self._before, self._sent_votes, self.was_reported = committed, set(), False
+        self._before, self.was_reported = committed, False
         self._served = [name for name, floating in committed.floating.items() if floating.holder == me]
         async with self._lock:
             self._set(await run_steps(private_copy(committed, self._stored or ReportVerdicts(0, me))), committed)
@@ -131,8 +131,7 @@ class StateInForce(Feature):
                 self._set(None, committed)
             elif private and committed is not self.base:
                 report = await run_steps(verdict_report(private, self.base, committed, self._me))
-                with_own_slots = replace(committed, tables=private.tables)
-                self._set(await run_steps(private_copy(with_own_slots, report)), committed)
+                self._set(await run_steps(private_copy(committed, report)), committed)
 
     def _hand_over_if_due(self) -> Run:
         is_wanted = self.private or (self._is_new and len(self._consensus.state.members) > 1)
@@ -148,11 +147,13 @@ class StateInForce(Feature):
                     for part in entries(ReportVerdicts(0, self._me, events=self._stored.events)):
                         await self._consensus.propose(part)
                 self._returned_ms, self._is_new, self._stored = self._clock.monotonic_ms(), False, None
+                self._sent.clear()
                 self._saving.request()
                 await self._record("quorum", "lost", "present", f"{self._me} follows the cluster's decisions again")
             while self.private and (commands := await self._missing_commands()):
                 for command in commands:
                     await self._consensus.propose(command)
+                    self._sent.append(replace(command, time_ms=0))
 
     async def _missing_commands(self) -> list[Command]:
         """Return what the log has to learn now. If it needs nothing more, end the private state."""
@@ -177,15 +178,13 @@ class StateInForce(Feature):
                 return []
             if decision is Handover.REPORT:
                 report = await run_steps(verdict_report(private, committed, committed, self._me))
-                if not committed.why_unsupported(VERDICTS_SINCE):
-                    if part := next(entries(report), None):
-                        return [part]
-                elif quorum_for_ms < RECHECK_TIMEOUTS * committed.shared.health.checks_timeout_ms:
-                    commands = timed_proposal(committed, report.time_ms), *as_votes(report)
-                    votes = {repr(replace(vote, time_ms=0)): vote for vote in commands if vote}
-                    sent, self._sent_votes = self._sent_votes, set(votes)
-                    if votes:
-                        return [vote for key, vote in votes.items() if key not in sent]
+                is_older = committed.why_unsupported(VERDICTS_SINCE)
+                wanted = [timed_proposal(committed, report.time_ms), *as_votes(report)] if is_older else entries(report)
+                unsent = [command for command in wanted if command and replace(command, time_ms=0) not in self._sent]
+                # An older version takes only votes, so the others need time to come to the same result.
+                is_early = quorum_for_ms < RECHECK_TIMEOUTS * committed.shared.health.checks_timeout_ms
+                if unsent or (is_older and is_early and report.nodes):
+                    return unsent
             self.was_reported = decision is Handover.REPORT
             self._set(None, committed)
             return []

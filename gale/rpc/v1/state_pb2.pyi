@@ -389,11 +389,32 @@ class ReportVerdicts(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class TablesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     LOAD_BALANCER_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     GONE_FIELD_NUMBER: _builtins.int
     ANSWERS_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
+    TABLES_FIELD_NUMBER: _builtins.int
     load_balancer: _builtins.str
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Node]: ...
@@ -405,6 +426,10 @@ class ReportVerdicts(_message.Message):
     def answers(self) -> _containers.MessageMap[_builtins.str, Global___Answer]: ...
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___Transition]: ...
+    @_builtins.property
+    def tables(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
+        """Each slot table consists of the `owners` and `previous` of a SlotTable, compressed together with zlib."""
+
     def __init__(
         self,
         *,
@@ -413,10 +438,11 @@ class ReportVerdicts(_message.Message):
         gone: _abc.Iterable[_builtins.str] | None = ...,
         answers: _abc.Mapping[_builtins.str, Global___Answer] | None = ...,
         events: _abc.Iterable[Global___Transition] | None = ...,
+        tables: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "events", b"events", "gone", b"gone", "load_balancer", b"load_balancer", "nodes", b"nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "events", b"events", "gone", b"gone", "load_balancer", b"load_balancer", "nodes", b"nodes", "tables", b"tables"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

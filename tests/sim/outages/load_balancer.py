@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import gale
 from gale.codec.log import LogCodec
+from gale.codec.verdicts import decode_verdicts, encode_verdicts
 from gale.config.health import LocalProbe
 from gale.core.changes.validation import Reserved
 from gale.core.checks.data_paths import OwnSources
@@ -102,6 +103,18 @@ class Kernel(MemoryDataplane):
         return {0 for peer in self._lb.public_peers() if peer.kernel.answers and paths.may_use_address(peer.role)}
 
 
+class VerdictsInMemory:
+    """VerdictsInMemory stands in for the VerdictFile, whose threads cannot run in virtual time."""
+
+    content = b""
+
+    def read(self, committed):
+        return decode_verdicts(self.content, committed) if self.content else None
+
+    async def write(self, report, base) -> None:
+        self.content = encode_verdicts(report, base) if report else b""
+
+
 class PublicSide:
     """PublicSide stands in for the PublicNetwork and the BeaconSocket."""
 
@@ -156,6 +169,7 @@ class LoadBalancer:
         self.ip = address.partition(":")[0]
         self.clock = SimClock(site.world)
         self.drive = Drive(site.rng)
+        self.verdicts = VerdictsInMemory()
         self.boot()
 
     def boot(self) -> None:
@@ -219,7 +233,7 @@ class LoadBalancer:
             hello, disk = Hello(self.address, site.members, site.shared, False), SimDisk(self.drive, "/state")
             self.consensus = RaftConsensus(hello, disk, LogCodec(), self.host, self.clock, Refusals("refused"), False)
         me = Announce(0, self.address, f"{self.ip}:5555", gale.__version__, site.shared, False, False, site.members)
-        self.controller = controller = Controller(me, self.consensus, self.kernel, self.clock, resumes=True)
+        self.controller = controller = Controller(me, self.consensus, self.kernel, self.clock, True, self.verdicts)
         self.heartbeats = HeartbeatReceiver(controller)
         floating = FloatingAddresses(controller)
 

@@ -71,7 +71,7 @@ async def test_a_silent_node_is_removed_within_the_timeout_and_the_log_stays_as_
     assert lb.operator.state.transitions[-1].cause == f"checks missed at {ME}"
 
 
-async def test_only_a_removed_nodes_slots_move_and_it_gets_them_back():
+async def test_only_a_removed_nodes_slots_move_and_the_quorum_moves_none():
     lb = await survivor()
     a, b = (lb.consensus.state.nodes[name].number for name in "ab")
     tables = [lb.dataplane.view.slots["default"]]
@@ -83,7 +83,11 @@ async def test_only_a_removed_nodes_slots_move_and_it_gets_them_back():
     assert all(old in (new, a) for old, new in zip(full, without_a, strict=True))
     assert all(old in (new, b) for old, new in zip(without_a, without_ab, strict=True))
     assert all(new in (old, a) for old, new in zip(without_ab, with_a, strict=True))
-    assert again == full
+    assert all(new in (old, b) for old, new in zip(with_a, again, strict=True))
+    assert tables[-1] != lb.consensus.state.view().slots["default"]
+    lb.consensus.quorum = True
+    await lb.elapse(500)
+    assert (lb.dataplane.view.slots["default"], lb.level()) == (tables[-1], True)
 
 
 async def test_an_agent_leaves_at_once_and_returns_after_three_heartbeats():
