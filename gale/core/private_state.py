@@ -101,7 +101,8 @@ def handover(
         if leased == committed.floating.keys():
             return Handover.REPORT
         if not leased:
-            is_undecided = answers_for or any(floating.holder == me for floating in committed.floating.values())
+            holders = {floating.to or floating.holder for floating in committed.floating.values()}
+            is_undecided = answers_for or not holders <= connected - {me}
             return Handover.WAIT if is_undecided and quorum_for_ms < CLAIM_MS else Handover.DISCARD
     elif len(committed.members) > 2 and any(
         (event.subject, event.after) == (f"load balancer {me}", "dead") and event.sequence > before.last_event
