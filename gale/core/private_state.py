@@ -16,7 +16,7 @@ from enum import Enum, auto
 from gale.core import commands as c
 from gale.core.apply import apply_in_steps
 from gale.core.outcome import Outcome
-from gale.core.state import BLOCKED, DOWN, UP, ClusterState, Node, Votes
+from gale.core.state import BLOCKED, DOWN, MAX_TRANSITIONS, UP, ClusterState, Node, Votes
 from gale.core.steps import Steps
 
 Automatic = c.Report | c.ReportMembers | c.Resolve | c.LiftBans | c.SlowStart | c.SetClock
@@ -97,22 +97,28 @@ def handover(
     `before` is the committed state from when the quorum was lost. `answers_for` has the floating addresses that it
     serves, and `leased` those for which it has a lease again.
     """
+    is_superseded = _has_continued_without(me, before, committed)
     if committed.floating and not committed.shared.routed:
         if leased == committed.floating.keys():
             return Handover.REPORT
         if not leased:
             holders = {floating.to or floating.holder for floating in committed.floating.values()}
-            is_undecided = answers_for or not holders <= connected - {me}
-            return Handover.WAIT if is_undecided and quorum_for_ms < CLAIM_MS else Handover.DISCARD
-    elif len(committed.members) > 2 and any(
-        (event.subject, event.after) == (f"load balancer {me}", "dead") and event.sequence > before.last_event
-        for event in committed.transitions
-    ):
-        return Handover.DISCARD  # The majority has continued without it, so the log is not outdated.
+            may_get_address = answers_for or me in holders or not (is_superseded or holders <= connected)
+            return Handover.WAIT if may_get_address and quorum_for_ms < CLAIM_MS else Handover.DISCARD
+    elif is_superseded:
+        return Handover.DISCARD
     # Others forward too. If one of them has run all the time, it may be using servers that the partition hid from here.
     was_split = any(_epoch(before, peer) == _epoch(committed, peer) for peer in connected - {me})
     is_early = quorum_for_ms < RECHECK_TIMEOUTS * committed.shared.health.checks_timeout_ms
     return Handover.WAIT if was_split and is_early and any(removed_privately(private, committed)) else Handover.REPORT
+
+
+def _has_continued_without(me: str, before: ClusterState, committed: ClusterState) -> bool:
+    """Return whether other load balancers have kept the log up to date, as a majority or after a recovery."""
+    if committed.birth != before.birth:
+        return not committed.birth.endswith(f" {me}")
+    events = [(event.subject, event.after) for event in committed.transitions if event.sequence > before.last_event]
+    return len(committed.members) > 2 and ((f"load balancer {me}", "dead") in events or len(events) == MAX_TRANSITIONS)
 
 
 def _epoch(state: ClusterState, load_balancer: str) -> int:

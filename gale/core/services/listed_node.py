@@ -96,7 +96,7 @@ class ListedNode:
     again when its TTL ends, which counts as at least a second and at most an hour, when a server fails a check, and
     when you reload any gale-lb.
 
-    While DNS fails or there is no quorum, the addresses stay. If the name disappears, they stay for 10 minutes, and the
+    While DNS fails, the addresses stay. If the name disappears, they stay for 10 minutes, and the
     servers then drain. `gale-lb --check` does not look a name up. Changes of addresses are events and are part of a
     backup, but `config history` and `config export` show only the name.
     """

@@ -12,6 +12,7 @@ import pytest
 from docgen.markdown import slug
 from gale.codec import backup, changes, snapshot
 from gale.codec.changes import PART_BYTES
+from gale.codec.verdicts import MAGIC as VERDICTS_MAGIC
 from gale.config.lb import load_lb
 from gale.config.node import load_node
 from gale.config.reading import SERVICES_MAX
@@ -288,6 +289,7 @@ def test_data_formats_are_those_of_the_code() -> None:
     magic |= {"installation": bytes([int(access.NEW.split()[0])]), "*.backup": bytes([backup.FORMAT])}
     magic["connections/*.log"] = bytes([int(connection_log.MAGIC.split()[-1])])
     magic[load_balancers.FILE] = bytes([load_balancers.FORMAT])
+    magic["verdicts"] = VERDICTS_MAGIC
     magic[removal.RECORD] = bytes([removal.FORMAT])
     assert documented == {f"`{name}`": str(first_bytes[-1]) for name, first_bytes in magic.items()}
 
