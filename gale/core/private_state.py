@@ -15,6 +15,7 @@ from enum import Enum, auto
 
 from gale.core import commands as c
 from gale.core.apply import apply_in_steps
+from gale.core.lost_majority import SEPARATOR
 from gale.core.outcome import Outcome
 from gale.core.state import BLOCKED, DOWN, MAX_TRANSITIONS, UP, ClusterState, Node, Votes
 from gale.core.steps import Steps
@@ -116,7 +117,7 @@ def handover(
 def _has_continued_without(me: str, before: ClusterState, committed: ClusterState) -> bool:
     """Return whether other load balancers have kept the log up to date, as a majority or after a recovery."""
     if committed.birth != before.birth:
-        return not committed.birth.endswith(f" {me}")
+        return me not in committed.birth.rpartition(SEPARATOR)[2].split()
     events = [(event.subject, event.after) for event in committed.transitions if event.sequence > before.last_event]
     return len(committed.members) > 2 and ((f"load balancer {me}", "dead") in events or len(events) == MAX_TRANSITIONS)
 
