@@ -28,6 +28,7 @@ from gale.core.checks.closed_ports import ClosedPorts
 from gale.core.checks.failure_detector import FailureDetector
 from gale.core.checks.tracker import HealthTracker
 from gale.core.commands import Assign, Barrier, Command, Proposal
+from gale.core.floating.address_state import AddressState
 from gale.core.floating.lease import HeldLeases, LeaseGrant, LeaseGranter
 from gale.core.handshake import HandshakeResult
 from gale.core.lost_majority import LogStatus
@@ -39,7 +40,6 @@ from gale.core.state import DOWN, ClusterState
 from gale.core.state_builder import StateBuilder
 from gale.core.steps import Steps
 from gale.lb import controller
-from gale.lb.floating.floating import FloatingAddresses
 from gale.raft import append_entries
 from gale.raft.append_entries import Log, Message, PeerProgress
 from gale.raft.bootstrap import Bootstrap
@@ -374,7 +374,7 @@ def late_assignment() -> Patches:
 
 def release_while_answering() -> Patches:
     """Let a holder release an address, but answer for it until its lease ends."""
-    yield mock.patch.object(FloatingAddresses, "_stop_serving")
+    yield mock.patch.object(AddressState, "silenced", lambda state, now_ms: state)
 
 
 def no_assignment() -> Patches:

@@ -1,7 +1,7 @@
 """Lets the survivor of a pair take its partner's addresses quickly, although it has no quorum.
 
 A partner that is silent only on the private link is probably alive, and may be the only one that reaches the servers.
-It takes its own addresses again, and without_quorum.py leaves it the time for that. So to be replaced sooner, a partner
+It takes its own addresses again, and address_state.py leaves it the time for that. So to be replaced sooner, a partner
 has to be silent on the public link too, where both send frequent beacons as soon as they lose contact. A neighbour must
 answer there meanwhile, because otherwise the fault may be this machine's own.
 
@@ -9,7 +9,6 @@ In a pair, every lease needs the support of both. So the partner's leases have e
 as a leader would wait (lease.py).
 """
 
-from collections.abc import Container, Set
 from enum import Enum, auto
 
 from gale.core.floating.lease import EXPIRY_WAIT_MS
@@ -19,10 +18,6 @@ DOUBT_MS, DOUBT_UNTIL_MS = 200, 2_500
 """Evidence is collected while the last exchange about leases lies so far back. Later, the usual wait is over anyway."""
 ANSWER_MS = 150
 """Once a neighbour's answer has shown that this machine's link works, the partner's beacons get this long to arrive."""
-CLAIM_MS = 1_000
-"""When the quorum is back, a stand-in keeps its addresses for at most this long, until the log assigns them to it."""
-YIELDED_MS = 3_000
-"""Both give an address up when they see each other answer. The stand-in still claims it if the quorum is back soon."""
 
 
 class Partner(Enum):
@@ -68,31 +63,3 @@ class PartnerEvidence:
             self._was_unreachable = self._neighbour_has_failed
             return Partner.UNREACHABLE if self._was_unreachable else Partner.SILENT
         return Partner.GONE if now_ms - self._neighbour_answered_ms >= ANSWER_MS else Partner.SILENT
-
-
-class StandIn:
-    """StandIn remembers the addresses that were taken from a partner that was gone.
-
-    If the partner was only unreachable, the log still names it as their holder when it is back. But it lacks the flows
-    that have opened since, so the stand-in has the log corrected before it supports any lease again.
-    """
-
-    def __init__(self) -> None:
-        self._held_ms: dict[int, int] = {}  # when each of these addresses was last held
-        self._claims_until_ms: int | None = None
-
-    def record(self, taken: Set[int], held: Container[int], now_ms: int) -> None:
-        """Follow a step without a quorum, in which the addresses `taken` came from a partner that is gone."""
-        self._claims_until_ms = None
-        last_ms = {number: now_ms if number in held else at_ms for number, at_ms in self._held_ms.items()}
-        self._held_ms = {number: at_ms for number, at_ms in last_ms.items() if now_ms - at_ms < YIELDED_MS}
-        self._held_ms |= dict.fromkeys(taken, now_ms)
-
-    def claims(self, assigned_here: Container[int], now_ms: int) -> list[int]:
-        """Follow a step with a quorum, and return the addresses that the log has yet to assign to this machine."""
-        if self._claims_until_ms is None:
-            self._claims_until_ms = now_ms + CLAIM_MS
-        if now_ms >= self._claims_until_ms:
-            self._held_ms = {}
-        self._held_ms = {number: at_ms for number, at_ms in self._held_ms.items() if number not in assigned_here}
-        return sorted(self._held_ms)

@@ -53,7 +53,7 @@ class ReachMonitor(Feature):
         self._own = OwnReach(controller.address)
         self._exchange = ReachExchange(controller, open_socket)
         self._partner = PartnerWatch(controller, self._exchange, self._probe_last_witness)
-        floating.takeover.look_for_partner = self._partner.look
+        floating.look_for_partner = self._partner.look
         self._servers: dict[Side, list[CheckTarget]] = {}
         self._servers_view: object = None
         self._local_error = ""
@@ -103,6 +103,7 @@ class ReachMonitor(Feature):
         answers = {witness: results[witness, ""] for witness in witnesses}
         servers = count_servers(self._controller.health, self._state, now_ms)
         own.end_round(answers, network.served_clients(), servers, self._exchange.has_contact, now_ms)
+        self._floating.reaches.reaches_public = own.reaches_public
         own.addresses.review(self._state, self._exchange.peers(), now_ms)
 
     def _choices(self, side: Side) -> Sequence[Target]:

@@ -260,8 +260,8 @@ def test_the_stand_in_keeps_the_address_when_its_partner_returns(seed, seconds):
             (1.2,),
         ),
         (
-            "core.floating.pair.StandIn.claims",
-            lambda *_: [],
+            "core.floating.address_state.AddressState.has_claim",
+            lambda *_: False,
             test_the_stand_in_keeps_the_address_when_its_partner_returns,
             (1.2,),
         ),

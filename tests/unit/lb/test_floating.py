@@ -15,7 +15,6 @@ from gale.core.floating.without_quorum import (
     SILENT_MS,
     UNTIL_REPLACED_MS,
     UNTIL_REPLACED_QUIETLY_MS,
-    UnheldAddresses,
 )
 from gale.core.services.service import Service
 from gale.core.shared_config import FloatingAddress, SharedConfig
@@ -225,15 +224,6 @@ async def test_routed_addresses_are_not_taken_over_while_the_private_link_is_sil
     detector.note_contact(box.clock.now_ms)
     await alone_for(box, 2 * ASK_MS)
     assert answers(box) == {0, 1}
-
-
-def test_the_first_one_on_the_list_takes_addresses_first() -> None:
-    first, second = UnheldAddresses(1, 0), UnheldAddresses(1, 1)
-    for now_ms in range(0, 20_000, ASK_MS):
-        first.record_responses((), now_ms)
-        second.record_responses(first.held, now_ms)
-        assert not second.held
-    assert first.held
 
 
 async def test_a_new_cluster_is_ready_with_its_first_holder() -> None:

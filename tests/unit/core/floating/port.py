@@ -2,13 +2,14 @@
 
 from collections.abc import Container
 
+from gale.core.floating.address_state import AddressState, Logged, Probe, Role, Situation, transition
 from gale.core.floating.announcements import (
     ARP_PER_SECOND,
     AddressOnInterface,
     AnnouncementScheduler,
     FrameKind,
 )
-from gale.core.floating.without_quorum import UnheldAddresses
+from gale.core.floating.without_quorum import ASK_MS
 
 OTHER, ADDRESS = "02:00:00:00:00:02", "203.0.113.0"
 
@@ -17,11 +18,8 @@ class Port:
     """A Port simulates a load balancer that has public and source addresses on one interface."""
 
     def __init__(self, count: int = 1, arp_per_second: int | None = ARP_PER_SECOND) -> None:
-        self.now_ms, self.announcing, self.unheld = (
-            0,
-            AnnouncementScheduler(arp_per_second, 0),
-            UnheldAddresses(count, 0),
-        )
+        self.now_ms, self.announcing = 0, AnnouncementScheduler(arp_per_second, 0)
+        self.states = [AddressState()] * count
         self.targets = [
             AddressOnInterface(number, f"{network}.{number}", "eth0", "eth0", identifies_holder)
             for number in range(count)
@@ -32,17 +30,25 @@ class Port:
 
     def run(self, ms: int, quorum: bool = True, answered: Container[int] = (), by_other_machine: bool = False) -> None:
         for now_ms in range(self.now_ms, self.now_ms + ms, 20):
-            if not quorum and self.unheld.is_probe_due(now_ms):
-                self.unheld.record_responses(self.announcing.search(now_ms), now_ms)
-                for number in self.unheld.held - self.announcing.held.keys():
+            if not quorum and now_ms % ASK_MS == 0:
+                found, here = self.announcing.search(now_ms), Situation(now_ms, quorum=False, size=3, turn=0)
+                self.states = [
+                    transition(state, here, Logged(), Probe(number in found))
+                    for number, state in enumerate(self.states)
+                ]
+                for number in self.taken - self.announcing.held.keys():
                     self.announcing.hold(number, now_ms)
-                for number in self.announcing.held.keys() - self.unheld.held:
+                for number in self.announcing.held.keys() - self.taken:
                     self.announcing.release(number)
             for target, message in self.announcing.due(now_ms):
                 self.sent.append((now_ms, target.address, message))
                 if message is FrameKind.PROBE and target.identifies_holder and target.number in answered:
                     self.announcing.record_claim(target.address, OTHER, not by_other_machine, now_ms)
         self.now_ms += ms
+
+    @property
+    def taken(self) -> set[int]:
+        return {number for number, state in enumerate(self.states) if state.role is Role.STANDING_IN}
 
     def announced(self, address: str = ADDRESS) -> list[int]:
         return [

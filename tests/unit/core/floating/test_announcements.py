@@ -61,18 +61,18 @@ def test_a_holder_is_probed_rarely_and_its_addresses_are_taken_when_it_dies() ->
     port.run(10_000, quorum=False, answered=range(20))
     assert len(port.sent) == 10
     port.run(15_000, quorum=False, answered={7})
-    assert port.unheld.held == set(range(20)) - {7}
+    assert port.taken == set(range(20)) - {7}
 
 
 def test_without_a_quorum_it_yields_only_to_load_balancers() -> None:
     port = Port()
     port.run(DISCOVERY_MS, quorum=False, answered={0}, by_other_machine=True)
-    assert not port.unheld.held, "it may be an earlier version"
+    assert not port.taken, "it may be an earlier version"
     port.run(2 * SILENT_MS, quorum=False, answered={0}, by_other_machine=True)
-    assert (port.unheld.held, port.announcing.conflicts) == ({0}, {ADDRESS: OTHER})
+    assert (port.taken, port.announcing.conflicts) == ({0}, {ADDRESS: OTHER})
     port.announcing.record_claim(ADDRESS, OTHER, True, port.now_ms)
     port.run(ASK_MS, quorum=False)
-    assert not port.unheld.held
+    assert not port.taken
 
 
 def test_a_claim_is_answered_at_once_and_shown_for_a_while() -> None:

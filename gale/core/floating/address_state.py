@@ -1,0 +1,231 @@
+"""Decides whether this load balancer answers for a floating address.
+
+`transition` is the state machine that docs/contributing/ARCHITECTURE.md draws. Its rules are in `_with_quorum` and
+`_without_quorum`, where the first one that applies wins. The waiting times are explained in without_quorum.py.
+"""
+
+from enum import Enum
+from typing import NamedTuple
+
+from gale.core.floating import without_quorum as times
+from gale.core.floating.pair import Partner
+
+NEVER = -(10**15)
+UNKNOWN = -1  # A previous run may have left a lease in the kernel.
+
+
+class Role(Enum):
+    """A Role is what one load balancer does about one address."""
+
+    STANDBY = "standby"
+    LEASED = "leased"  # The log assigns it the address, and it answers until its lease ends.
+    RELEASING = "releasing"  # It sends its last flows, stops answering, and then proposes a Release.
+    SEARCHING = "searching"  # It has no quorum, and probes whether another machine answers.
+    STANDING_IN = "standing in"  # It has no quorum, and answers because nobody else does.
+    CLAIMING = "claiming"  # The quorum is back. It has the newest flows, so it asks the log for the address.
+    DEFERRING = "deferring"  # The quorum is back. It uses no lease yet, because another one may be about to claim.
+    LEFT_TO_KERNEL = "left to the kernel"  # The kernel answers by itself until another machine announces the address.
+
+
+class AddressState(NamedTuple):
+    """An AddressState is all that a load balancer remembers about an address. Its times are monotonic."""
+
+    role: Role = Role.STANDBY
+    until_ms: int = UNKNOWN  # The kernel answers until then.
+    entered_ms: int = NEVER  # when it got this role
+    assignment: int = 0  # the assignment of its last lease
+    lease_ms: int = NEVER  # the end of that lease
+    silent_ms: int = NEVER  # Without a quorum, nobody else has answered since then.
+    heard_ms: int = NEVER  # when another machine last answered a probe
+    cut_off_ms: int = NEVER  # when clients last seemed unable to reach this machine
+    served_ms: int = NEVER  # when it last served clients without a lease
+    defers_until_ms: int = NEVER
+
+    def enter(self, role: Role, now_ms: int) -> "AddressState":
+        return self if role is self.role else self._replace(role=role, entered_ms=now_ms)
+
+    def with_lease(self, assignment: int, end_ms: int) -> "AddressState":
+        return self._replace(until_ms=end_ms, assignment=assignment, lease_ms=end_ms, served_ms=NEVER)
+
+    def silenced(self, now_ms: int) -> "AddressState":
+        """Stop answering. If this ends a lease, the kernel keeps opening flows for its grace period."""
+        return self if 0 <= self.until_ms <= now_ms else self._replace(until_ms=max(0, min(self.until_ms, now_ms)))
+
+    def has_claim(self, now_ms: int) -> bool:
+        return now_ms - self.served_ms < times.CLAIM_MS
+
+    def was_just_leased(self, now_ms: int) -> bool:
+        return now_ms - self.lease_ms < times.GRACE_MS
+
+    def may_be_replaced(self, now_ms: int) -> bool:
+        """Return whether this is a holder that has been silent for so long that another one may be standing in."""
+        return self.lease_ms != NEVER and now_ms - self.until_ms >= times.SILENT_MS
+
+
+class Situation(NamedTuple):
+    """A Situation has the facts of one step that are the same for all addresses."""
+
+    now_ms: int
+    quorum: bool
+    size: int  # the number of load balancers
+    turn: int  # this one's position on their list
+    may_take: bool = True  # It is allowed to take addresses without a quorum.
+    has_committed: bool = True  # A proposal of this run is in the log, so those of earlier runs have no effect.
+    all_claim: bool = True  # No load balancer runs a version whose stand-ins may fail to claim.
+    partner: Partner = Partner.PRESENT
+    reaches_public: bool | None = True  # A public neighbour or a client is heard. None means that none is known.
+    server_ms: int = NEVER  # when a server was last heard
+    exits: bool = False  # This is the last step of a planned stop.
+
+
+class Logged(NamedTuple):
+    """Logged is what the log and the leader say about an address."""
+
+    assignment: int = 0  # the index of the entry that made this load balancer the holder, or 0 if it is not
+    is_next: bool = False  # This load balancer is the holder once any planned move is complete.
+    is_leaving: bool = False  # It is the holder, and a move is planned.
+    is_flushed: bool = False  # The last flows have been sent for that move.
+    lease_ms: int = 0  # the end of its lease
+
+
+class Probe(NamedTuple):
+    """A Probe is the result of one search for another holder, with this load balancer's standing at that time."""
+
+    is_answered: bool
+    must_yield: bool = False  # The address would not work here.
+    is_unopposed: bool = False  # All others are heard, and must yield.
+    needs_server: bool = False  # Silence counts only if a server is heard, because the private link may have failed.
+
+
+def transition(state: AddressState, here: Situation, logged: Logged, probe: Probe | None) -> AddressState:
+    """Return the state of an address after one step. Without a quorum, a `probe` is needed every ASK_MS."""
+    if here.exits:
+        if not stays_in_kernel(state, here.size) or state.until_ms <= here.now_ms:
+            return state
+        until_ms = times.UNTIL_REPLACED_MS if here.size == 1 else times.UNTIL_REPLACED_QUIETLY_MS
+        return state.enter(Role.LEFT_TO_KERNEL, here.now_ms)._replace(until_ms=until_ms)
+    if state.lease_ms != NEVER and (logged.assignment != state.assignment or logged.is_leaving):
+        state = state._replace(lease_ms=NEVER)
+    if here.quorum or not here.may_take:
+        role, state = _with_quorum(_plan_deferral(state, here, logged), here, logged)
+    else:
+        role, state = _without_quorum(_note_evidence(state, here, probe), here, logged, probe)
+    return state.enter(role, here.now_ms)
+
+
+def _with_quorum(state: AddressState, here: Situation, logged: Logged) -> tuple[Role, AddressState]:
+    now_ms = here.now_ms
+    has_lease = here.has_committed and logged.lease_ms > now_ms
+    if logged.is_leaving and here.has_committed:
+        return Role.RELEASING, (state.silenced(now_ms) if logged.is_flushed else state)._replace(served_ms=NEVER)
+    if now_ms < state.defers_until_ms:
+        return Role.DEFERRING, state.silenced(now_ms)
+    if has_lease:
+        return Role.LEASED, state.with_lease(logged.assignment, logged.lease_ms)
+    if here.may_take and state.has_claim(now_ms):
+        is_overdue = not logged.is_next and now_ms - state.served_ms >= times.OVERLAP_MS
+        if is_overdue or state.until_ms <= now_ms:
+            return Role.CLAIMING, state.silenced(now_ms)
+        return Role.CLAIMING, state._replace(until_ms=now_ms + times.UNLEASED_MS)
+    if state.role is Role.LEASED and logged.assignment:
+        return Role.LEASED, state  # Its lease is late.
+    if state.until_ms == UNKNOWN and (logged.assignment or not here.has_committed):
+        return Role.STANDBY, state  # The lease of the previous run stays in the kernel.
+    return Role.STANDBY, state.silenced(now_ms)
+
+
+def _without_quorum(
+    state: AddressState, here: Situation, logged: Logged, probe: Probe | None
+) -> tuple[Role, AddressState]:
+    now_ms = here.now_ms
+    stands_in = state.role is Role.STANDING_IN or (state.role is Role.CLAIMING and state.until_ms > now_ms)
+    is_barred = probe and (
+        probe.is_answered or probe.must_yield or (probe.needs_server and here.server_ms < state.silent_ms)
+    )
+    if stands_in and is_barred:
+        return Role.SEARCHING, state.silenced(now_ms)
+    if stands_in or (probe and not is_barred and now_ms - state.silent_ms >= _wait_ms(state, here, probe)):
+        return Role.STANDING_IN, _stand_in(state, here)
+    if logged.lease_ms > now_ms and state.was_just_leased(now_ms):
+        return Role.SEARCHING, state.with_lease(logged.assignment, logged.lease_ms)
+    return Role.SEARCHING, state
+
+
+def _wait_ms(state: AddressState, here: Situation, probe: Probe) -> int:
+    """Return for how long nobody must have answered before this load balancer stands in."""
+    if here.partner is Partner.GONE:
+        return 0
+    if not state.was_just_leased(here.now_ms):
+        return times.SILENT_MS + (0 if probe.is_unopposed else here.turn * times.STAGGER_MS)
+    if here.partner is Partner.UNREACHABLE:
+        return times.CUT_OFF_MS
+    return times.PAIR_MS if here.size <= 2 else times.SILENT_MS - 2 * times.STAGGER_MS
+
+
+def _note_evidence(state: AddressState, here: Situation, probe: Probe | None) -> AddressState:
+    """Record what a step without a quorum shows about other holders, and about this machine's own links."""
+    now_ms = here.now_ms
+    if state.role not in (Role.SEARCHING, Role.STANDING_IN, Role.CLAIMING):
+        state = state._replace(silent_ms=now_ms, heard_ms=NEVER)
+    elif state.role is Role.CLAIMING and state.until_ms <= now_ms:
+        state = state._replace(silent_ms=now_ms)
+    if here.partner is Partner.GONE:
+        state = state._replace(cut_off_ms=NEVER)  # A neighbour has just answered.
+    elif here.partner is Partner.UNREACHABLE or here.reaches_public is False:
+        state = state._replace(cut_off_ms=now_ms, served_ms=NEVER)
+    if probe and probe.is_answered:
+        return state._replace(silent_ms=now_ms, heard_ms=now_ms)
+    if probe and probe.must_yield:
+        # Another load balancer may be about to take the address, so the last part of the wait has to be repeated.
+        silent_ms = max(state.silent_ms, now_ms - times.SILENT_MS + times.STAGGER_MS)
+        return state._replace(silent_ms=silent_ms, served_ms=NEVER)
+    return state
+
+
+def _stand_in(state: AddressState, here: Situation) -> AddressState:
+    """Answer without a lease. That earns a claim only if clients can reach this machine.
+
+    One that is cut off hears no holder either, but has no flows that would justify taking the address from it.
+    """
+    now_ms = here.now_ms
+    if here.reaches_public is None and here.server_ms < state.silent_ms:
+        state = state._replace(cut_off_ms=now_ms)
+    served_ms = now_ms if now_ms - state.cut_off_ms >= times.RECONNECT_MS else NEVER
+    return state._replace(until_ms=now_ms + times.UNLEASED_MS, served_ms=served_ms, defers_until_ms=NEVER)
+
+
+def _plan_deferral(state: AddressState, here: Situation, logged: Logged) -> AddressState:
+    """Leave time for the claim of a stand-in that the quorum may have formed without.
+
+    A pair needs none, because no lease is granted there until the stand-in supports the leader.
+    """
+    now_ms = here.now_ms
+    if not here.may_take or here.size == 1 or (here.size == 2 and here.all_claim) or state.has_claim(now_ms):
+        return state
+    if state.role is Role.DEFERRING:
+        return state if now_ms < state.defers_until_ms else state._replace(lease_ms=NEVER)
+    was_away = state.role is Role.STANDING_IN or (
+        state.role is Role.SEARCHING and now_ms - state.entered_ms >= times.SILENT_MS
+    )
+    was_cut_off = now_ms - state.cut_off_ms < times.RECONNECT_MS
+    has_heard = now_ms - state.heard_ms < times.OVERLAP_MS
+    suspects_stand_in = here.size > 2 and (was_cut_off or (was_away and has_heard))
+    if suspects_stand_in and state.role in (Role.SEARCHING, Role.STANDING_IN):
+        return state._replace(defers_until_ms=now_ms + times.DEFER_MS)
+    if logged.lease_ms > now_ms and state.may_be_replaced(now_ms):
+        return state._replace(defers_until_ms=now_ms + times.DEFER_MS)
+    if here.size > 2 and state.until_ms == UNKNOWN:
+        return state._replace(defers_until_ms=now_ms + times.DEFER_AT_START_MS)
+    return state
+
+
+def supports_leader(state: AddressState, here: Situation, logged: Logged) -> bool:
+    """Return False while a lease for another load balancer would take the address from under this one's clients."""
+    if state.role is Role.CLAIMING:
+        return logged.is_next and here.has_committed
+    return state.role is not Role.STANDING_IN and not (state.role is Role.SEARCHING and state.has_claim(here.now_ms))
+
+
+def stays_in_kernel(state: AddressState, size: int) -> bool:
+    """Return whether a stop would leave the address to the kernel, because no leader could give it to another one."""
+    return size == 1 or state.role in (Role.STANDING_IN, Role.LEFT_TO_KERNEL)

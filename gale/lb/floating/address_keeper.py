@@ -1,0 +1,168 @@
+"""Runs the state machine of each floating address (core/floating/address_state.py).
+
+This module collects the machine's inputs, and carries its results to the kernel and the log. It decides nothing.
+"""
+
+import asyncio
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import structlog
+
+from gale.core.commands import Assign, Release
+from gale.core.floating.address_state import (
+    NEVER,
+    AddressState,
+    Logged,
+    Probe,
+    Role,
+    Situation,
+    supports_leader,
+    transition,
+)
+from gale.core.floating.assignment import CLAIMED, assignment
+from gale.core.floating.own_standing import KnownReaches
+from gale.core.floating.pair import Partner
+from gale.core.floating.without_quorum import ASK_MS
+from gale.core.shared_config import FloatingAddress
+from gale.errors import DataplaneError
+from gale.lb.controller import Controller
+
+log = structlog.get_logger()
+
+
+@dataclass(slots=True)
+class LocalAddress:
+    """A LocalAddress is a floating address with its state on this load balancer."""
+
+    number: int  # its position in the data plane's list
+    address: FloatingAddress
+    state: AddressState = field(default_factory=AddressState)
+    logged: Logged = field(default_factory=Logged)  # as of the last step
+    flushing: asyncio.Task[None] | None = None  # This sends the last flow updates before a move.
+
+
+class AddressKeeper:
+    """The AddressKeeper has the local state of all floating addresses. `start_flush` sends the last flow updates."""
+
+    def __init__(
+        self, controller: Controller, reaches: KnownReaches, start_flush: Callable[[], asyncio.Task[None] | None]
+    ) -> None:
+        self._controller = controller
+        self._consensus = controller.consensus
+        self._reaches = reaches
+        self._start_flush = start_flush
+        self._probed_ms = NEVER
+        self.all: list[LocalAddress] = []
+        self.set_addresses(controller.me.shared.floating)
+
+    def set_addresses(self, addresses: tuple[FloatingAddress, ...]) -> None:
+        """Switch to a new list of addresses. Those that stay keep their state."""
+        before, self.all = self.all, []
+        for number, address in enumerate(addresses):
+            local = next((old for old in before if old.address.same(address)), LocalAddress(number, address))
+            local.number, local.address = number, address
+            self.all.append(local)
+
+    def names(self, *roles: Role) -> list[str]:
+        return [local.address.name for local in self.all if local.state.role in roles]
+
+    def step(self, here: Situation, ineligible: str) -> None:
+        """Take one step for each address. Raises DataplaneError."""
+        answered = self._search(here)
+        for local in self.all:
+            local.logged = self._read_log(local)
+            probe = None if answered is None else self._probe(local, here, local.number in answered, ineligible)
+            self._change(local, transition(local.state, here, local.logged, probe), here.now_ms)
+
+    def extend_leases(self, now_ms: int) -> None:
+        """Write extended leases to the data plane at once, so that they need no step. All other changes need one."""
+        for local in self.all:
+            held = assignment(self._consensus.state, local.address, self._controller.address)
+            if held is None or held.to:
+                continue
+            end_ms = self._consensus.leases.until_ms(held.index)
+            if local.state.role is Role.LEASED and now_ms < min(local.state.until_ms, end_ms):
+                with suppress(DataplaneError):  # The step reports the error.
+                    self._change(local, local.state.with_lease(held.index, end_ms), now_ms)
+                    continue
+            self._controller.hurry()
+
+    def exit(self, here: Situation) -> None:
+        """Take the last step of a planned stop. Routed addresses end with their routes."""
+        for local in (local for local in self.all if not local.address.routed):
+            with suppress(DataplaneError):  # The last log line then says that the address is not served.
+                self._change(local, transition(local.state, here._replace(exits=True), local.logged, None), here.now_ms)
+
+    def supports_leader(self, here: Situation) -> bool:
+        return all(supports_leader(local.state, here, local.logged) for local in self.all)
+
+    def proposal(self, time_ms: int) -> Assign | Release | None:
+        """Return a release or a claim that the log lacks. Call it directly after a step."""
+        me, state = self._controller.address, self._consensus.state
+        for local in self.all:
+            name, role = local.address.name, local.state.role
+            if role is Role.RELEASING and local.logged.is_flushed:
+                return Release(time_ms, me, name, local.logged.assignment)
+            if role is Role.CLAIMING and not local.logged.is_next and (held := state.floating.get(name)):
+                return Assign(time_ms, name, held.index, me, self._consensus.status().term, False, CLAIMED)
+        return None
+
+    def _change(self, local: LocalAddress, new: AddressState, now_ms: int) -> None:
+        """Write a new state to the kernel and adopt it. Every change of an address's state passes through here."""
+        old, serve = local.state, self._controller.dataplane.serve_address
+        # A new start makes the data plane announce the address, in case a returning machine has drawn neighbours away.
+        restarts = old.role is Role.CLAIMING and new.role is Role.LEASED and old.until_ms > now_ms
+        if restarts:
+            serve(local.number, now_ms)
+        if restarts or new.until_ms != old.until_ms:
+            serve(local.number, new.until_ms)
+        local.state = new
+        if new.role is not old.role:
+            self._log_change(local.address.name, old.role, new.role)
+
+    def _log_change(self, name: str, old: Role, new: Role) -> None:
+        if new is Role.STANDING_IN:
+            log.warning("no quorum: this load balancer answers for an address that nobody holds", address=name)
+        elif new is Role.CLAIMING:
+            log.info("the quorum is back: this load balancer asks to keep an address", address=name)
+        elif old in (Role.STANDING_IN, Role.CLAIMING) and new not in (Role.LEASED, Role.LEFT_TO_KERNEL):
+            log.info("this load balancer no longer answers for an address", address=name)
+        else:
+            log.debug("the state of an address has changed", address=name, before=old.value, after=new.value)
+
+    def _read_log(self, local: LocalAddress) -> Logged:
+        """Return what the log says about an address, and start to send the last flows if it has begun to leave."""
+        state, me = self._consensus.state, self._controller.address
+        held = assignment(state, local.address, me)
+        if held is None:
+            floating = state.floating.get(local.address.name)
+            return Logged(is_next=floating is not None and me in (floating.holder, floating.to))
+        if not held.to:
+            return Logged(held.index, is_next=True, lease_ms=self._consensus.leases.until_ms(held.index))
+        if not local.logged.is_leaving or local.logged.assignment != held.index:
+            local.flushing = self._start_flush()
+        is_flushed = local.flushing is None or local.flushing.done()
+        return Logged(held.index, is_next=held.to == me, is_leaving=True, is_flushed=is_flushed)
+
+    def _search(self, here: Situation) -> Collection[int] | None:
+        """Return the addresses that other machines answer for, or None if this step needs no probe."""
+        if here.quorum or not here.may_take:
+            self._probed_ms = NEVER
+            if here.quorum and here.partner is not Partner.PRESENT:
+                self._controller.dataplane.find_holders()  # The probes then have a result when the quorum is gone.
+        elif here.now_ms - self._probed_ms >= ASK_MS or here.partner is Partner.GONE:
+            self._probed_ms = here.now_ms
+            return self._controller.dataplane.find_holders()
+        return None
+
+    def _probe(self, local: LocalAddress, here: Situation, is_answered: bool, ineligible: str) -> Probe:
+        state, reaches = self._consensus.state, self._reaches
+        has_it = local.state.role in (Role.STANDING_IN, Role.CLAIMING) or local.state.was_just_leased(here.now_ms)
+        if local.address.routed:  # It is probed only on the private link, where nobody answers if that has failed.
+            needs_server = here.server_ms != NEVER
+        else:
+            needs_server = not has_it and reaches.needs_server_contact(state)
+        must_yield = reaches.should_yield(state, local.address, ineligible, has_it)
+        return Probe(is_answered, must_yield, reaches.is_left_to_me(state, local.address, ineligible), needs_server)
