@@ -1,0 +1,85 @@
+"""Tests that an address stays with the machine that has served it when the quorum returns. This is the real Raft."""
+
+from contextlib import contextmanager
+from unittest import mock
+
+import pytest
+
+from gale.core.floating.assignment import CLAIMED
+from tests.sim.outages.faults import HOLDER, STANDBY, THIRD, Case, Fault, Kind
+from tests.sim.outages.load_balancer import ADDRESS
+from tests.sim.outages.site import Site
+
+TURN_S = 0.02
+BOTH_LINKS = Kind.PUBLIC_LINK, Kind.PRIVATE_LINK
+pytestmark = [pytest.mark.release("simulated sites"), pytest.mark.parametrize("seed", range(3))]
+sizes = pytest.mark.parametrize("size", [2, 3])
+
+
+@contextmanager
+def site_of(size, seed):
+    site = Site(Case(size, agents=False, busy=True, faults=()), real_raft=True, seed=seed)
+    with site.running():
+        yield site
+
+
+def leave_standby_alone(site, *kinds):
+    for role in sorted(site.lbs.keys() - {STANDBY}):
+        for kind in kinds:
+            site.inject(Fault(kind, role))
+    site.wait(4)
+
+
+def require_that_it_stays(site, role):
+    """Repair everything, and require that this machine serves all clients until the log names it as the holder."""
+    lb = site.lbs[role]
+    site.repair()
+    for _ in range(round(4 / TURN_S)):
+        assert site.forwarder() is lb, "\n".join(site.trace.last)
+        site.wait(TURN_S)
+    assert [other.role for other in site.lbs.values() if other.kernel.answers] == [role]
+    moves = [event for event in lb.consensus.state.transitions if event.subject == f"address {ADDRESS}"]
+    assert (moves[-1].after, moves[-1].cause) == (lb.address, "it is new" if role == HOLDER else CLAIMED)
+
+
+@sizes
+@pytest.mark.parametrize("kinds", [BOTH_LINKS, [Kind.POWER], [Kind.FROZEN]], ids=["cut off", "rebooted", "frozen"])
+def test_the_survivor_keeps_the_address(seed, size, kinds):
+    with site_of(size, seed) as site:
+        leave_standby_alone(site, *kinds)
+        require_that_it_stays(site, STANDBY)
+
+
+@sizes
+@pytest.mark.parametrize("kind", [Kind.POWER, Kind.STOPPED], ids=["reboot", "restart"])
+def test_the_survivor_keeps_the_address_after_its_own_start(seed, size, kind):
+    with site_of(size, seed) as site:
+        leave_standby_alone(site, Kind.POWER)
+        site.inject(Fault(kind, STANDBY))
+        site.repair(Fault(kind, STANDBY))
+        site.wait(6)
+        require_that_it_stays(site, STANDBY)
+
+
+def test_a_quorum_that_forms_without_the_survivor_waits_for_its_claim(seed):
+    with site_of(3, seed) as site:
+        leave_standby_alone(site, *BOTH_LINKS)
+        faults = site.paths.faults
+        site.inject(Fault(Kind.NO_PRIVATE_PEERS, STANDBY))
+        site.repair(*faults)
+        while not (site.lbs[HOLDER].has_quorum() and site.lbs[THIRD].has_quorum()):
+            site.wait(TURN_S)
+        site.wait(0.5)
+        require_that_it_stays(site, STANDBY)
+
+
+@sizes
+def test_a_standby_that_was_cut_off_takes_nothing_from_the_holder(seed, size):
+    """It answers meanwhile, as it does for an address that is its own source."""
+    never_yields = mock.patch("gale.core.floating.own_standing.KnownReaches.should_yield", return_value=False)
+    with site_of(size, seed) as site, never_yields:
+        for kind in BOTH_LINKS:
+            site.inject(Fault(kind, STANDBY))
+        site.wait(5)
+        assert site.lbs[STANDBY].kernel.answers
+        require_that_it_stays(site, HOLDER)
