@@ -317,7 +317,7 @@ def test_a_router_ignores_the_announcement_of_a_move(lab: Lab, results: Results,
 
 @pytest.mark.release
 def test_two_of_three_die(lab: Lab, faults: HostFaults, results: Results, count: int) -> None:
-    """The survivor has no majority. It takes over the address once it has found that no machine answers for it."""
+    """The survivor has no majority. It takes the address that nobody answers for, and keeps it afterwards."""
     name = wait_for_holder(lab)
     victims = [name, helpers.others(lab, name)[0]]
     with under_flows(lab, count, answer_within_s=30) as load:
@@ -326,7 +326,12 @@ def test_two_of_three_die(lab: Lab, faults: HostFaults, results: Results, count:
             lab.kill(victim_name)
         time.sleep(6.0 + SETTLES_S)
     check(results, [load], "two of three die, the holder among them", f"{count} connections", 6.0)
-    faults.repair()
-    for victim_name in victims:
-        lab.start(victim_name)
-    lab.wait_routing(30)
+    (survivor,) = helpers.others(lab)
+    with under_flows(lab, count) as load:  # Only the survivor knows these connections.
+        faults.repair()
+        for victim_name in victims:
+            lab.start(victim_name)
+        lab.wait_routing(30)
+        time.sleep(SETTLES_S)
+    check(results, [load], "the two return", f"{count} connections that the survivor has opened alone", 1.0)
+    assert wait_for_holder(lab) == survivor

@@ -32,7 +32,7 @@ class AddressState(NamedTuple):
 
     role: Role = Role.STANDBY
     until_ms: int = UNKNOWN  # The kernel answers until then.
-    entered_ms: int = NEVER  # when it got this role
+    lost_ms: int = NEVER  # when it last lost the quorum
     assignment: int = 0  # the assignment of its last lease
     lease_ms: int = NEVER  # the end of that lease
     silent_ms: int = NEVER  # Without a quorum, nobody else has answered since then.
@@ -40,9 +40,6 @@ class AddressState(NamedTuple):
     cut_off_ms: int = NEVER  # when clients last seemed unable to reach this machine
     served_ms: int = NEVER  # when it last served clients without a lease
     defers_until_ms: int = NEVER
-
-    def enter(self, role: Role, now_ms: int) -> "AddressState":
-        return self if role is self.role else self._replace(role=role, entered_ms=now_ms)
 
     def with_lease(self, assignment: int, end_ms: int) -> "AddressState":
         return self._replace(until_ms=end_ms, assignment=assignment, lease_ms=end_ms, served_ms=NEVER)
@@ -103,14 +100,14 @@ def transition(state: AddressState, here: Situation, logged: Logged, probe: Prob
         if not stays_in_kernel(state, here.size) or state.until_ms <= here.now_ms:
             return state
         until_ms = times.UNTIL_REPLACED_MS if here.size == 1 else times.UNTIL_REPLACED_QUIETLY_MS
-        return state.enter(Role.LEFT_TO_KERNEL, here.now_ms)._replace(until_ms=until_ms)
+        return state._replace(role=Role.LEFT_TO_KERNEL, until_ms=until_ms)
     if state.lease_ms != NEVER and (logged.assignment != state.assignment or logged.is_leaving):
         state = state._replace(lease_ms=NEVER)
     if here.quorum or not here.may_take:
         role, state = _with_quorum(_plan_deferral(state, here, logged), here, logged)
     else:
         role, state = _without_quorum(_note_evidence(state, here, probe), here, logged, probe)
-    return state.enter(role, here.now_ms)
+    return state._replace(role=role)
 
 
 def _with_quorum(state: AddressState, here: Situation, logged: Logged) -> tuple[Role, AddressState]:
@@ -166,7 +163,7 @@ def _note_evidence(state: AddressState, here: Situation, probe: Probe | None) ->
     """Record what a step without a quorum shows about other holders, and about this machine's own links."""
     now_ms = here.now_ms
     if state.role not in (Role.SEARCHING, Role.STANDING_IN, Role.CLAIMING):
-        state = state._replace(silent_ms=now_ms, heard_ms=NEVER)
+        state = state._replace(lost_ms=now_ms, silent_ms=now_ms, heard_ms=NEVER)
     elif state.role is Role.CLAIMING and state.until_ms <= now_ms:
         state = state._replace(silent_ms=now_ms)
     if here.partner is Partner.GONE:
@@ -205,14 +202,10 @@ def _plan_deferral(state: AddressState, here: Situation, logged: Logged) -> Addr
     if state.role is Role.DEFERRING:
         return state if now_ms < state.defers_until_ms else state._replace(lease_ms=NEVER)
     was_away = state.role is Role.STANDING_IN or (
-        state.role is Role.SEARCHING and now_ms - state.entered_ms >= times.SILENT_MS
+        state.role is Role.SEARCHING and now_ms - state.lost_ms >= times.SILENT_MS
     )
-    was_cut_off = now_ms - state.cut_off_ms < times.RECONNECT_MS
-    has_heard = now_ms - state.heard_ms < times.OVERLAP_MS
-    suspects_stand_in = here.size > 2 and (was_cut_off or (was_away and has_heard))
-    if suspects_stand_in and state.role in (Role.SEARCHING, Role.STANDING_IN):
-        return state._replace(defers_until_ms=now_ms + times.DEFER_MS)
-    if logged.lease_ms > now_ms and state.may_be_replaced(now_ms):
+    has_signs = now_ms - state.heard_ms < times.OVERLAP_MS or now_ms - state.cut_off_ms < times.RECONNECT_MS
+    if (here.size > 2 and was_away and has_signs) or (logged.lease_ms > now_ms and state.may_be_replaced(now_ms)):
         return state._replace(defers_until_ms=now_ms + times.DEFER_MS)
     if here.size > 2 and state.until_ms == UNKNOWN:
         return state._replace(defers_until_ms=now_ms + times.DEFER_AT_START_MS)

@@ -38,8 +38,11 @@ def require_that_it_stays(site, role):
         assert site.forwarder() is lb, "\n".join(site.trace.last)
         site.wait(TURN_S)
     assert [other.role for other in site.lbs.values() if other.kernel.answers] == [role]
-    moves = [event for event in lb.consensus.state.transitions if event.subject == f"address {ADDRESS}"]
-    assert (moves[-1].after, moves[-1].cause) == (lb.address, "it is new" if role == HOLDER else CLAIMED)
+    events = lb.consensus.state.transitions
+    moves = [event for event in events if event.subject == f"address {ADDRESS}" and event.after in site.members]
+    assert moves[-1].after == lb.address
+    # A survivor that was the leader may have proposed the usual failover just before it lost the quorum.
+    assert moves[-1].cause.startswith("it is new" if role == HOLDER else (CLAIMED, "silent for 3"))
 
 
 @sizes

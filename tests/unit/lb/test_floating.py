@@ -8,6 +8,7 @@ import pytest
 
 from gale.core.commands import Announce, Assign, Barrier, MoveAddress, Release, SetAlive
 from gale.core.conditions import not_ready_reasons, warning_texts
+from gale.core.floating.assignment import CLAIMED
 from gale.core.floating.confirmation import OVERDUE_MS, STOPS_UNCONFIRMED, Confirmation, Move
 from gale.core.floating.standby_readiness import WAIT_MS
 from gale.core.floating.without_quorum import (
@@ -81,9 +82,9 @@ async def test_an_address_is_served_until_its_lease_ends() -> None:
     box = await Box().begin()
     await box.turn()
     assert box.dataplane.served == {0: 0}  # A previous run may have served it.
-    box.leases.ends_ms = {box.index(TWO): 1_234, box.index(ONE): 9_999}
+    box.leases.ends_ms = {box.index(TWO): box.clock.now_ms + 234, box.index(ONE): box.clock.now_ms + 399}
     await box.turn()
-    assert box.dataplane.served == {0: 0, 1: 1_234}
+    assert box.dataplane.served == {0: 0, 1: box.clock.now_ms + 234}
 
 
 async def test_after_a_gap_the_udp_ports_are_reserved_before_an_address_is_served() -> None:
@@ -197,7 +198,7 @@ async def test_without_a_quorum_an_unanswered_address_is_taken_over_until_anothe
     assert answers(box) == set()
 
 
-async def test_with_a_quorum_only_leases_count() -> None:
+async def test_a_stand_in_that_has_heard_nobody_gives_its_addresses_up_when_the_quorum_returns() -> None:
     box = await Box().begin()
     await alone_for(box, SILENT_MS + 2 * ASK_MS)
     assert answers(box) == {0, 1}
@@ -205,6 +206,30 @@ async def test_with_a_quorum_only_leases_count() -> None:
     await box.turn()
     assert answers(box) == set()
     assert box.leases.supports_leader
+
+
+async def test_a_stand_in_asks_the_log_for_its_address() -> None:
+    box = await Box().begin()
+    box.floating.reaches.reaches_public = True
+    await alone_for(box, SILENT_MS + 2 * ASK_MS)
+    box.consensus.quorum = True
+    await box.turn()
+    claim = box.last()
+    assert isinstance(claim, Assign)
+    assert (claim.address, claim.to, claim.ended, claim.cause) == (ONE.name, ME, False, CLAIMED)
+    assert (answers(box), box.leases.supports_leader) == ({0, 1}, False)
+
+
+async def test_a_replaced_holder_asks_for_a_move_because_an_older_stand_in_does_not_claim() -> None:
+    box = await Box().begin()
+    box.leases.ends_ms = {box.index(TWO): box.clock.now_ms + 400}
+    await box.turn()
+    box.dataplane.others = {0, 1}
+    await alone_for(box, 2 * SILENT_MS)
+    box.consensus.quorum, box.leases.ends_ms = True, {box.index(TWO): box.clock.now_ms + 400}
+    await box.turn()
+    assert answers(box) == set()
+    assert "has not answered for its addresses" in box.leases.ineligible_reason
 
 
 async def test_taking_over_without_a_quorum_can_be_disabled() -> None:

@@ -1,0 +1,134 @@
+"""Tests the state machine of one floating address."""
+
+import pytest
+
+from gale.core.floating import without_quorum as times
+from gale.core.floating.address_state import AddressState, Logged, Probe, Role, Situation, supports_leader, transition
+from gale.core.floating.lease import LEASE_MS
+from gale.core.floating.pair import Partner
+
+SILENCE, ANSWER = Probe(is_answered=False), Probe(is_answered=True)
+ELSEWHERE, ACCEPTED, ASSIGNED = Logged(), Logged(is_next=True), Logged(7, is_next=True)
+LONG_MS = 5_000
+
+
+class Machine:
+    """A Machine has run for a while, as a standby or as the holder. It gets leases whenever it has a quorum."""
+
+    def __init__(self, logged=ELSEWHERE, size=3, turn=0, **facts):
+        self.state, self.logged = AddressState(), logged
+        self.here = Situation(100_000, True, size, turn, **facts)
+        self.run(LONG_MS)
+
+    def run(self, ms=times.ASK_MS, probe=SILENCE, **facts):
+        for _ in range(ms // times.ASK_MS):
+            here = self.here = self.here._replace(now_ms=self.here.now_ms + times.ASK_MS, **facts)
+            lease_ms = here.now_ms + LEASE_MS if here.quorum and self.logged == ASSIGNED else 0
+            self.state = transition(self.state, here, self.logged._replace(lease_ms=lease_ms), probe)
+        return self.state.role
+
+    @property
+    def answers(self):
+        return self.state.until_ms > self.here.now_ms
+
+    @property
+    def supports_leader(self):
+        return supports_leader(self.state, self.here, self.logged)
+
+
+def stand_in(**facts):
+    machine = Machine(**facts)
+    assert machine.run(LONG_MS, quorum=False) is Role.STANDING_IN
+    return machine
+
+
+@pytest.mark.parametrize(
+    ("facts", "probe", "wait_ms"),
+    [
+        ({}, SILENCE, 1_800),
+        ({"turn": 2}, SILENCE, 2_400),
+        ({"turn": 2}, Probe(False, is_unopposed=True), 1_800),
+        ({"turn": 2, "logged": ASSIGNED}, SILENCE, 1_200),
+        ({"size": 2, "logged": ASSIGNED}, SILENCE, 200),
+        ({"size": 2, "logged": ASSIGNED, "partner": Partner.UNREACHABLE}, SILENCE, 1_400),
+        ({"size": 2, "turn": 1, "partner": Partner.GONE}, SILENCE, 0),
+    ],
+)
+def test_a_search_lasts_as_long_as_the_manual_says(facts, probe, wait_ms):
+    machine = Machine(**facts)
+    assert machine.run(wait_ms, probe, quorum=False) is not Role.STANDING_IN
+    assert machine.run(probe=probe, quorum=False) is Role.STANDING_IN
+
+
+def test_the_first_one_on_the_list_takes_addresses_first():
+    first, second = Machine(turn=0), Machine(turn=1)
+    for _ in range(200):
+        first.run(quorum=False)
+        assert second.run(probe=Probe(first.answers), quorum=False) is Role.SEARCHING
+    assert first.answers
+
+
+def test_a_stand_in_answers_without_a_gap_until_it_has_a_lease():
+    machine = stand_in()
+    assert (machine.run(quorum=True), machine.answers, machine.supports_leader) == (Role.CLAIMING, True, False)
+    machine.logged = ACCEPTED
+    assert (machine.run(times.OVERLAP_MS), machine.answers, machine.supports_leader) == (Role.CLAIMING, True, True)
+    machine.logged = ASSIGNED
+    assert (machine.run(), machine.answers) == (Role.LEASED, True)
+    machine.logged = ELSEWHERE
+    assert (machine.run(), machine.answers) == (Role.STANDBY, False), "a lease ends the claim"
+
+
+def test_a_claim_that_the_log_does_not_accept_ends():
+    machine = stand_in()
+    assert (machine.run(times.OVERLAP_MS, quorum=True), machine.answers) == (Role.CLAIMING, False)
+    assert (machine.run(times.CLAIM_MS), machine.supports_leader) == (Role.STANDBY, True)
+
+
+def test_a_quorum_that_returns_only_for_a_moment_interrupts_nothing():
+    machine = stand_in()
+    machine.run(quorum=True)
+    assert machine.run(quorum=False) is Role.STANDING_IN
+
+
+@pytest.mark.parametrize(
+    ("ms", "probe", "claims"),
+    [(1_000, ANSWER, True), (times.CLAIM_MS, ANSWER, False), (100, Probe(False, must_yield=True), False)],
+)
+def test_a_stand_in_that_has_yielded_claims_only_soon_and_if_it_can_serve(ms, probe, claims):
+    machine = stand_in()
+    machine.run(ms, probe)
+    assert machine.supports_leader is not claims
+    assert (machine.run(quorum=True) is Role.CLAIMING, machine.answers) == (claims, False)
+
+
+@pytest.mark.parametrize("reaches_public", [False, None])
+@pytest.mark.parametrize(("repaired_ms", "claims"), [(1_000, False), (times.RECONNECT_MS, True)])
+def test_a_machine_that_was_cut_off_claims_only_after_it_has_served(reaches_public, repaired_ms, claims):
+    machine = stand_in(reaches_public=reaches_public)
+    machine.run(repaired_ms, reaches_public=True)
+    assert (machine.run(quorum=True) is Role.CLAIMING, machine.answers) == (claims, claims)
+
+
+def test_without_a_known_neighbour_a_server_shows_that_a_stand_in_is_connected():
+    machine = Machine(reaches_public=None)
+    machine.run(1_000, quorum=False)
+    machine.run(1_000, server_ms=machine.here.now_ms)
+    assert machine.run(quorum=True) is Role.CLAIMING
+
+
+@pytest.mark.parametrize(("size", "all_claim", "defers"), [(3, True, True), (2, False, True), (2, True, False)])
+def test_a_holder_that_was_replaced_leaves_time_for_a_claim(size, all_claim, defers):
+    machine = Machine(ASSIGNED, size, all_claim=all_claim)
+    machine.run(LONG_MS, ANSWER, quorum=False)
+    machine.run(times.DEFER_MS, quorum=True)
+    assert machine.answers is not defers
+    assert machine.run() is Role.LEASED
+
+
+@pytest.mark.parametrize("reaches_public", [True, False], ids=["router", "dead router"])
+def test_an_election_delays_no_new_holder(reaches_public):
+    machine = Machine(reaches_public=reaches_public)
+    machine.run(1_000, ANSWER, quorum=False)
+    machine.logged = ASSIGNED
+    assert machine.run(quorum=True) is Role.LEASED
