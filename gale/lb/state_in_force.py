@@ -163,13 +163,14 @@ class StateInForce(Feature):
             if not private or self._returned_ms is None:
                 return []
             quorum_for_ms = now_ms - self._returned_ms
-            own = {name: held for name, held in committed.floating.items() if held.holder == self._me}
+            served = self.answers_for()  # A holder leaves its lease unused while it waits for another one's claim.
+            own = {name: held for name, held in committed.floating.items() if name in served}
             decision = handover(
                 private,
                 self._before,
                 committed,
                 self._me,
-                answers_for=self.answers_for(),
+                answers_for=served,
                 leased={name for name, held in own.items() if self._consensus.leases.until_ms(held.index) > now_ms},
                 connected=self._consensus.status().connected,
                 quorum_for_ms=quorum_for_ms,
