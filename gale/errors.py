@@ -28,6 +28,7 @@ class ErrorKind(StrEnum):
 
     OTHER = "other"
     TRY_AGAIN = "try-again"  # The request has changed nothing, and the cause passes by itself.
+    NO_QUORUM = "no-quorum"  # The request has changed nothing, because the quorum has been gone for a while.
     REVOKED = "revoked"  # The caller's certificate is revoked.
     CERTIFICATE = "certificate"  # One side does not accept the other's certificate for another reason.
     NOT_LISTENING = "not-listening"  # The machine is up, but refuses the connection.

@@ -79,11 +79,16 @@ class Session:
             self.review = None
             await review(request)
         pieces = [] if isinstance(request, Message) else list(request)
+        attempts = 0
 
         def call() -> Awaitable[Any]:
+            nonlocal attempts
+            attempts += 1
             return self._link.ask(method, request if isinstance(request, Message) else iter(pieces), self.timeout_s)
 
         def may_repeat(error: GaleError) -> bool:
+            if error.kind is ErrorKind.NO_QUORUM:
+                return attempts > 1  # The first attempt may take effect, so only a success would tell the outcome.
             return error.kind is ErrorKind.TRY_AGAIN if method in NOT_REPEATABLE else self._is_temporary(error)
 
         if method in NOT_REPEATABLE:
@@ -91,23 +96,29 @@ class Session:
         try:
             return await patiently(call, self.patience_s, may_repeat)
         except RemoteError as error:
-            if self.patience_s and may_repeat(error) and (advice := await self._quorum_advice(method, error)):
+            was_repeated = bool(self.patience_s) and may_repeat(error)
+            needs_advice = was_repeated or error.kind is ErrorKind.NO_QUORUM
+            if needs_advice and (advice := await self._quorum_advice(method, error, was_repeated)):
                 raise type(error)(advice, temporary=True, kind=error.kind) from error
             raise
 
-    async def _quorum_advice(self, method: str, error: RemoteError) -> str:
-        """Say what to do if a call has kept failing for lack of a quorum. Otherwise return an empty string."""
-        if method == "RecoverCluster" or error.kind is not ErrorKind.OTHER or not error.temporary:
+    async def _quorum_advice(self, method: str, error: RemoteError, was_repeated: bool) -> str:
+        """Say what to do if a call has failed for lack of a quorum. Otherwise return an empty string."""
+        if (
+            method == "RecoverCluster"
+            or error.kind not in (ErrorKind.OTHER, ErrorKind.NO_QUORUM)
+            or not error.temporary
+        ):
             return ""
         own = await self._local_status()
-        if own is None or own.quorum:
-            return ""
-        if "removed" in own.problems:
+        if own and "removed" in own.problems:
             return "this load balancer was removed from the cluster: run the command on another one"
+        if not was_repeated or (error.kind is ErrorKind.OTHER and (own is None or own.quorum)):
+            return ""
         late = "" if method.startswith(("Get", "Preview")) else ", but a change may still take effect when it returns"
         return (
             f"there is no quorum{late}: start or reconnect the other load balancers (see gale-ctl status), or run"
-            " gale-ctl cluster recover if they are lost for good"
+            " gale-ctl cluster recover --temporary to work without them until they return"
         )
 
     async def _local_status(self) -> pb.LocalStatus | None:

@@ -21,9 +21,7 @@ CLUSTER = {
     "remove": LazyCommand(
         "cluster_remove:remove", "Take a load balancer out of the cluster, and revoke its certificate."
     ),
-    "recover": LazyCommand(
-        "cluster_recover:recover", "Let this load balancer continue after the majority is lost for good."
-    ),
+    "recover": LazyCommand("cluster_recover:recover", "Let this load balancer continue after the majority is lost."),
 }
 NODE = {
     "list": LazyCommand("status:node_list", "List the nodes and their health."),

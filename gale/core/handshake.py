@@ -9,7 +9,7 @@ that its own log is obsolete (`why_obsolete`).
 
 from dataclasses import dataclass, field
 
-from gale.core.lost_majority import continues
+from gale.core.lost_majority import replaces
 from gale.core.membership import check_members
 from gale.core.shared_config import SharedConfig, differences
 
@@ -93,8 +93,8 @@ def why_obsolete(mine: Hello, theirs: Hello, alone_at: tuple[int, int] | None) -
 
 
 def _was_given_up(one: Hello, other: Hello) -> bool:
-    """Return whether the other has recovered the log that the one has. The logs of early versions have no name."""
-    return continues(other.birth, one.birth) and bool(one.birth or one.applied > 1)
+    """Return whether a recovery by the other has made the one's log obsolete. Early versions' logs have no name."""
+    return replaces(other.birth, one.birth) and bool(one.birth or one.applied > 1)
 
 
 def _describe_list_difference(mine: tuple[str, ...], theirs: tuple[str, ...]) -> str:

@@ -7,20 +7,30 @@ new one must therefore never be mixed. A recovery appends its time and the survi
 
     equal names                      They have the same log.
     one name continues the other     The log with the shorter name is obsolete. Its owner saves it and starts over.
-    otherwise                        Both sides were recovered, or they are two clusters. An operator has to choose.
+    they fork, and one is temporary  That one is obsolete. If both are temporary, the one recovered earlier is.
+    otherwise                        Both were recovered for good, or they are two clusters. An operator has to choose.
+
+A temporary recovery gives nobody up. The others only lose their votes, until they have copied the new log. It also puts
+the end of the survivor's old log into the name, from which the others can see whether they had any further changes.
 """
 
+import re
 from collections.abc import Callable, Collection, Mapping, Set
 from dataclasses import dataclass, replace
 
 from gale.core.roster import JOINING, LEAVING, VOTER, Roster
 
 SEPARATOR = ";"
+_TEMPORARY = re.compile(r" temporary (\d{1,20}) (\d{1,20})$")
+
+Position = tuple[int, int]
+"""A Position has the term and the index of an entry of the log."""
 
 
-def recovered_name(birth: str, time_ms: int, survivor: str) -> str:
+def recovered_name(birth: str, time_ms: int, survivor: str, temporary_from: Position | None = None) -> str:
     """Return the name that a log gets when this load balancer recovers it."""
-    return f"{birth}{SEPARATOR}{time_ms} {survivor}"
+    mark = f" temporary {temporary_from[0]} {temporary_from[1]}" if temporary_from else ""
+    return f"{birth}{SEPARATOR}{time_ms} {survivor}{mark}"
 
 
 def was_recovered(birth: str) -> bool:
@@ -32,13 +42,31 @@ def continues(birth: str, earlier: str) -> bool:
     return birth.startswith(earlier + SEPARATOR)
 
 
+def replaces(birth: str, other: str) -> bool:
+    """Return whether the log with the name `birth` makes the `other` one obsolete. Both sides get the same answer."""
+    ours, theirs = birth.split(SEPARATOR), other.split(SEPARATOR)
+    fork = next((at for at, (one, another) in enumerate(zip(ours, theirs, strict=False)) if one != another), None)
+    if fork is None:
+        return continues(birth, other)
+    if fork == 0 or not all(map(_TEMPORARY.search, theirs[fork:])):
+        return False
+    is_later = (_named_at_ms(ours[fork]), ours[fork]) > (_named_at_ms(theirs[fork]), theirs[fork])
+    return is_later or not all(map(_TEMPORARY.search, ours[fork:]))
+
+
+def has_all_of(birth: str, earlier: str, up_to: Position) -> bool:
+    """Return whether a temporary recovery has kept all that the `earlier` log had committed up to this position."""
+    mark = _TEMPORARY.search(birth.removeprefix(earlier + SEPARATOR).partition(SEPARATOR)[0])
+    return mark is not None and up_to <= (int(mark[1]), int(mark[2]))
+
+
 def supersedes(birth: str, other: str) -> bool:
     """Return whether the log `birth` was founded or recovered after the `other` one.
 
-    Clocks decide only if neither log came from the other.
+    Clocks decide only if neither log makes the other obsolete.
     """
-    if continues(birth, other) or continues(other, birth):
-        return continues(birth, other)
+    if replaces(birth, other) or replaces(other, birth):
+        return replaces(birth, other)
     return _named_at_ms(birth) > _named_at_ms(other)
 
 
@@ -61,7 +89,7 @@ class LogStatus:
 
     def is_newer_than(self, other: "LogStatus") -> bool:
         if self.birth != other.birth:
-            return continues(self.birth, other.birth)
+            return replaces(self.birth, other.birth)
         return (self.last_term, self.last_index) > (other.last_term, other.last_index)
 
 

@@ -32,7 +32,8 @@ def next_proposal(
     clock. `secret` has new random bytes, in case the load balancers still need a shared secret or a new key.
     """
     if not state.roster.version:
-        me = replace(me, members=next_list(state.members, me.members, state.load_balancers, was_recovered(state.birth)))
+        present = [address for address, lb in state.load_balancers.items() if lb.members]
+        me = replace(me, members=next_list(state.members, me.members, present, was_recovered(state.birth)))
     oldest = min(
         parse_version(version) for version in (me.version, *(lb.version for lb in state.load_balancers.values()))
     )

@@ -226,7 +226,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         is_local=True,
     ),
     "replaced_state": ProblemKind(
-        "This load balancer had diverged, and has copied the majority's state.",
+        "This load balancer had diverged or was left out of a recovery, and has copied the cluster's state.",
         "Review the state that it has saved as replaced-TIME.backup in its state directory.",
         "docs/reference/repairs.md#a-replica-has-diverged",
         is_harmless=True,

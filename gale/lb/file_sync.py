@@ -120,6 +120,7 @@ class FileSync:
         if not self._loaded.has(file):
             return self._loaded.keep(file, digest)
         self._settled = situation
+        self._started_with = file  # If a recovery makes the log forget this file, its edits must not count again.
         return None
 
     def _current_file(self) -> FileVersion:

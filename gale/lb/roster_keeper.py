@@ -84,6 +84,8 @@ class RosterKeeper(Feature):
         if status.leader != self._me.address or not status.quorum:  # The commands that they advise need a quorum.
             return
         for address in roster.joining:
+            if (known := self._consensus.state.load_balancers.get(address)) and not known.alive:
+                continue  # The status shows it as unreachable, and it finishes by itself when it returns.
             yield UNFINISHED.because(
                 f"{address} is joining, and does not vote until it has caught up",
                 "if that does not happen, repeat gale-ctl cluster join there, or use gale-ctl cluster remove",

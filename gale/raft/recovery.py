@@ -1,6 +1,7 @@
 """Notices when a replica cannot write its disk or has diverged, and replaces a state that is wrong or obsolete.
 
 The replaced state is first saved as a backup in the state directory, because it may be the only copy of some changes.
+That is left out if a temporary recovery is known to have kept all of them.
 """
 
 import structlog
@@ -11,9 +12,11 @@ from gale.contracts import Clock
 from gale.core.backup import Origin
 from gale.core.conditions import Condition, Severity
 from gale.core.divergence import contradicting_majority
+from gale.core.lost_majority import has_all_of
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.files import dated_name
+from gale.raft.append_entries import term_at
 from gale.raft.disk import Disk, DiskError
 from gale.raft.replica import APPLY_S, Replica, ReplicaCodec
 from gale.runner import run_slice
@@ -83,10 +86,22 @@ class Recovery:
         differing = {peer: comparison.reports[peer] for peer in comparison.differing if peer in comparison.reports}
         return contradicting_majority(differing, self._replica.decide_without_me)
 
+    def _loses_nothing_to(self, birth: str) -> bool:
+        """Return whether the log with this name has all committed entries. Half of a pair commits none by itself."""
+        replica = self._replica
+        index = replica.applied_index if len(replica.state.members) == 2 and not replica.alone else replica.logged_index
+        return has_all_of(birth, replica.state.birth, (term_at(replica, index) or replica.term, index))
+
     def _replacing(self) -> Steps[None]:
         """Save the state as a backup, and then drop it, unless the majority has come to agree in the meantime."""
         replica = self._replica
         state, origin = replica.state, Origin(self._clock.wall_ms(), self._me, gale.__version__)
+        if replica.obsolete and self._loses_nothing_to(replica.obsolete[1].birth):
+            self._obsolete = replica.obsolete[0]
+            log.info("this load balancer copies the log of those that continued without it", reason=self._obsolete)
+            replica.start_over()
+            self.former = self.former or state
+            return
         name = dated_name("replaced", origin.time_ms)
         # An obsolete log is not applied any further after a start, although its last entries may have been committed.
         saved = (yield from replica.state_after_log()) if replica.obsolete else state

@@ -38,6 +38,7 @@ from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from tests.rpc.box import SHARED
 from tests.rpc.certificates import Folder
+from tests.rpc.ctl import ctl
 from tests.support.fakes import MemoryDataplane
 from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S, eventually
@@ -153,6 +154,10 @@ class Site:
     async def recover(self, survivor: Member, *give_up: Member) -> pb.RecoverClusterResponse:
         request = pb.RecoverClusterRequest(give_up=[member.address for member in give_up])
         return await ask(Server(survivor.api, self._admin), "RecoverCluster", request, WAIT_S)
+
+    async def ctl(self, member: Member, line: str, code: int = 0) -> str:
+        ca, cert, key = (self.folder.path / name for name in ("ca.crt", "admin.crt", "admin.key"))
+        return await ctl(Server(member.api), line, "--ca", ca, "--cert", cert, "--key", key, code=code)
 
     async def aclose(self) -> None:
         for member in self.members:

@@ -98,6 +98,18 @@ async def test_an_undo_with_an_unknown_outcome_is_not_undone_again(box: Box) -> 
     assert box.consensus.state.revision == revision + 1
 
 
+async def test_a_refusal_after_an_unknown_outcome_does_not_say_that_nothing_was_changed(box: Box, monkeypatch) -> None:
+    monkeypatch.setattr("gale.cli.command.PATIENCE_S", 0.5)
+    errors = iter([ConsensusError("not known to be committed")])
+
+    async def fail(command):
+        raise next(errors, ConsensusError("nothing was changed", kind=ErrorKind.NO_QUORUM))
+
+    box.consensus.quorum, box.consensus.propose = False, fail
+    assert "may still take effect" in (await run_ctl(box, "client ban 192.0.2.7", code=1)).output
+    assert "nothing was changed" in (await run_ctl(box, "client ban 192.0.2.7", code=1)).output
+
+
 async def test_a_change_returns_when_the_new_programs_are_loaded(box: Box) -> None:
     box.dataplane.loading = True
     changing = asyncio.create_task(run_ctl(box, "service", "set", "web", "--port", "81", "-o", "json", *PATIENT))

@@ -124,6 +124,36 @@ async def test_a_survivor_recovers_and_those_that_were_given_up_stay_out(site: S
     assert again.consensus.state.roster.voters == (again.address, third.address)
 
 
+async def test_a_survivor_refuses_changes_until_it_works_alone_and_its_partner_rejoins(site: Site, monkeypatch) -> None:
+    first = await site.found()
+    second = await site.join(first, 2)
+    await first.stop()
+    with monkeypatch.context() as patch:
+        patch.setattr("gale.raft.consensus.REFUSE_AFTER_S", 0.1)
+        await eventually(lambda: second.consensus.status().refusal)
+        for change in ("client ban 192.0.2.6", "cluster transfer"):
+            refusal = await site.ctl(second, change, code=1)
+            assert all(words in refusal for words in ("nothing was changed", "cluster recover --temporary"))
+    assert "member again by itself" in await site.ctl(second, "cluster recover --temporary --yes")
+    await site.ctl(second, "client ban 192.0.2.7")
+    assert "has no partner" in await site.ctl(second, "status -o json")
+    assert not second.controller.local_status().warnings
+    await first.start()
+    await eventually(lambda: first.consensus.status().replacements and len(first.consensus.state.roster.voters) == 2)
+    assert [client for client, _ in first.consensus.state.bans.items()] == ["192.0.2.7"]
+    assert not any(first.directory.glob("*.backup"))
+
+
+async def test_a_partner_that_never_returns_can_be_removed(site: Site) -> None:
+    first = await site.found()
+    second = await site.join(first, 2)
+    await second.stop()
+    await eventually(lambda: not first.consensus.status().quorum)
+    await site.ctl(first, "cluster recover --temporary --yes")
+    await site.remove(first, second)
+    assert second.credentials.who.key in first.consensus.state.revoked
+
+
 async def test_the_backup_of_a_rolled_back_disk_has_its_last_change(site: Site, tmp_path: Path) -> None:
     """The commit index is stored only once a second, so a start does not know that this change was committed."""
     first = await site.found()

@@ -5,7 +5,8 @@ directions. Committed entries may be lost then, so the rules in invariants.py ho
 take their place:
 
 - Once the machines can reach each other again, only one cluster remains, with equal states and one holder for each
-  address. If an operator has recovered both sides, both say that there are two leaders.
+  address. If an operator has recovered both sides for good, both say that there are two leaders.
+- After temporary recoveries, all machines vote again without an operator. Each change is then in force or saved.
 - A machine that was given up, or rolled back to when it was alone, never leads or answers for an address with that log
   if it can reach the cluster when it starts.
 - A recovery is refused while there is a quorum. It keeps what any machine that answers knows to be committed, and the
@@ -20,9 +21,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from gale.core.commands import AuditInfo, SetRoster
+from gale.codec.log import LogCodec
+from gale.core.commands import AuditInfo, BanClients, SetRoster
 from gale.core.roster import adding
 from gale.core.state import ClusterState
+from gale.core.steps import at_once
 from gale.errors import ConsensusError
 from tests.sim.cluster import Cluster, Setting
 from tests.sim.holders import Holders
@@ -159,6 +162,55 @@ class DisasterRun(Cluster):
             self._bring_back(lost, never_leads=True)
         self._follow(survivor)
 
+    def _weekend(self) -> None:
+        """Recover temporarily while the majority is away. The others return one by one."""
+        survivor, *away = self._rng.sample(self._all, len(self._all))
+        backups = self._backups()
+        self._isolate(away)
+        for machine in away:
+            if self._rng.random() < 0.5:
+                machine.cut_power()
+        self._pass(self._rng.choice((1.5, 5.5)))
+        self._recover_on_one_of([survivor], temporary=True)
+        banned = [self._ban(survivor)]
+        if self._rng.random() < 0.4:
+            survivor.cut_power()
+            survivor.boot()
+        while away:
+            banned.append(self._ban(survivor))
+            machine = away.pop()
+            self.network.heal()
+            self._isolate(away)
+            if not machine.process:
+                self._obsolete.add(machine)
+                machine.boot()
+            self._pass(self._rng.uniform(0.0, 2.0))
+        self._require_one_cluster()
+        if not all(_is_banned(survivor.consensus.state, client) for client in banned):
+            raise Violation("a change of the survivor is lost")
+        if len(self._all) == 2 and self._backups() != backups:
+            raise Violation("a partner that has changed nothing leaves a saved state for the operator")
+
+    def _both_alone(self) -> None:
+        """Recover temporarily on two or more machines that do not reach each other, and change something on each."""
+        self._isolate(self._all)
+        self._pass(1.5)
+        sides = self._rng.sample(self._all, self._rng.randint(2, len(self._all)))
+        banned = [self._ban(self._recover_on_one_of([machine], temporary=True)) for machine in sides]
+        self.network.heal()
+        self._require_one_cluster()
+        states = [sides[0].consensus.state, *(at_once(LogCodec().unpack_backup(b)).state for b in self._backups())]
+        if not all(any(_is_banned(state, client) for state in states) for client in banned):
+            raise Violation("a change of the losing side is neither in force nor saved")
+
+    def _isolate(self, machines: list[Machine]) -> None:
+        for machine in machines:
+            self.network.block(*links_between(machine, self._others([machine])))
+
+    def _backups(self) -> list[bytes]:
+        files = (file for machine in self._all for file in machine.drive.snapshot().items())
+        return [content for name, content in files if name.endswith(".backup")]
+
     def _roll_back(self) -> None:
         """Start one machine from an earlier snapshot of its disk, most often from one in which it was alone."""
         choices = [(machine, snapshot) for machine, taken in self._snapshots.items() for snapshot in taken]
@@ -230,16 +282,31 @@ class DisasterRun(Cluster):
 
     # The operator.
 
-    def _recover_on_one_of(self, machines: list[Machine]) -> Machine:
+    def _ban(self, machine: Machine) -> str:
+        """Ban a new client through this machine, and return its address."""
+        client = f"198.18.{self._rng.randrange(256)}.{self._rng.randrange(256)}"
+
+        async def ban() -> None:
+            while not _is_banned(machine.consensus.state, client):
+                with suppress(ConsensusError):
+                    await machine.consensus.propose(BanClients(machine.clock.wall_ms(), (client,), on=True))
+                await asyncio.sleep(GAP_S)
+
+        self._until(lambda: bool(machine.replica), 1.0, "a machine does not start")
+        machine.spawn(ban())
+        self._until(lambda: _is_banned(machine.consensus.state, client), NOTICE_S, "the survivor accepts no change")
+        return client
+
+    def _recover_on_one_of(self, machines: list[Machine], temporary: bool = False) -> Machine:
         """Run the recovery on each machine until one accepts it, and check what that one has kept."""
         refusals = []
         for machine in machines:
-            if not (refusal := self._recover(machine)):
+            if not (refusal := self._recover(machine, temporary)):
                 return machine
             refusals.append(refusal)
         raise Violation(f"no survivor can recover the cluster: {refusals}")
 
-    def _recover(self, survivor: Machine) -> str:
+    def _recover(self, survivor: Machine, temporary: bool = False) -> str:
         """Do what `gale-ctl cluster recover` does, and return its refusal, if any."""
         answering = [other for other in self._others([survivor]) if self._reaches(survivor, other)]
         known = self._known_states([survivor, *answering])
@@ -248,7 +315,7 @@ class DisasterRun(Cluster):
 
         async def recover() -> None:
             try:
-                await survivor.consensus.recover(others, AuditInfo("operator"))
+                await survivor.consensus.recover(others, AuditInfo("operator"), temporary=temporary)
                 self.checker.forked = True
                 ended.append("")
             except ValueError as refusal:
@@ -372,6 +439,10 @@ class DisasterRun(Cluster):
 
     def _pass(self, seconds: float) -> None:
         self.world.run_until(self.world.now_s + seconds)
+
+
+def _is_banned(state: ClusterState, client: str) -> bool:
+    return bool(state.bans.get(client))
 
 
 async def _add(member: Machine, new: Machine) -> None:

@@ -76,7 +76,7 @@ PROFILES["rosters"] = {
 }
 PROFILES["services"] = PROFILES["all"]
 PROFILES["health"] = {"flap": 1}  # The faults of this profile are in health.py.
-PROFILES["disasters"] = {"give_up": 4, "roll_back": 4, "split": 1}  # These are in disasters.py.
+PROFILES["disasters"] = {"give_up": 4, "roll_back": 4, "split": 1, "weekend": 4, "both_alone": 2}  # See disasters.py.
 PROFILES["growth"] = {"grow": 1}
 PROFILES["floating"] = {
     "pause": 6,

@@ -342,7 +342,9 @@ class MemoryConsensus:
         self.state, outcome = apply(self.state, proposal, len(self.log), unpack=unpack_backup)
         return outcome
 
-    async def recover(self, others: Mapping[str, LogStatus], audit: AuditInfo, dry_run: bool = False) -> None:
+    async def recover(
+        self, others: Mapping[str, LogStatus], audit: AuditInfo, dry_run: bool = False, temporary: bool = False
+    ) -> None:
         if reason := why_not_recoverable(self.status().log, others, lambda peers: False):
             raise ValueError(reason)
         self.quorum = not dry_run

@@ -98,7 +98,10 @@ def _recovery_step(cluster: ClusterFacts) -> str:
     if cluster.not_recoverable:
         return f"The cluster cannot be recovered from here, because {cluster.not_recoverable}."
     place = f" on {cluster.recover_on}" if cluster.recover_on else ""
-    return f"If the majority or its logs are lost for good, run gale-ctl cluster recover{place}."
+    return (
+        "To make changes meanwhile, use gale-ctl cluster recover --temporary."
+        f" If the majority or its logs are lost for good, run gale-ctl cluster recover{place}."
+    )
 
 
 def _load_balancer_problems(cluster: ClusterFacts, lb: LoadBalancerHealth) -> Iterator[Problem]:

@@ -1,4 +1,4 @@
-"""Lets a load balancer continue after the majority is lost for good (gale/core/lost_majority.py)."""
+"""Lets a load balancer continue after the majority is lost (gale/core/lost_majority.py)."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -34,17 +34,19 @@ class RecoveryMethods:
         }
         response = pb.RecoverClusterResponse(
             load_balancer=operator.address,
-            given_up=sorted(silent),
+            given_up=() if request.temporary else sorted(silent),
+            awaited=sorted(silent) if request.temporary else (),
+            temporary=request.temporary,
             kept=sorted(others.keys() - set(operator.state.roster.leaving)),
             managed=operator.state.roster.version > 0,
-            warnings=self._warnings(silent),
+            warnings=self._warnings(silent, request.temporary),
         )
         if REMOVED.code in local.problems or any(error.kind is ErrorKind.REVOKED for error in silent.values()):
             raise PreconditionError("this load balancer was removed or given up, and the cluster continues without it")
-        if not request.dry_run and (unconfirmed := sorted(silent.keys() - set(request.give_up))):
+        if not request.dry_run and (unconfirmed := sorted(set(response.given_up) - set(request.give_up))):
             raise PreconditionError(f"{unconfirmed[0]} does not answer, and giving it up was not confirmed")
         try:
-            await operator.recover(others, call.author(request.why), request.dry_run)
+            await operator.recover(others, call.author(request.why), request.dry_run, request.temporary)
         except (ValueError, HostError) as error:
             raise PreconditionError(str(error)) from None
         if not request.dry_run:
@@ -57,14 +59,17 @@ class RecoveryMethods:
     def _behind(self, response: pb.RecoverClusterResponse) -> list[str]:
         """Return the load balancers that were kept, and do not have the new log yet."""
         state = self._operator.state
-        voting = state.roster.voters if response.managed else state.load_balancers
+        voting = state.roster.voters or [address for address, lb in state.load_balancers.items() if lb.members]
         return [address for address in response.kept if address not in voting]
 
-    def _warnings(self, silent: Mapping[str, RemoteError]) -> Iterator[str]:
+    def _warnings(self, silent: Mapping[str, RemoteError], temporary: bool) -> Iterator[str]:
         state = self._operator.state
         for address, reason in sorted(silent.items()):
             revoked = ", and its certificate is revoked" if state.roster.version else ""
-            yield f"{address} does not answer, so it is given up{revoked}: {reason}"
+            result = "has no vote until it returns" if temporary else f"is given up{revoked}"
+            yield f"{address} does not answer, so it {result}: {reason}"
+        for name in self._operator.local_status().answered_elsewhere:
+            yield f"another machine answers for {name}, and connections may break when this one does too: recover there"
         if silent:
             yield "if they are only cut off from this load balancer, there are two clusters until they reach it again"
         yield (

@@ -402,8 +402,11 @@ class RecoverClusterRequest(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     GIVE_UP_FIELD_NUMBER: _builtins.int
     WHY_FIELD_NUMBER: _builtins.int
+    TEMPORARY_FIELD_NUMBER: _builtins.int
     dry_run: _builtins.bool
     why: _builtins.str
+    temporary: _builtins.bool
+    """Give nobody up. The others vote again when they return. Versions before 0.8 ignore this, so make a dry run first."""
     @_builtins.property
     def give_up(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """This confirms `given_up` from a dry run. The call fails if any other load balancer does not answer."""
@@ -414,10 +417,11 @@ class RecoverClusterRequest(_message.Message):
         dry_run: _builtins.bool = ...,
         give_up: _abc.Iterable[_builtins.str] | None = ...,
         why: _builtins.str = ...,
+        temporary: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "give_up", b"give_up", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "give_up", b"give_up", "temporary", b"temporary", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -433,10 +437,14 @@ class RecoverClusterResponse(_message.Message):
     BEHIND_FIELD_NUMBER: _builtins.int
     MANAGED_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    TEMPORARY_FIELD_NUMBER: _builtins.int
+    AWAITED_FIELD_NUMBER: _builtins.int
     load_balancer: _builtins.str
     """This is the quorum address of the survivor."""
     managed: _builtins.bool
     """The cluster manages its list of load balancers."""
+    temporary: _builtins.bool
+    """This repeats the request's field."""
     @_builtins.property
     def given_up(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """These load balancers do not answer, and are no longer part of the cluster."""
@@ -453,6 +461,10 @@ class RecoverClusterResponse(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """These say what may be lost."""
 
+    @_builtins.property
+    def awaited(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """In a temporary recovery, these load balancers do not answer, and vote again when they return."""
+
     def __init__(
         self,
         *,
@@ -462,10 +474,12 @@ class RecoverClusterResponse(_message.Message):
         behind: _abc.Iterable[_builtins.str] | None = ...,
         managed: _builtins.bool = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        temporary: _builtins.bool = ...,
+        awaited: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "given_up", b"given_up", "kept", b"kept", "load_balancer", b"load_balancer", "managed", b"managed", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "behind", b"behind", "given_up", b"given_up", "kept", b"kept", "load_balancer", b"load_balancer", "managed", b"managed", "temporary", b"temporary", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,11 +1,12 @@
 """Tests when a load balancer may continue alone, and which hellos prove that a log is obsolete."""
 
 from dataclasses import replace
+from itertools import combinations
 
 import pytest
 
 from gale.core.handshake import Hello, compare_hellos, why_obsolete
-from gale.core.lost_majority import LogStatus, recovered_name, why_not_recoverable
+from gale.core.lost_majority import LogStatus, has_all_of, recovered_name, replaces, why_not_recoverable
 from gale.core.membership import check_start, next_list
 
 OLD = "1000 a:1"
@@ -68,3 +69,27 @@ def test_a_long_list_grows_again_once_most_of_it_is_back() -> None:
     assert next_list("a", five, "ad", recovered=True) == five
     assert next_list("a", five, "ade", recovered=True) == ("a", "d")
     assert next_list("ad", five, "ade", recovered=True) == ("a", "d", "e")
+
+
+def test_of_two_logs_with_temporary_recoveries_exactly_one_is_obsolete() -> None:
+    early = recovered_name(OLD, 3000, "b:1", (3, 10))
+    later = [recovered_name(OLD, 10_000, survivor, (3, 10)) for survivor in ("a:1", "b:1")]
+    for loser, winner in combinations([OLD, early, recovered_name(early, 500, "a:1", (1_004, 20)), *later, NEW], 2):
+        assert replaces(winner, loser)
+        assert not replaces(loser, winner)
+    assert not replaces(NEW, recovered_name(early, 4000, "b:1"))
+    assert not replaces(recovered_name("1001 c:1", 9000, "c:1"), early)
+
+
+def test_a_state_goes_unsaved_only_if_a_temporary_recovery_has_all_of_it() -> None:
+    weekend = "1000 a:1;3000 b:1 temporary 3 10"
+    assert recovered_name(OLD, 3000, "b:1", (3, 10)) == weekend
+    for birth in (weekend, recovered_name(weekend, 4000, "b:1", (1_004, 20))):
+        assert [has_all_of(birth, OLD, end) for end in ((2, 11), (3, 10), (3, 11), (4, 9))] == [
+            True,
+            True,
+            False,
+            False,
+        ]
+    assert not has_all_of(NEW, OLD, (1, 1))
+    assert not has_all_of(weekend, recovered_name(OLD, 2000, "a:1", (1, 1)), (1, 2))
