@@ -11,7 +11,7 @@ import gale
 from gale.codec.backup import pack_backup, unpack_backup
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core import commands as c
-from gale.core.backup import LEFT_OUT, OBSERVED, Origin, in_use, with_awaited_nodes
+from gale.core.backup import LEFT_OUT, OBSERVED, Origin, differences, in_use, with_awaited_nodes
 from gale.core.changes.owners import undo
 from gale.core.checks.failed_members import AWAITED, Reasons
 from gale.core.config_change import FILE, change_of
@@ -218,3 +218,13 @@ def test_the_sample_of_format_1_is_restored() -> None:
     nodes = state.nodes
     assert (nodes["drained"].drained, nodes["banned"].phase, nodes["heavy"].weight) == (True, Phase.BANNED, 7)
     assert (state.mesh["plain"].key, state.drained) == (KEYS[0], {LOAD_BALANCERS[2]})
+
+
+def test_the_differences_include_what_operators_have_set_for_nodes_and_clients() -> None:
+    before = installed()
+    node = Node(NodeInfo("db", "10.0.0.9"), 1, Phase.BANNED, drained=True, ordered_weight=3)
+    saved = replace(after(before, c.BanClients(NOW_MS, ("192.0.2.7",), on=True)), nodes={"db": node})
+    lines = ("node db: drained", "node db: banned", "node db: weight 3", "clients 192.0.2.7: banned")
+    assert differences(before, saved) == lines
+    assert differences(saved, before) == tuple(line.replace(": ", ": no longer ") for line in lines)
+    assert not differences(saved, saved)
