@@ -351,6 +351,7 @@ class ReloadEffects:
 
     changes: tuple[str, ...] = ()  # There is one line for each changed entry.
     lagging: tuple[str, ...] = ()  # In these entries, the cluster will still differ from the file.
+    refusal: str = ""  # The edit is valid, but the cluster accepts no changes now.
 
 
 @dataclass(frozen=True, slots=True)
