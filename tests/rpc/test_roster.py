@@ -138,6 +138,7 @@ async def test_a_survivor_refuses_changes_until_it_works_alone_and_its_partner_r
     await site.ctl(second, "client ban 192.0.2.7")
     assert "has no partner" in await site.ctl(second, "status -o json")
     assert not second.controller.local_status().warnings
+    assert "reachable again" not in (await site.ctl(second, "events")).partition("temporarily")[2]
     await first.start()
     await eventually(lambda: first.consensus.status().replacements and len(first.consensus.state.roster.voters) == 2)
     assert [client for client, _ in first.consensus.state.bans.items()] == ["192.0.2.7"]

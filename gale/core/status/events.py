@@ -36,6 +36,7 @@ _CHANGES = (
     (r"address (\S+)\|.*\|served by (.*)", r"Nobody answered for floating address \1, so \2 took it over"),
     (r"address (\S+)\|.*\|to be (.*)", r"Floating address \1 is about to move to \2"),
     (r"address (\S+)\|to be .*\|(.*)", r"Floating address \1 stays at \2"),
+    (r"address (\S+)\|(.*)\|\2", r"Floating address \1 stays at \2"),
     (r"address (\S+)\|.*\|none", r"Floating address \1 was released"),
     (r"address (\S+)\|none\|(.*)", r"Floating address \1 was given to \2"),
     (r"address (\S+)\|(.*)\|(.*)", r"Floating address \1 moved from \2 to \3"),
