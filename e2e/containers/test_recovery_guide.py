@@ -13,6 +13,22 @@ def replace(machine) -> None:
     machine.boot()
 
 
+def test_working_alone_until_the_others_return(cluster) -> None:
+    survivor, *absent = cluster.load_balancers
+    cluster.move_address_to(survivor)
+    survivor.run("gale-ctl cluster transfer 192.168.1.2")  # Then no other machine has entries that it would save.
+    with cluster.following("Working alone for a while", keeps_connections=False) as page:
+        with cluster.outage():
+            for machine in absent:
+                machine.cut()
+        with cluster.open_connections():
+            assert "recover --temporary" in survivor.run("! gale-ctl cluster remove 192.168.1.4")
+            assert "member again by itself" in cluster.type(survivor, page.blocks[0])
+            for machine in absent:
+                machine.boot()
+            cluster.await_health()
+
+
 def test_replacing_a_dead_holder(cluster) -> None:
     survivor, _, dead = cluster.load_balancers
     cluster.move_address_to(dead)
