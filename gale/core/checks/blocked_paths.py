@@ -32,6 +32,8 @@ class BlockedPaths:
         self._answers = Counter[str]()  # how many probes from each source address were answered
         # For each failing path, this has `_answers` of its source at its last failure, and its lone failures so far.
         self._suspects: dict[CheckTarget, tuple[int, int]] = {}
+        # A path whose server has failed too needs so many failures in a row, because the earlier ones prove nothing.
+        self._failures_needed: dict[CheckTarget, int] = {}
 
     def note_answer(self, source: str) -> None:
         """Note that some server has accepted a probe from this source address."""
@@ -55,16 +57,22 @@ class BlockedPaths:
             path: counts for path, counts in self._suspects.items() if path in tallies and tallies[path].failing
         }
         already_blocked, self.at_fault = self.at_fault, set()
+        needed, self._failures_needed = self._failures_needed, {}
         self.reasons = {}
         self.nodes = set()
         controls = set[CheckTarget]()
         for path, (_, lone_failures) in self._suspects.items():
             controls.add(control := _control_of(path, plan))
             tally = tallies[path]
+            if control in tallies and tallies[control].failed:
+                needed[path] = tally.failed + LONE_FAILURES
+            if tally.failed and path in needed:
+                self._failures_needed[path] = needed[path]
+            keeps_failing = tally.verdict == DOWN and tally.failed >= needed.get(path, 1)
             port_is_open = control in tallies and tallies[control].passed >= INITIAL_PROBES
             lacks_ipv6 = path.address != control.address and cause_of(tally.reason) == REFUSED
             is_singled_out = lone_failures >= LONE_FAILURES or lacks_ipv6
-            if path in already_blocked or (tally.verdict == DOWN and tally.failed and port_is_open):
+            if path in already_blocked or (keeps_failing and port_is_open):
                 if path in already_blocked or is_singled_out or path.source not in floating_sources:
                     self.at_fault.add(path)
                 self.reasons[path] = _describe_blocked_path(path, tally.reason, is_singled_out)
