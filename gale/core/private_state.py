@@ -9,7 +9,7 @@ halves of a split cluster may have judged differently. The one that keeps the fl
 (verdict_reports.py), because the clients are there, and the other one discards its own.
 """
 
-from collections.abc import Collection, Iterator, Set
+from collections.abc import Iterator, Set
 from dataclasses import replace
 from enum import Enum, auto
 
@@ -24,6 +24,7 @@ Automatic = c.Report | c.ReportMembers | c.Resolve | c.LiftBans | c.SlowStart | 
 """These are the commands that are applied to the private state while there is one."""
 
 CLAIM_MS = 10_000  # It is clear by then who keeps a floating address.
+CLAIM_GAP_MS = 2_000  # A stand-in whose claim is slow to be committed may stop answering for this long.
 RECHECK_TIMEOUTS = 2  # Within so many times `checks_timeout`, checks and heartbeats notice that a partition has ended.
 
 
@@ -88,15 +89,15 @@ def handover(
     committed: ClusterState,
     me: str,
     *,
-    answers_for: Collection[str],
+    answered_ago_ms: float,
     leased: Set[str],
     connected: Set[str],
     quorum_for_ms: int,
 ) -> Handover:
     """Decide whether a load balancer's own verdicts are the ones that the cluster should continue with.
 
-    `before` is the committed state from when the quorum was lost. `answers_for` has the floating addresses that it
-    serves, and `leased` those for which it has a lease again.
+    `before` is the committed state from when the quorum was lost. `answered_ago_ms` says when it last answered for a
+    floating address, and `leased` has those that it serves with a lease again.
     """
     is_superseded = _has_continued_without(me, before, committed)
     if committed.floating and not committed.shared.routed:
@@ -104,7 +105,8 @@ def handover(
             return Handover.REPORT
         if not leased:
             holders = {floating.to or floating.holder for floating in committed.floating.values()}
-            may_get_address = answers_for or me in holders or not (is_superseded or holders <= connected)
+            is_claiming = answered_ago_ms < CLAIM_GAP_MS or me in holders
+            may_get_address = is_claiming or not (is_superseded or holders <= connected)
             return Handover.WAIT if may_get_address and quorum_for_ms < CLAIM_MS else Handover.DISCARD
     elif is_superseded:
         return Handover.DISCARD

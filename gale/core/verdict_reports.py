@@ -33,6 +33,8 @@ def verdict_report(private: ClusterState, base: ClusterState, log: ClusterState,
             node = replace(node, info=replace(known.info, leaving=node.info.leaving))
         gone.discard(node.info.id)
         is_news = _verdict(node) != _verdict(known) if known else name not in base.nodes or node.has_flows
+        if me not in node.checks and name in base.nodes and _verdict(node) == _verdict(base.nodes[name]):
+            is_news = False  # Only other load balancers judge it.
         is_banned_for_fails = 0 < log.shared.health.black_list_after_fails <= node.fails
         if is_news and (node.phase is not Phase.BANNED or is_banned_for_fails):
             nodes.append(_with_votes_of(node, me))
@@ -93,6 +95,8 @@ def apply_verdicts(draft: StateBuilder, report: c.ReportVerdicts) -> Steps[Outco
                 continue
             ports = {port: number for port, number in known.ports.items() if number not in taken} | dict(node.ports)
             node = replace(node, ports=ports, drained=known.drained, ordered_weight=known.ordered_weight)
+            if not node.has_flows and node.info.address == known.info.address:
+                node = replace(node, info=known.info)  # Another load balancer may have heard from it since.
         if node.phase.forwards:
             node = replace(node, phase=Phase.DRAINING if node.wants_drain else Phase.ROUTING)
         adopted.add(draft.put(node).info.id)

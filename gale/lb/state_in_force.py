@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
+from math import inf
 
 from gale.codec.verdicts import entries
 from gale.contracts import Clock, Consensus
@@ -50,6 +51,7 @@ class StateInForce(Feature):
         self._quorum_ms: int | None = None  # when there was a quorum last
         self._returned_ms: int | None = None  # when it caught up with the log after the quorum had returned
         self._sent = list[Command]()  # what the log has got since then, without the times
+        self._answered_ms = -inf  # when it last answered for a floating address
         self._is_new = True  # This process has proposed nothing here yet.
         self._served: Collection[str] = ()  # the floating addresses that need no further event
         self.add_job(self._follow_quorum, 0)
@@ -104,6 +106,8 @@ class StateInForce(Feature):
             self._quorum_ms = self._clock.monotonic_ms()
         else:
             self._returned_ms = None
+        if self.private and self.answers_for():
+            self._answered_ms = self._clock.monotonic_ms()
         return self._follow() if self.private else self._begin() if self.is_due else None
 
     async def _begin(self) -> None:
@@ -170,7 +174,7 @@ class StateInForce(Feature):
                 self._before,
                 committed,
                 self._me,
-                answers_for=served,
+                answered_ago_ms=now_ms - self._answered_ms,
                 leased={name for name, held in own.items() if self._consensus.leases.until_ms(held.index) > now_ms},
                 connected=self._consensus.status().connected,
                 quorum_for_ms=quorum_for_ms,
