@@ -25,6 +25,8 @@ from gale.lb.verdict_file import VerdictFile
 from gale.runner import Run, run_steps
 
 ELECTION_MS = 1_000  # An election takes up to this long, so a shorter time without a quorum is normal.
+REPORT_MS = 1_500
+"""A load balancer that returns leaves this long for a survivor's report, so as not to decide on an outdated state."""
 NOT_STORED = Condition("disk", "the verdicts that it has reached without a quorum would not survive a restart")
 
 
@@ -52,6 +54,7 @@ class StateInForce(Feature):
         self._returned_ms: int | None = None  # when it caught up with the log after the quorum had returned
         self._sent = list[Command]()  # what the log has got since then, without the times
         self._answered_ms = -inf  # when it last answered for a floating address
+        self._waits_until_ms = -inf  # See REPORT_MS.
         self._is_new = True  # This process has proposed nothing here yet.
         self._served: Collection[str] = ()  # the floating addresses that need no further event
         self.add_job(self._follow_quorum, 0)
@@ -69,10 +72,19 @@ class StateInForce(Feature):
             return False
         return self._quorum_ms is None or self._clock.monotonic_ms() - self._quorum_ms >= ELECTION_MS
 
+    @property
+    def accepts_decisions(self) -> bool:
+        """Return whether automatic decisions should be proposed now."""
+        if self.private:
+            return True
+        return self._clock.monotonic_ms() >= self._waits_until_ms and self._consensus.status().quorum
+
     def load(self) -> None:
         """Read the file. Call it after the stored log has been applied, and before anything newer arrives."""
         stored = self._file.read(self._consensus.state) if self._file else None
         self._stored = stored if stored and stored.load_balancer == self._me else None
+        if len(self._consensus.state.members) > 1:
+            self._waits_until_ms = inf
 
     async def propose(self, command: Command) -> Outcome:
         """Apply an automatic decision to the private state if there is one. Everything else goes to the log."""
@@ -104,6 +116,7 @@ class StateInForce(Feature):
     def _follow_quorum(self) -> Run:
         if self._consensus.status().quorum:
             self._quorum_ms = self._clock.monotonic_ms()
+            self._waits_until_ms = min(self._waits_until_ms, self._quorum_ms + REPORT_MS)
         else:
             self._returned_ms = None
         if self.private and self.answers_for():
@@ -191,5 +204,6 @@ class StateInForce(Feature):
                 if unsent or (is_older and is_early and report.nodes):
                     return unsent
             self.was_reported = decision is Handover.REPORT
+            self._waits_until_ms = now_ms + (0 if self.was_reported else REPORT_MS)
             self._set(None, committed)
             return []

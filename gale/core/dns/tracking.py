@@ -193,6 +193,8 @@ class NameTracker:
             return Finding(stored)
         # Without a usable reply so far, only the log knows the addresses.
         known = self._current() if self._replies or self._is_gone else set(stored.addresses if stored else ())
+        # An address that no reply has had counts only while the log has it, because a survivor may have removed it.
+        known = {ip for ip in known if self._last_seen.get(ip) or (stored and ip in stored.addresses)}
         addresses = known - forbidden_addresses(state, self.name).keys()
         versions = used_versions(state, self.name, addresses)
         addresses = {address for address in addresses if ip_version(address) in versions}

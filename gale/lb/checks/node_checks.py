@@ -57,7 +57,7 @@ class NodeChecks(Feature):
         health.adopt_closed_ports(state, self._now_ms())
         self._port_prober.step()
         health.detector.probes_are_late = self._schedule.is_behind
-        may_propose = self._proposer.idle and (lb.in_force.private or lb.consensus.status().quorum)
+        may_propose = self._proposer.idle and lb.in_force.accepts_decisions
         if may_propose and (report := health.member_report(state, lb.clock.wall_ms(), self._now_ms())):
             self._proposer.propose(report)
 

@@ -27,7 +27,7 @@ class Survivor(Box):
         for address in members:
             await self.consensus.propose(Report(0, address, tuple(Passed(info, 3) for info in NODES)))
         self.restart()
-        await self.elapse(1_000)
+        await self.elapse(2_000)
         return self
 
     def restart(self) -> None:
@@ -151,6 +151,15 @@ async def test_the_quorum_brings_back_no_outdated_verdict_and_changes_no_number(
     assert (lb.dataplane.view.nodes, lb.level(), lb.controller.in_force.private) == (nodes, True, None)
     assert [event.identity for event in lb.consensus.state.transitions if event.identity in events] == events
     assert len({node.number for node in lb.consensus.state.nodes.values()}) == 6
+
+
+async def test_a_load_balancer_that_returns_leaves_time_for_a_survivors_report():
+    lb = await Survivor().start()
+    lb.restart()
+    await lb.elapse(1_200, "abcde")
+    assert "e" not in lb.consensus.state.nodes
+    await lb.elapse(1_200, "abcde")
+    assert "e" in lb.consensus.state.nodes
 
 
 async def test_a_minority_discards_its_verdicts_if_the_majority_has_continued():
