@@ -108,7 +108,7 @@ def handover(
             is_claiming = answered_ago_ms < CLAIM_GAP_MS or me in holders
             may_get_address = is_claiming or not (is_superseded or holders <= connected)
             return Handover.WAIT if may_get_address and quorum_for_ms < CLAIM_MS else Handover.DISCARD
-    elif is_superseded:
+    if is_superseded:
         return Handover.DISCARD
     # Others forward too. If one of them has run all the time, it may be using servers that the partition hid from here.
     was_split = any(_epoch(before, peer) == _epoch(committed, peer) for peer in connected - {me})
@@ -121,7 +121,8 @@ def _has_continued_without(me: str, before: ClusterState, committed: ClusterStat
     if committed.birth != before.birth:
         return me not in committed.birth.rpartition(SEPARATOR)[2].split()
     events = [(event.subject, event.after) for event in committed.transitions if event.sequence > before.last_event]
-    return len(committed.members) > 2 and ((f"load balancer {me}", "dead") in events or len(events) == MAX_TRANSITIONS)
+    was_lost = (f"load balancer {me}", "dead") in events or len(events) == MAX_TRANSITIONS  # That event may be gone.
+    return len(committed.members) > 2 and was_lost
 
 
 def _epoch(state: ClusterState, load_balancer: str) -> int:

@@ -4,7 +4,7 @@ Ordinary votes cannot do that. The votes of machines that were off would outvote
 every server again, and a new node could get another number than the one by which its open connections know it.
 The slots could go to other members too, and with them the clients that have an affinity.
 
-A report has only what the log lacks, and never undoes what an operator has decided.
+A report has only what the log lacks. Operators' bans, drains and weights stay as the log has them.
 """
 
 import zlib
@@ -32,11 +32,8 @@ def verdict_report(private: ClusterState, base: ClusterState, log: ClusterState,
             known = known if known and known.info.address == node.info.address else same
             node = replace(node, info=replace(known.info, leaving=node.info.leaving))
         gone.discard(node.info.id)
-        is_news = _verdict(node) != _verdict(known) if known else name not in base.nodes or node.has_flows
-        if me not in node.checks and name in base.nodes and _verdict(node) == _verdict(base.nodes[name]):
-            is_news = False  # Only other load balancers judge it.
         is_banned_for_fails = 0 < log.shared.health.black_list_after_fails <= node.fails
-        if is_news and (node.phase is not Phase.BANNED or is_banned_for_fails):
+        if _is_news(node, base.nodes.get(name), known, me) and (node.phase is not Phase.BANNED or is_banned_for_fails):
             nodes.append(_with_votes_of(node, me))
         yield
     tables = {}
@@ -44,9 +41,20 @@ def verdict_report(private: ClusterState, base: ClusterState, log: ClusterState,
         if table != log.tables.get(name):
             tables[name] = table.packed
             yield
-    answers = {name: answer for name, answer in private.answers.items() if answer != log.answers.get(name)}
+    answers = {name: answer for name, answer in private.answers.items() if answer != base.answers.get(name)}
     events = tuple(event for event in private.transitions if event.sequence > base.last_event)
     return c.ReportVerdicts(private.clock_ms, me, tuple(nodes), tuple(sorted(gone)), answers, events, tables)
+
+
+def _is_news(node: Node, in_base: Node | None, in_log: Node | None, me: str) -> bool:
+    """Return whether a private verdict should replace the log's. It does wherever this load balancer has a vote."""
+    if in_log is None:
+        return in_base is None or node.has_flows
+    if in_base:
+        has_moved = node.info.address == in_base.info.address != in_log.info.address
+        if has_moved or (me not in node.checks and _verdict(node) == _verdict(in_base)):
+            return False
+    return _verdict(node) != _verdict(in_log)
 
 
 def _verdict(node: Node) -> object:
@@ -90,9 +98,10 @@ def apply_verdicts(draft: StateBuilder, report: c.ReportVerdicts) -> Steps[Outco
             draft.forget(draft.set_phase(known, Phase.LEFT, ""), "")
     adopted = set()
     for node in report.nodes:
+        names = {node.info.id, *draft.addresses.get(node.info.address, ())}
+        if any(name in draft.nodes and _stays_banned(draft, draft.nodes[name]) for name in names):
+            continue
         if known := draft.nodes.get(node.info.id):
-            if _stays_banned(draft, known):
-                continue
             ports = {port: number for port, number in known.ports.items() if number not in taken} | dict(node.ports)
             node = replace(node, ports=ports, drained=known.drained, ordered_weight=known.ordered_weight)
             if not node.has_flows and node.info.address == known.info.address:
@@ -106,7 +115,8 @@ def apply_verdicts(draft: StateBuilder, report: c.ReportVerdicts) -> Steps[Outco
         apply_resolve(draft, c.Resolve(report.time_ms, report.answers))
         rename_listed_nodes(draft)
     lift_expired_bans(draft)
-    draft.mark_for_rebalance(draft.shared.by_name)
+    if report.nodes or report.tables:
+        draft.mark_for_rebalance(draft.shared.by_name)
     draft.replace_events(report.events)
     return Applied(draft.new_events())
 

@@ -22,11 +22,12 @@ from gale.core.versions import VERDICTS_SINCE
 from gale.errors import ConsensusError
 from gale.lb.feature import Feature
 from gale.lb.verdict_file import VerdictFile
-from gale.runner import Run, run_steps
+from gale.runner import Run, in_slices, run_steps
 
 ELECTION_MS = 1_000  # An election takes up to this long, so a shorter time without a quorum is normal.
 REPORT_MS = 1_500
 """A load balancer that returns leaves this long for a survivor's report, so as not to decide on an outdated state."""
+PARTS_MAX = 1_000  # Servers may keep changing during a report. After so many commands, ordinary votes take over.
 NOT_STORED = Condition("disk", "the verdicts that it has reached without a quorum would not survive a restart")
 
 
@@ -167,12 +168,12 @@ class StateInForce(Feature):
                 self._sent.clear()
                 self._saving.request()
                 await self._record("quorum", "lost", "present", f"{self._me} follows the cluster's decisions again")
-            while self.private and (commands := await self._missing_commands()):
+            while self.private and (commands := await self._report_or_end()):
                 for command in commands:
                     await self._consensus.propose(command)
                     self._sent.append(replace(command, time_ms=0))
 
-    async def _missing_commands(self) -> list[Command]:
+    async def _report_or_end(self) -> list[Command]:
         """Return what the log has to learn now. If it needs nothing more, end the private state."""
         await self._rebase()
         async with self._lock:
@@ -194,11 +195,13 @@ class StateInForce(Feature):
             )
             if decision is Handover.WAIT:
                 return []
-            if decision is Handover.REPORT:
-                report = await run_steps(verdict_report(private, committed, committed, self._me))
+            if decision is Handover.REPORT and len(self._sent) < PARTS_MAX:
+                report = await run_steps(verdict_report(private, self.base, committed, self._me))
                 is_older = committed.why_unsupported(VERDICTS_SINCE)
                 wanted = [timed_proposal(committed, report.time_ms), *as_votes(report)] if is_older else entries(report)
-                unsent = [command for command in wanted if command and replace(command, time_ms=0) not in self._sent]
+                unsent = [
+                    part async for part in in_slices(wanted) if part and replace(part, time_ms=0) not in self._sent
+                ]
                 # An older version takes only votes, so the others need time to come to the same result.
                 is_early = quorum_for_ms < RECHECK_TIMEOUTS * committed.shared.health.checks_timeout_ms
                 if unsent or (is_older and is_early and report.nodes):

@@ -160,9 +160,9 @@ class HealthTracker:
 
     def follow_quorum(self, is_alone: bool, was_reported: bool, now_ms: int) -> None:
         """Note whether the votes go to a private state, and whether the log has taken over the last one's verdicts."""
-        is_cut_off = self.doubt.hears_no_server if is_alone else self._is_alone and not was_reported
+        needs_grace = self.doubt.hears_no_server if is_alone else self._is_alone and not was_reported
         self._is_alone = is_alone
-        self._grace.update(is_cut_off, self.doubt.unanswered, self.tallies, self._policy.checks_timeout_ms, now_ms)
+        self._grace.update(needs_grace, self.doubt.unanswered, self.tallies, self._policy.checks_timeout_ms, now_ms)
 
     def adopt_closed_ports(self, state: ClusterState, now_ms: int) -> None:
         """Take over the closed ports that the log lists under this load balancer's name."""

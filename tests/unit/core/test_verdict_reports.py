@@ -94,6 +94,20 @@ def test_a_report_undoes_no_ban_drain_or_renaming_that_came_before_it():
     assert phases == {"one": Phase.BANNED, "new": Phase.DRAINING}
 
 
+def test_a_report_brings_back_no_address_that_the_log_has_changed_or_banned():
+    log = cluster(WEB, node=[NODE])
+    resolve(log, ONE)
+    moving, renamed = NodeInfo("moving", "10.2.0.1"), NodeInfo("old", "10.2.0.3")
+    log.put(Report(0, A, (Passed(moving, 3), Passed(renamed, 3))))
+    own = Goodbye("moving"), Goodbye("old"), Passed(replace(renamed, id="new"), 3)
+    base, private = log.state, alone(log.state, Report(0, A, own))
+    log.put(Resolve(0, {HOST: Answer((TWO,))}))
+    log.put(Report(0, A, (Goodbye("moving"), Passed(replace(moving, address="10.2.0.2"), 3))))
+    log.put(Ban(0, "old"))
+    log.state = reported(private, base, log.state)
+    assert (log.serving("web"), log.state.answers[HOST].addresses) == ([ONE, "10.2.0.2"], (TWO,))
+
+
 def test_a_large_report_arrives_whole_and_a_repeated_one_adds_no_event():
     base = cluster(WEB).state
     infos = (NodeInfo(f"web-{number}", f"10.2.{number // 200}.{number % 200 + 1}") for number in range(300))
