@@ -70,7 +70,7 @@ class Situation(NamedTuple):
     has_committed: bool = True  # A proposal of this run is in the log, so those of earlier runs have no effect.
     all_claim: bool = True  # No load balancer runs a version whose stand-ins may fail to claim.
     partner: Partner = Partner.PRESENT
-    reaches_public: bool | None = True  # A public neighbour or a client is heard. None means that none is known.
+    reaches_public: bool | None = True  # A public neighbour or a client is heard. With None, servers decide.
     server_ms: int = NEVER  # when a server was last heard
     exits: bool = False  # This is the last step of a planned stop.
 

@@ -86,3 +86,17 @@ def test_a_standby_that_was_cut_off_takes_nothing_from_the_holder(seed, size):
         site.wait(5)
         assert site.lbs[STANDBY].kernel.answers
         require_that_it_stays(site, HOLDER)
+
+
+def test_a_holder_that_could_not_see_its_successor_does_not_take_the_address_back(seed):
+    """At a provider that routes the public network, it still hears the router after its private link has failed."""
+    with site_of(3, seed) as site:
+        site.inject(Fault(Kind.ISOLATED_PORTS))
+        site.wait(5)
+        site.inject(Fault(Kind.PRIVATE_LINK, HOLDER))
+        site.wait(4)
+        assert site.lbs[HOLDER].kernel.answers
+        site.repair(Fault(Kind.PRIVATE_LINK, HOLDER))
+        site.wait(3)
+        assert site.lbs[HOLDER].consensus.state.floating[ADDRESS].holder != site.lbs[HOLDER].address
+        assert CLAIMED not in [event.cause for event in site.lbs[HOLDER].consensus.state.transitions]
