@@ -21,6 +21,8 @@ from gale.core.state import MAX_NODES, ClusterState, Node, Phase
 from gale.core.state_builder import StateBuilder
 from gale.core.steps import Steps
 
+QUORUM = "quorum"  # This is the subject of the events with which a time without a quorum begins and ends.
+
 
 def verdict_report(private: ClusterState, base: ClusterState, log: ClusterState, me: str) -> Steps[c.ReportVerdicts]:
     """Return what the committed state `log` lacks of a private state, which was made from the committed `base`."""
@@ -68,6 +70,11 @@ def _verdict(node: Node) -> object:
 def _with_votes_of(node: Node, me: str) -> Node:
     results = {key: replace(v, by={me: v.by[me]} if me in v.by else {}) for key, v in node.results.items()}
     return replace(node, checks={me: node.checks[me]} if me in node.checks else {}, results=results)
+
+
+def last_report(state: ClusterState) -> int:
+    """Return the index of the entry that completed the latest report, or 0 if the events show none."""
+    return next((event.index for event in reversed(state.transitions) if event.subject == QUORUM), 0)
 
 
 def as_votes(report: c.ReportVerdicts) -> Iterator[c.Command]:

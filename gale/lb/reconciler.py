@@ -73,6 +73,8 @@ class Reconciler:
         self._wake = wake
         self.generation = 0
         """This is the generation of the view that the maps hold."""
+        self.written = ClusterState()
+        """This is the newest state that has that view."""
         self.attached = False
         """This is true once this process's programs forward. Their maps held the committed view by then."""
         self.held_back = False
@@ -221,7 +223,7 @@ class Reconciler:
             self._rules = FlowRules(state, self._wanted, is_private=self._private_base is not None)
         run_slice(self._perform_writes(), SLICE_S, self._now_s)
         if not self._writes:
-            self.generation = self._wanted.generation
+            self.generation, self.written = self._wanted.generation, self._rules.state
         if self._writes or inputs != self._planned:
             self._wake()
         return not self._writes

@@ -17,7 +17,7 @@ from gale.core.next_proposal import timed_proposal
 from gale.core.outcome import Outcome
 from gale.core.private_state import RECHECK_TIMEOUTS, Automatic, Handover, apply_alone, handover, private_copy
 from gale.core.state import ClusterState
-from gale.core.verdict_reports import as_votes, verdict_report
+from gale.core.verdict_reports import QUORUM, as_votes, verdict_report
 from gale.core.versions import VERDICTS_SINCE
 from gale.errors import ConsensusError
 from gale.lb.feature import Feature
@@ -133,7 +133,7 @@ class StateInForce(Feature):
         self._stored = None
         missing = ", ".join(sorted(set(committed.members) - self._consensus.status().connected)) or "a leader"
         how = "has started without" if self._quorum_ms is None else "cannot reach"
-        await self._record("quorum", "present", "lost", f"{me} {how} {missing}, and judges the servers alone")
+        await self._record(QUORUM, "present", "lost", f"{me} {how} {missing}, and judges the servers alone")
 
     async def _follow(self) -> None:
         """Include new commits, and record the floating addresses that were taken over."""
@@ -167,7 +167,7 @@ class StateInForce(Feature):
                 self._returned_ms, self._is_new, self._stored = self._clock.monotonic_ms(), False, None
                 self._sent.clear()
                 self._saving.request()
-                await self._record("quorum", "lost", "present", f"{self._me} follows the cluster's decisions again")
+                await self._record(QUORUM, "lost", "present", f"{self._me} follows the cluster's decisions again")
             while self.private and (commands := await self._report_or_end()):
                 for command in commands:
                     await self._consensus.propose(command)
