@@ -20,6 +20,7 @@ from gale_lab.cluster import Lab
 from tests.support.disasters import Server, recovery_section
 from tests.support.labs import BARE
 from tests.support.machines import await_voters, create_token, empty_machines
+from tests.support.released import unpack
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 OPTIONS = BARE
@@ -33,6 +34,7 @@ HAND_WRITTEN = """
 net_interface_private = "{interface}"
 [public_interface]
 net_interface_public = "{interface}"
+clients_port = false
 [load_balancer_quorum]
 addresses = {ips}
 [[floating_address]]
@@ -193,6 +195,96 @@ def test_a_cluster_from_init_is_repaired_without_an_outage(lab: Lab, machines: l
         with operator.repairing("Two leaders, once one side is off"):
             operator.follow("Two leaders", first, second, second, blocks=slice(1, None))
             await_voters(first, first, second)
+
+
+def await_refusals(machine: Server) -> None:
+    machine.await_text("nothing was changed", "status --strong --timeout 3")
+
+
+def start_pair(lab: Lab, first: Server, second: Server, managed: bool) -> str:
+    """Build a cluster of two, and return its floating address."""
+    address, interface = f"{first.ip.rpartition('.')[0]}.50", lab.topology.instance(first.name).links[0].interface
+    if managed:
+        first.type(f"gale-ctl cluster init --address {address}")
+        second.start(second.ctl(f"cluster join {first.ip} --token {create_token(first)}"))
+        await_voters(first, first, second)
+    else:
+        for machine in (first, second):
+            machine.boot(HAND_WRITTEN.format(interface=interface, ips=[first.ip, second.ip], address=address))
+        await_members(first, second)
+    return address
+
+
+@pytest.mark.parametrize("managed", [True, False], ids=["managed", "hand-written"])
+def test_a_pair_reunites_after_working_alone(lab: Lab, machines: list[Server], tmp_path: Path, managed: bool) -> None:
+    first, second = machines[:2]
+    address = start_pair(lab, first, second, managed)
+    await_both = partial(await_voters, first, first, second) if managed else partial(await_members, first, second)
+    server = lab.topology.node_instances[0].private
+    service = f'\n[[service]]\nname = "weekend"\nport = 81\ntarget_port = 80\nnodes = ["{server}"]\n'
+
+    with serving(lab, first, address, tmp_path) as operator:
+        second.power_off()
+        with operator.repairing("Working alone while the partner is off"):
+            await_refusals(first)
+            assert json.loads(status := first.ctl("status -o json", code=1))["impact"] == "none", status
+            for change in ("client ban 192.0.2.6", "service remove web --yes", "cluster transfer"):
+                assert re.search("nothing was changed.*recover --temporary", first.ctl(change, code=1))
+            first.config.write_text(first.config.read_text() + service)
+            first.reload()
+            until(lambda: None if re.search("not reloaded.*--temporary", first.log.read_text()) else "a refusal", 30)
+            operator.follow("Working alone for a while", first, second)
+            first.ctl("client ban 192.0.2.7")
+            assert "weekend" not in first.ctl("service list")
+            first.reload()
+            first.await_text('"weekend"')
+            first.await_text("has no partner")
+            second.boot()
+            await_both()
+            second.await_text("Serving 2 of 2 services, with no problems")
+            assert re.findall(r"192\.0\.2\.\d", second.ctl("client list")) == ["192.0.2.7"]
+            assert "warning" not in second.ctl("status").lower()
+
+        second.faults.isolate(second.name)
+        with operator.repairing("Working alone while the partner is cut off"):
+            await_refusals(second)
+            operator.follow("Working alone for a while", first, second)
+            first.ctl("client unban 192.0.2.7")
+            second.faults.repair()
+            await_both()
+            second.await_text("with no problems")
+            assert "192.0.2.7" not in second.ctl("client list")
+
+        second.faults.isolate(second.name)
+        for machine, client in ((first, "192.0.2.8"), (second, "192.0.2.9")):
+            await_refusals(machine)
+            machine.ctl("cluster recover --temporary --yes")
+            machine.ctl(f"client ban {client}")
+        second.faults.repair()  # The side that clients have used loses.
+        first.await_text("192.0.2.9", "client list")
+        with operator.repairing("Both sides have worked alone"):
+            await_both()
+            second.await_text(saved := first.replaced_state().name)
+            assert "192.0.2.8: banned" in first.ctl(f"restore --force --dry-run /var/lib/gale/{saved}")
+            first.ctl(f"restore --force /var/lib/gale/{saved}")
+            second.await_text("192.0.2.8", "client list")
+
+
+@pytest.mark.parametrize("managed", [True, False], ids=["managed", "hand-written"])
+def test_a_partner_of_version_0_7_rejoins(lab: Lab, machines: list[Server], tmp_path: Path, managed: bool) -> None:
+    first, second = machines[:2]
+    unpack(tmp_path, "0.7.0")
+    second.release = tmp_path
+    with serving(lab, first, start_pair(lab, first, second, managed), tmp_path) as operator:
+        second.power_off()
+        with operator.repairing("Working alone while an older partner is off"):
+            first.await_text('"quorum": false')
+            operator.follow("Working alone for a while", first, second)
+            first.ctl("client ban 192.0.2.7")
+            first.await_text('"version": "0.7.0"')  # The log must get nothing that this version cannot apply.
+            second.boot()
+            second.await_text("192.0.2.7", "client list")
+            await_voters(first, first, second) if managed else await_members(first, second)
 
 
 def test_a_hand_written_list_is_repaired_without_an_outage(lab: Lab, machines: list[Server], tmp_path: Path) -> None:

@@ -33,6 +33,7 @@ class Machine:
         self.config = self.root / "etc/gale/lb.toml"
         self.log = lab.store.log(name)
         self.log.write_text("")
+        self.release: Path | None = None  # The daemon runs the code in this folder instead of the present one.
         self._lab = lab
         self._daemon: subprocess.Popen[bytes] | None = None
         for place in ("etc", "var/lib", "run"):
@@ -59,7 +60,8 @@ class Machine:
         """Start the daemon with the command that gale-ctl has printed."""
         (line,) = re.findall(r"(?m)^  sudo (.*)$", instructions)
         with self.log.open("a") as log:
-            command = self.command(shlex.split(line))
+            prefix = ["env", "-C", str(self.release), f"PYTHONPATH={self.release}"] if self.release else []
+            command = self.command([*prefix, *shlex.split(line)])
             self._daemon = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
         if re.search(r"gale(-|\.cli\.)lb\b", line):
             processes.raise_priority(self._daemon.pid)
