@@ -5,7 +5,6 @@ Patroni's users write.
 """
 
 import json
-import re
 import shutil
 import tempfile
 from contextlib import ExitStack
@@ -16,7 +15,7 @@ import pytest
 from gale.config.writing import to_toml
 from gale_lab.cluster import Lab
 from tests.support.connections import serving
-from tests.support.databases import POSTGRESQL, SERVICES_PAGE, imported_service
+from tests.support.databases import POSTGRESQL, imported_service, patroni_command, recipe
 from tests.support.labs import BARE
 from tests.support.listed_nodes import edit, mismatch
 from tests.support.waiting import until
@@ -33,30 +32,11 @@ pytestmark = [
 
 
 def patroni(folder: Path, name: str, nodes: dict[str, str]) -> list[str]:
-    """Write Patroni's configuration for one node, and return the command that runs it."""
-    address, file = nodes[name], folder / f"{name}.yml"
+    """Return the command that runs Patroni on one node, with its built-in Raft as the store."""
+    address = nodes[name]
     others = [f"{peer}:2222" for peer in nodes.values() if peer != address]
-    config = {
-        "scope": "lab",
-        "name": name,
-        "restapi": {"listen": f"{address}:8008", "connect_address": f"{address}:8008"},
-        "raft": {"data_dir": f"{folder}/{name}-raft", "self_addr": f"{address}:2222", "partner_addrs": others},
-        "watchdog": {"mode": "off"},
-        "bootstrap": {"dcs": {"loop_wait": 1}},
-        "postgresql": {
-            "listen": f"{address}:5432",
-            "connect_address": f"{address}:5432",
-            "data_dir": f"{folder}/{name}",
-            "bin_dir": str(POSTGRESQL),
-            "pgpass": f"{folder}/{name}.pass",
-            "authentication": {"superuser": {"username": "postgres"}, "replication": {"username": "copy"}},
-            "pg_hba": ["host all,replication all 10.77.0.0/16 trust"],
-            "basebackup": ["no-sync", {"checkpoint": "fast"}],
-            "parameters": {"unix_socket_directories": "", "fsync": "off", "dynamic_shared_memory_type": "sysv"},
-        },
-    }
-    file.write_text(json.dumps(config))
-    return ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups", "--reset-env", "patroni", str(file)]
+    raft = {"data_dir": f"{folder}/{name}-raft", "self_addr": f"{address}:2222", "partner_addrs": others}
+    return patroni_command(folder, name, address, {"raft": raft, "bootstrap": {"dcs": {"loop_wait": 1}}})
 
 
 def primary_service(lab: Lab, file: Path, nodes: dict[str, str]) -> str:
@@ -74,10 +54,7 @@ def primary_service(lab: Lab, file: Path, nodes: dict[str, str]) -> str:
 def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: Path) -> None:
     machines = *lab.topology.node_instances, lab.topology.instance(THIRD_SERVER)
     nodes = {machine.name: str(machine.private) for machine in machines}
-    (services,) = re.findall(r"<!-- patroni -->\n```toml\n(.*?)```", SERVICES_PAGE.read_text(), re.DOTALL)
-    for example, address in zip(("10.0.0.5", "10.0.0.6", "10.0.0.7"), nodes.values(), strict=True):
-        services = services.replace(example, address)
-    services += primary_service(lab, tmp_path / "haproxy.cfg", nodes)
+    services = recipe("patroni", nodes.values()) + primary_service(lab, tmp_path / "haproxy.cfg", nodes)
 
     def ask(port: int, query: str) -> str:
         connection = f"host={lab.topology.lbs[0].private} port={port} user=postgres connect_timeout=5"

@@ -87,6 +87,10 @@ STEPS = {
     **_tests("monitoring", "e2e/test_monitoring.py", "--monitoring", "chromium prometheus"),
     **_tests("parity", "e2e/parity", apt=f"{_NGINX} dnsmasq-base haproxy postgresql redis-server"),
     **_tests("parity-keepalived", "e2e/parity/test_keepalived.py", apt="curl haproxy keepalived"),
+    **_tests(
+        "pair-patroni", "e2e/pair", apt="curl etcd-server haproxy keepalived patroni postgresql python3-etcd", parts=2
+    ),
+    **_tests("pair-survivor", "e2e/pair/test_survivor.py", apt="curl dnsmasq-base redis-server"),
     **_tests("chaos", "e2e/chaos", apt="bird2", parts=2),
     **_tests("chaos-replication", "e2e/chaos/test_seeds.py::test_missed_replication_misdirects_no_data", apt="bird2"),
     **_tests("chaos-standby", "e2e/chaos/test_standby_faults.py", parts=2),
