@@ -16,7 +16,7 @@ class OwnReach:
 
     def __init__(self, me: str) -> None:
         self._me = me
-        self.reaches_public: bool | None = None  # This is None while there is no client, and no neighbour to probe.
+        self.reaches_public: bool | None = None  # This is None while there is no client, and no neighbour must answer.
         self.witnesses = PublicWitnesses()
         self.addresses = AddressChecks()
         self._public, self._any_server, self._servers, self._peers = (Measurements() for _ in range(4))
@@ -35,10 +35,12 @@ class OwnReach:
         self._measured_ms = now_ms
         public, reached = self.witnesses.record(answers), servers.reached
         serves_clients = self.addresses.note_clients(handshakes, now_ms)
-        if serves_clients or public is not None:
-            self.reaches_public = bool(serves_clients or public)
-        elif not answers:
-            self.reaches_public = None
+        if serves_clients or public:
+            self.reaches_public = True
+        elif not (self.witnesses.last_answering or any(witness.is_router for witness in answers)):
+            self.reaches_public = None  # A neighbour that has only asked for an address may never answer probes.
+        elif public is not None:
+            self.reaches_public = False
         if serves_clients and not public:
             public, self.witnesses.silent_rounds = None, 0
         # Handshakes say nothing about servers, because gale itself completes those of spliced connections.

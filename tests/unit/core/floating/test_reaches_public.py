@@ -1,0 +1,18 @@
+"""Tests which silence on the public link shows that a stand-in is cut off."""
+
+import pytest
+
+from gale.core.evidence.own_reach import OwnReach
+from gale.core.evidence.server_reach import ServerCount
+
+
+@pytest.mark.parametrize(
+    ("is_router", "rounds", "wanted"),
+    [(True, [False], False), (True, [True, None], True), (False, [False], None), (False, [True, False], False)],
+)
+def test_only_a_router_or_a_neighbour_that_has_answered_before_must_answer(is_router, rounds, wanted):
+    own, neighbours = OwnReach("10.0.0.1:9090"), ["203.0.113.1"]
+    for second, answer in enumerate(rounds):
+        witnesses = own.witnesses.to_probe(neighbours if is_router else [], neighbours, [])
+        own.end_round(dict.fromkeys(witnesses, answer), {}, ServerCount(1, True, 0), None, 1_000 * second)
+    assert own.reaches_public is wanted
