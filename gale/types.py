@@ -32,7 +32,6 @@ class ConsensusStatus:
     outdated: str = ""  # This repeats `disk` or `diverged` if other load balancers would serve clients better.
     replacements: int = 0  # This counts how often its state was replaced by the majority's since the start.
     two_leaders: str = ""  # This says which load balancer leads beside its own leader.
-    refusal: str = ""  # The quorum has been gone for a while, and changes are refused with these words.
     birth: str = ""  # This is the name of its log.
     last_entry: tuple[int, int] = (0, 0)  # These are the term and the index of the last entry in its log.
     error: str = ""  # Its ticks have failed with this unexpected error within the last few seconds.
@@ -351,7 +350,6 @@ class ReloadEffects:
 
     changes: tuple[str, ...] = ()  # There is one line for each changed entry.
     lagging: tuple[str, ...] = ()  # In these entries, the cluster will still differ from the file.
-    refusal: str = ""  # The edit is valid, but the cluster accepts no changes now.
 
 
 @dataclass(frozen=True, slots=True)

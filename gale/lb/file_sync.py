@@ -69,7 +69,6 @@ class FileSync:
         # of the older load balancer that `_older_when_refused` describes.
         self._refused: tuple[str, str] = ("", "")
         self._older_when_refused = ""
-        self._quorum_refusal = ""  # This is a copy for `preview`, whose thread must not ask Raft.
         self._settled: tuple[object, ...] = ()  # In this situation, the file is known to need no proposal.
 
     def preview(self, file: FileVersion, enforces: bool) -> ReloadEffects | None:
@@ -85,15 +84,11 @@ class FileSync:
             edit, changes, _ = at_once(self._plan_edit(state, file, enforces or state.enforced, leads=True))
         except (EditRefusedError, InvalidKeyError) as error:
             raise ConfigError(str(error)) from None
-        # If a single configuration is enforced, a reload may be what brings the quorum back.
-        refusal = self._quorum_refusal if changes and not (enforces or state.enforced) else ""
-        return ReloadEffects(changes, edit.lagging, refusal) if state.config_in_log else None
+        return ReloadEffects(changes, edit.lagging) if state.config_in_log else None
 
     def admit(self, file: FileVersion, enforces: bool) -> ReloadEffects | None:
         """Do the same as `preview`, for a file that is being reloaded."""
         effects_of_reload = self.preview(file, enforces)
-        if effects_of_reload and effects_of_reload.refusal:
-            raise ConfigError(effects_of_reload.refusal)
         self._admitted = file
         return effects_of_reload
 
@@ -107,7 +102,6 @@ class FileSync:
     def sync(self) -> Run:
         """Start to propose or store the file, if it has changed and that is possible now."""
         state, status, me, file = self._consensus.state, self._consensus.status(), self._controller.address, self._file
-        self._quorum_refusal = status.refusal
         digest, leads = file.shared.digest, status.leader == me
         situation = (digest, state.files.get(me), state.revision, state.enforced, leads)
         if situation == self._settled or self._refused[0] == digest:

@@ -130,7 +130,7 @@ async def test_a_survivor_refuses_changes_until_it_works_alone_and_its_partner_r
     await first.stop()
     with monkeypatch.context() as patch:
         patch.setattr("gale.raft.consensus.REFUSE_AFTER_S", 0.1)
-        await eventually(lambda: second.consensus.status().refusal)
+        await eventually(second.consensus._refusal)
         for change in ("client ban 192.0.2.6", "cluster transfer"):
             refusal = await site.ctl(second, change, code=1)
             assert all(words in refusal for words in ("nothing was changed", "cluster recover --temporary"))

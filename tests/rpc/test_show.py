@@ -179,19 +179,6 @@ async def test_a_file_is_compared_with_what_is_in_force(tmp_path: Path) -> None:
     assert "valid; hash of" in await ctl(None, "config check", same)
 
 
-async def test_without_a_quorum_only_a_reload_that_changes_the_cluster_is_refused(tmp_path: Path) -> None:
-    same, other = written(tmp_path / "same.toml", "5s"), written(tmp_path / "other.toml", "9s")
-    running = load_lb(same)
-    in_force = EffectiveConfig(running.must_agree, loaded=running)
-    async with load_balancer(shared=running.shared, in_force=in_force, configures=True) as box:
-        await eventually(lambda: box.consensus.state.revision == 1)
-        lost = replace(box.consensus.status(), leader=None, quorum=False, refusal="there is no quorum")
-        box.consensus.status = lambda: lost
-        await box.controller.stepped()
-        assert (await diff(box, str(other), code=1))["reload"]["refusal"] == lost.refusal
-        assert not (await diff(box, str(same)))["reload"]["refusal"]
-
-
 async def test_config_diff_shows_what_a_reload_would_do(tmp_path: Path) -> None:
     running = load_lb(written(tmp_path / "lb.toml", "5s"))
     in_force = EffectiveConfig(running.must_agree, loaded=running)

@@ -126,7 +126,7 @@ async def test_timed_bans_end_and_other_bans_and_drains_stay():
     await lb.consensus.propose(BanClients(now_ms, ("192.0.2.1",), True, 3_000))
     await lb.alone()
     assert (lb.in_use, len(lb.dataplane.view.bans)) == ("d", 1)
-    await lb.elapse(5_000, "abd")
+    await lb.elapse(5_000, "bad")
     assert INFOS["c"].address not in lb.addresses()
     assert await lb.elapse(4_000) == {"bd"}
     assert not len(lb.dataplane.view.bans)
