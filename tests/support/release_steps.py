@@ -58,6 +58,7 @@ STEPS = {
     **_tests("unit-parsers", "tests/unit/test_parser_limits.py", "-n2"),
     **_tests("sim-seeds", "tests/sim", "-n2", parts=2),
     **_tests("sim-outages", "tests/sim/outages", "-n2", parts=4),
+    **_tests("sim-histories", "tests/sim/outages/test_histories.py", "-n2"),
     **_tests("sim-mutants", "tests/sim/test_mutants.py", "-n2"),
     **_tests("packet-long", "tests/packet", "-n2"),
     **_tests("packet-fuzzer", "tests/packet/test_fuzz.py", "-n2", parts=2),

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from tests.sim.outages.faults import ROLES, Fault, Kind
 from tests.sim.outages.setups import ALL_SERVERS, NAMED_SERVERS, A, B, C, D, Setup
 
+HISTORIES = 100  # The release check plays the seeds below this.
 CLIENT = "198.51.100.7"
 OF_PROCESS = (Kind.POWER,), (Kind.POWER,), (Kind.POWER,), (Kind.STOPPED,), (Kind.FROZEN,)
 CUT_OFF, SPLIT = (Kind.PRIVATE_LINK, Kind.PUBLIC_LINK), (Kind.NO_PRIVATE_PEERS, Kind.NO_PUBLIC_PEERS)
@@ -36,6 +37,10 @@ class History(NamedTuple):
 
     def __str__(self) -> str:
         return f"history-{self.seed}"
+
+
+def all_histories() -> list[History]:
+    return [draw_history(seed) for seed in range(HISTORIES)]
 
 
 def draw_history(seed: int) -> History:
@@ -81,7 +86,7 @@ def _outages(rng: random.Random, setup: Setup) -> Iterator[Step]:
 
 def _server_changes(rng: random.Random, setup: Setup, outage_times: list[float]) -> Iterator[Step]:
     """Yield an operator's commands while all load balancers work, and then changes of the servers."""
-    pause_s, last_s = setup.verdict_s + 3, outage_times[-1]
+    pause_s, last_s = setup.verdict_s + 2.5, outage_times[-1]
     ban_ends_s = None
     if rng.random() < 0.3:
         yield Step(0, "ban_client", (CLIENT, rng.choice((0, 10, 20))))

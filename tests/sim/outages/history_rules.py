@@ -24,6 +24,7 @@ from tests.sim.outages.histories import History
 from tests.sim.outages.recording import Entry, Moment, Recorder
 from tests.sim.outages.rules import RECOVERY_S, Outcome
 from tests.sim.outages.site import Site
+from tests.sim.outages.undecidable import doubts_about
 
 LATE_S = 5.0
 EARLY_S = 3.5  # The cluster may be ahead by one interval, because its checks run at other moments.
@@ -43,7 +44,7 @@ def play_history(history: History) -> Outcome:
         _wait_until(site, site.world.now_s + history.setup.verdict_s + LATE_S + EARLY_S + 1)
         broken = referee.broken_rules()
         trace = sorted(site.trace.last, key=lambda line: float(line.split()[0]))
-    return Outcome(history, broken, [], [str(history.setup), *trace])
+    return Outcome(history, broken, doubts_about(history), [str(history.setup), *trace])
 
 
 def _wait_until(site: Site, until_s: float) -> None:

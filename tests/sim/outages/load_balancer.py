@@ -67,6 +67,7 @@ class Kernel(MemoryDataplane):
 
     def attach(self) -> None:
         super().attach()
+        self.until_s = -math.inf  # New programs do not inherit the lease.
         self._lb.site.kernel_changed()
 
     def perform(self, write: Write) -> None:

@@ -6,6 +6,7 @@
     stable       After those 15 seconds, the address stays where it is.
     removal      A dead server leaves within `checks_timeout`, and a server that has left for a fault does not return.
     status       If clients are not served, the status says so and names a broken part. Otherwise it claims no outage.
+    peers        The load balancers that do not get the clients report their harm too.
 
 The rules are checked ten times a second, whether a client connects at that moment or not. undecidable.py has the cases
 in which no load balancer can know enough to keep them.
@@ -16,6 +17,8 @@ from typing import NamedTuple
 
 from gale.core.status.verdict import Impact
 from tests.sim.outages.faults import FIRST_SERVER, HOLDER, Case, Kind
+from tests.sim.outages.histories import History
+from tests.sim.outages.load_balancer import ROUTER
 from tests.sim.outages.site import TIMEOUT_S, Site
 from tests.sim.outages.undecidable import Doubt, doubts_about
 
@@ -27,7 +30,7 @@ REMOVAL_S = TIMEOUT_S + 0.3
 
 
 class Outcome(NamedTuple):
-    case: Case
+    case: Case | History
     broken: dict[str, str]  # how each rule was broken
     doubts: list[Doubt]
     trace: list[str]
@@ -104,20 +107,24 @@ class Referee:
         texts = {role: " ".join([v.text, *(problem.text for problem in v.problems)]) for role, v in verdicts.items()}
         for role, text in texts.items():
             site.trace.add(f"STATUS of the {role}: {text}", site.world.now_s)
+        unaware = {role for role, verdict in verdicts.items() if verdict.impact is Impact.NONE}
         if site.world.now_s - max(self._changed_s, site.holders[-1][0] if self._usable else 0) < NOTICED_S:
             self._break("stable", "the address or the outage has just changed")
         elif self._usable:
             if verdicts[site.forwarder().role].impact is Impact.NOT_SERVED:
                 self._break("status", "the holder claims an outage while clients are served")
             is_dead = not site.paths.has_program(site.forwarder().role)
-            if is_dead and any(verdict.impact is Impact.NONE for verdict in verdicts.values()):
-                self._break("status", "it sees no harm while clients reach a dead program")
-        elif any(verdict.impact is Impact.NONE for verdict in verdicts.values()):
+            if is_dead and unaware:
+                rule = "status" if site.forwarder().role in unaware else "peers"
+                self._break(rule, "it sees no harm while clients reach a dead program")
+        elif unaware and (unaware == verdicts.keys() or site.neighbour_entries[ROUTER].role in unaware):
             self._break("status", "it sees no harm while clients get nothing")
         elif texts and not any(
             re.search(fault.kind.named_by, " ".join(texts.values()).lower()) for fault in site.case.faults
         ):
             self._break("status", "it names no broken part")
+        elif unaware:
+            self._break("peers", f"the {min(unaware)} sees no harm while clients get nothing")
         blames_server = any("the node's firewall" in text for text in texts.values())
         if blames_server and not site.paths.has(HOLDER, Kind.SERVER_FIREWALL, Kind.SERVERS_FIREWALL):
             self._break("status", "it blames an innocent server's firewall")

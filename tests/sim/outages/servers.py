@@ -28,6 +28,7 @@ class Servers:
         """Answer a probe as gale.net.probe would report it."""
         server, check = target.address, target.check
         if not is_reached or server in self.off:
+            timeout_s = check.timeout_ms / 1_000 or timeout_s
             await asyncio.sleep(timeout_s)
             return Result(f"no answer within {timeout_s:.3g} s", error_number=errno.ETIMEDOUT)
         await asyncio.sleep(ROUND_TRIP_S)

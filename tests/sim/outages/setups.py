@@ -59,7 +59,7 @@ class Setup(NamedTuple):
     @property
     def verdict_s(self) -> float:
         """Return the longest time that the checks, except the slow one, need to notice a change."""
-        return max(self.health.checks_timeout_ms, 3 * self.web_interval_ms, 3 * self.db_interval_ms) / 1_000 + 1
+        return max(self.health.checks_timeout_ms, 3 * self.web_interval_ms, 3 * self.db_interval_ms) / 1_000 + 1.5
 
 
 def _timing(interval_ms: int) -> dict[str, str]:

@@ -9,6 +9,7 @@ from gale.core.evidence.address_check import RETRY_MS
 from gale.core.floating.assignment import SETTLED_MS
 from gale.core.floating.ranking import Shortfalls
 from gale.core.status.verdict import Impact
+from tests.sim.outages.excused import check
 from tests.sim.outages.faults import HOLDER, SERVERS, STANDBY, Fault, Kind, Paths, all_cases
 from tests.sim.outages.load_balancer import ADDRESS
 from tests.sim.outages.rules import RECOVERY_S, play
@@ -39,15 +40,8 @@ REPORTED = (
 thorough = pytest.mark.thorough("more simulated sites")
 
 
-def check(cases, real_raft=False):
-    outcomes = [play(case, real_raft) for case in cases]
-    command = f"python -m tests.sim.outages {'--raft ' if real_raft else ''}"
-    assert outcomes
-    assert not [f"{command}{outcome.case}: {outcome.violations}" for outcome in outcomes if outcome.violations]
-
-
 def test_a_standby_that_reaches_no_server_does_not_disturb_a_pair():
-    check([CASES["2-listed-busy:standby.no_servers"]])
+    assert not play(CASES["2-listed-busy:standby.no_servers"]).broken
 
 
 @thorough

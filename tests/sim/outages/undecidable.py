@@ -8,11 +8,12 @@ from itertools import combinations
 from typing import NamedTuple
 
 from tests.sim.outages.faults import FIRST_SERVER, HOLDER, ROLES, STANDBY, Case, Kind, Paths
+from tests.sim.outages.histories import History
 
 
 class Doubt(NamedTuple):
     excuses: tuple[str, ...]
-    applies: Callable[[Case, Paths], bool]  # Its docstring is the reason.
+    applies: Callable[[Case, Paths], bool] | Callable[[History], bool]  # Its docstring is the reason.
 
 
 def _running(case: Case, paths: Paths) -> list[str]:
@@ -110,11 +111,22 @@ DOUBTS = (
     Doubt(("undisturbed",), untested_standby),
     Doubt(("undisturbed", "recovery"), all_checks_fail),
     Doubt(("undisturbed",), outvoted_holder),
-    Doubt(("undisturbed", "recovery", "stable"), mutual_silence),
+    Doubt(("undisturbed", "recovery", "stable", "peers"), mutual_silence),
 )
 
 
-def doubts_about(case: Case) -> list[Doubt]:
+def slow_check(history: History) -> bool:
+    """One slow check delays the finding that a holder reaches no server, and so the move. gale could do better here."""
+    kinds = {step.arguments[0].kind for step in history.steps if step.method == "inject"}
+    return history.setup.slow_check and bool(kinds & {Kind.PRIVATE_LINK, Kind.NO_SERVERS})
+
+
+HISTORY_DOUBTS = (Doubt(("recovery",), slow_check),)
+
+
+def doubts_about(case: Case | History) -> list[Doubt]:
+    if isinstance(case, History):
+        return [doubt for doubt in HISTORY_DOUBTS if doubt.applies(case)]
     paths = Paths(case.faults)
     can_serve = any(map(paths.usable_servers, ROLES[: case.size]))
     return [doubt for doubt in DOUBTS if can_serve and len(case.faults) > 1 and doubt.applies(case, paths)]
