@@ -9,6 +9,7 @@
     events    In the end, the log has the failures and recoveries of the servers.
 
 A machine that has just started, thawed or regained its link to the servers first gets the time that its checks need.
+One that has just started may also be ahead by that time, because its first probes have no pauses.
 """
 
 import math
@@ -79,7 +80,8 @@ class HistoryReferee:
             for role, own in moment.answering.items():
                 for entry in own.used ^ moment.single.used:
                     is_used = entry in own.used
-                    agrees = any((entry in other.single.used) == is_used for other in self._around(moment.at_s))
+                    near = self._around(moment.at_s, self._verdict_s)
+                    agrees = any((entry in other.single.used) == is_used for other in near)
                     if not agrees and moment.has_servers and self._knows_servers(role, moment.at_s):
                         yield moment.at_s, f"the {role} {'has' if is_used else 'lacks'} {_text(entry)}"
 
@@ -92,7 +94,7 @@ class HistoryReferee:
                 for entry in used ^ before.answering[role].used:
                     is_used, last_s = entry in used, matched_s.get(entry, -math.inf)
                     phases = [next(same) for _, same in groupby(self._changes, lambda m, e=entry: e in m.single.used)]
-                    near = _during(phases, moment.at_s - LATE_S, moment.at_s + EARLY_S)
+                    near = _during(phases, moment.at_s - LATE_S, moment.at_s + self._verdict_s)
                     if times := [m.at_s for m in near if (entry in m.single.used) == is_used and m.at_s > last_s]:
                         matched_s[entry] = times[0]
                     elif self._has_link(role, moment.at_s):
@@ -135,8 +137,8 @@ class HistoryReferee:
             if set(moment.paths.faults) - set(before.paths.faults):
                 keeper, fault_s = "", moment.at_s
             elif moment.paths is not before.paths and not keeper and moment.at_s > fault_s + MOVE_S:
-                recent = _during(self._faults, before.at_s - MOVE_S, before.at_s)
-                is_alone = list(before.answering) == [before.forwarder]
+                recent = _during(self._moments, before.at_s - MOVE_S, before.at_s)
+                is_alone = before.forwarder and all(other.answering.keys() <= {other.forwarder} for other in recent)
                 if is_alone and all(other.paths.usable_servers(before.forwarder) for other in recent):
                     keeper = before.forwarder
             if keeper and moment.forwarder != keeper:
@@ -151,16 +153,16 @@ class HistoryReferee:
             is_health = event.subject.startswith(("node ", "member ")) and event.after in ("failed", "left", "routing")
             if is_health and self._has_witness(at_s):
                 same = (e for e in logged if (e.subject, e.after) == (event.subject, event.after))
-                if match := next((e for e in same if _seconds(e) > at_s - EARLY_S), None):
+                if match := next((e for e in same if _seconds(e) > at_s - self._verdict_s), None):
                     logged.remove(match)
                 else:
                     yield at_s, f"{event.subject} became {event.after}, which the log does not say"
 
     # What the load balancers could know.
 
-    def _around(self, at_s: float) -> list[Moment]:
+    def _around(self, at_s: float, early_s: float = EARLY_S) -> list[Moment]:
         """Return a moment for each view of the single load balancer that the cluster may have at this time."""
-        return _during(self._changes, at_s - LATE_S, at_s + EARLY_S)
+        return _during(self._changes, at_s - LATE_S, at_s + early_s)
 
     def _terms(self) -> Iterator[tuple[str, list[Moment]]]:
         """Yield the periods in which one machine answers without a break."""
