@@ -61,11 +61,12 @@ class BlockedPaths:
         self.reasons = {}
         self.nodes = set()
         controls = set[CheckTarget]()
-        for path, (_, lone_failures) in self._suspects.items():
+        for path, (answers, lone_failures) in self._suspects.items():
             controls.add(control := _control_of(path, plan))
             tally = tallies[path]
             if control in tallies and tallies[control].failed:
                 needed[path] = tally.failed + LONE_FAILURES
+                self._suspects[path] = answers, lone_failures if path in already_blocked else 0
             if tally.failed and path in needed:
                 self._failures_needed[path] = needed[path]
             keeps_failing = tally.verdict == DOWN and tally.failed >= needed.get(path, 1)
