@@ -1,6 +1,7 @@
 """Lists the combinations in which the load balancers cannot know enough to keep every rule, each with its reason.
 
-All of them need two faults. A doubt excuses only the rules that it names. The status must still report the doubt.
+All of them need two faults, except for one slow check in the histories. A doubt excuses only the rules that it names,
+and only in the cases that excused.txt lists. The status must still report the doubt.
 """
 
 from collections.abc import Callable
@@ -82,17 +83,6 @@ def false_evidence(case: Case, paths: Paths) -> bool:
     return paths.has(HOLDER, Kind.ROUTER_IGNORES) and paths.has(HOLDER, Kind.ADDRESS_FILTERED) and not case.busy
 
 
-def needless_move_without_quorum(case: Case, paths: Paths) -> bool:
-    """The address fails its probes before a client disproves them. Without a quorum, its move leaves a short gap."""
-    has_quorum = case.size == 3 or paths.private_peers(HOLDER, STANDBY)
-    return paths.has(HOLDER, Kind.ROUTER_IGNORES) and not case.busy and not has_quorum and paths.runs(STANDBY)
-
-
-def late_disproof(case: Case, paths: Paths) -> bool:
-    """A rare client disproves the probes just as the address leaves. That costs a fourth move, but disturbs nobody."""
-    return case.size == 3 and paths.has(HOLDER, Kind.ROUTER_IGNORES) and not case.busy
-
-
 def no_evidence_for_program(case: Case, paths: Paths) -> bool:
     """The holder's program is dead, but a local check cannot run, or the address fails its probes everywhere."""
     checking = ROLES[: 2 if case.size == 2 else 1]
@@ -103,8 +93,6 @@ def no_evidence_for_program(case: Case, paths: Paths) -> bool:
 
 DOUBTS = (
     Doubt(("program",), no_evidence_for_program),
-    Doubt(("stable",), late_disproof),
-    Doubt(("undisturbed",), needless_move_without_quorum),
     Doubt(("recovery",), no_probes),
     Doubt(("recovery",), standby_looks_cut_off),
     Doubt(("undisturbed", "recovery"), false_evidence),
