@@ -37,6 +37,7 @@ class AddressState(NamedTuple):
     lease_ms: int = NEVER  # the end of that lease
     silent_ms: int = NEVER  # Without a quorum, nobody else has answered since then.
     heard_ms: int = NEVER  # when another machine last answered a probe
+    contested_ms: int = NEVER  # Another machine has been answering beside this stand-in since then.
     cut_off_ms: int = NEVER  # when clients last seemed unable to reach this machine
     served_ms: int = NEVER  # when it last served clients without a lease
     defers_until_ms: int = NEVER
@@ -106,6 +107,7 @@ def transition(state: AddressState, here: Situation, logged: Logged, probe: Prob
     if here.quorum or not here.may_take:
         role, state = _with_quorum(_plan_deferral(state, here, logged), here, logged)
     else:
+        state, probe = _contest(state, here.now_ms, probe)
         role, state = _without_quorum(_note_evidence(state, here, probe), here, logged, probe)
     return state._replace(role=role)
 
@@ -159,6 +161,17 @@ def _wait_ms(state: AddressState, here: Situation, probe: Probe) -> int:
     return times.PAIR_MS if here.size <= 2 else times.SILENT_MS - 2 * times.STAGGER_MS
 
 
+def _contest(state: AddressState, now_ms: int, probe: Probe | None) -> tuple[AddressState, Probe | None]:
+    """Let a stand-in that has a claim disregard the first answers of another machine."""
+    if state.role is Role.STANDING_IN and state.has_claim(now_ms) and probe and probe.is_answered:
+        since_ms = now_ms if state.contested_ms == NEVER else state.contested_ms
+        has_lost = now_ms - since_ms >= times.CONTEST_MS
+        return state._replace(contested_ms=since_ms, heard_ms=now_ms), probe._replace(is_answered=has_lost)
+    if state.role is not Role.STANDING_IN or now_ms - state.heard_ms >= times.SILENT_MS:
+        return state._replace(contested_ms=NEVER), probe
+    return state, probe
+
+
 def _note_evidence(state: AddressState, here: Situation, probe: Probe | None) -> AddressState:
     """Record what a step without a quorum shows about other holders, and about this machine's own links."""
     now_ms = here.now_ms
@@ -210,6 +223,13 @@ def _plan_deferral(state: AddressState, here: Situation, logged: Logged) -> Addr
     if here.size > 2 and state.until_ms == UNKNOWN:
         return state._replace(defers_until_ms=now_ms + times.DEFER_AT_START_MS)
     return state
+
+
+def must_announce_again(old: AddressState, new: AddressState) -> bool:
+    """Return whether a claim or a contest has just been won. The other machine may have drawn neighbours away."""
+    if new.role is Role.STANDING_IN:
+        return old.contested_ms != NEVER and new.contested_ms == NEVER
+    return new.role is Role.LEASED and old.role in (Role.CLAIMING, Role.STANDING_IN)
 
 
 def supports_leader(state: AddressState, here: Situation, logged: Logged) -> bool:

@@ -18,6 +18,7 @@ from gale.core.floating.address_state import (
     Probe,
     Role,
     Situation,
+    must_announce_again,
     supports_leader,
     transition,
 )
@@ -112,10 +113,9 @@ class AddressKeeper:
     def _change(self, local: LocalAddress, new: AddressState, now_ms: int) -> None:
         """Write a new state to the kernel and adopt it. Every change of an address's state passes through here."""
         old, serve = local.state, self._controller.dataplane.serve_address
-        # A new start makes the data plane announce the address, in case a returning machine has drawn neighbours away.
-        restarts = old.role is Role.CLAIMING and new.role is Role.LEASED and old.until_ms > now_ms
+        restarts = old.until_ms > now_ms and must_announce_again(old, new)
         if restarts:
-            serve(local.number, now_ms)
+            serve(local.number, now_ms)  # The data plane announces an address whenever it begins to answer.
         if restarts or new.until_ms != old.until_ms:
             serve(local.number, new.until_ms)
         local.state = new

@@ -31,7 +31,8 @@ class Port:
     def run(self, ms: int, quorum: bool = True, answered: Container[int] = (), by_other_machine: bool = False) -> None:
         for now_ms in range(self.now_ms, self.now_ms + ms, 20):
             if not quorum and now_ms % ASK_MS == 0:
-                found, here = self.announcing.search(now_ms), Situation(now_ms, quorum=False, size=3, turn=0)
+                found = self.announcing.search(now_ms)
+                here = Situation(now_ms, quorum=False, size=3, turn=0, reaches_public=None)
                 self.states = [
                     transition(state, here, Logged(), Probe(number in found))
                     for number, state in enumerate(self.states)

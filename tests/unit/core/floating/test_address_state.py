@@ -3,7 +3,16 @@
 import pytest
 
 from gale.core.floating import without_quorum as times
-from gale.core.floating.address_state import AddressState, Logged, Probe, Role, Situation, supports_leader, transition
+from gale.core.floating.address_state import (
+    AddressState,
+    Logged,
+    Probe,
+    Role,
+    Situation,
+    must_announce_again,
+    supports_leader,
+    transition,
+)
 from gale.core.floating.lease import LEASE_MS
 from gale.core.floating.pair import Partner
 
@@ -79,6 +88,16 @@ def test_a_stand_in_answers_without_a_gap_until_it_has_a_lease():
     assert (machine.run(), machine.answers) == (Role.STANDBY, False), "a lease ends the claim"
 
 
+def test_a_machine_that_was_cut_off_yields_before_the_one_that_has_served():
+    served, cut_off = stand_in(), stand_in(reaches_public=False)
+    assert cut_off.run(probe=ANSWER, reaches_public=True) is Role.SEARCHING
+    assert served.run(times.CONTEST_MS, ANSWER) is Role.STANDING_IN
+    contested = served.state
+    assert served.run(times.SILENT_MS) is Role.STANDING_IN
+    assert must_announce_again(contested, served.state)
+    assert served.run(times.CONTEST_MS + times.ASK_MS, ANSWER) is Role.SEARCHING
+
+
 def test_a_claim_that_the_log_does_not_accept_ends():
     machine = stand_in()
     assert (machine.run(times.OVERLAP_MS, quorum=True), machine.answers) == (Role.CLAIMING, False)
@@ -93,7 +112,7 @@ def test_a_quorum_that_returns_only_for_a_moment_interrupts_nothing():
 
 @pytest.mark.parametrize(
     ("ms", "probe", "claims"),
-    [(1_000, ANSWER, True), (times.CLAIM_MS, ANSWER, False), (100, Probe(False, must_yield=True), False)],
+    [(1_000, ANSWER, True), (LONG_MS, ANSWER, False), (100, Probe(False, must_yield=True), False)],
 )
 def test_a_stand_in_that_has_yielded_claims_only_soon_and_if_it_can_serve(ms, probe, claims):
     machine = stand_in()
