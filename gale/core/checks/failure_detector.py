@@ -33,6 +33,7 @@ class _Seen:
     serving: bool = True
     reason: str = ""  # why it does not serve, or why this load balancer's check of it fails
     probed: bool = False  # The "heartbeats" are checks that this load balancer runs, because of a [[node]].
+    assumed: bool = False  # The last check has failed, and only counts as passed. That readmits no failed node.
     left: bool = False  # It said goodbye, or was dismissed.
 
 
@@ -80,7 +81,7 @@ class FailureDetector:
         previous = self._seen.pop(info.id, None)
         if previous is None and len(self._seen) >= MAX_NODES:
             return False  # There is capacity again when silent nodes are forgotten.
-        self._seen[info.id] = _Seen(now_ms, info, serving, "" if serving else reason, probed)
+        self._seen[info.id] = _Seen(now_ms, info, serving, "" if serving else reason, probed, assumed)
         self._changed[info.id] = None
         if not assumed:
             self.note_contact(now_ms)
@@ -311,7 +312,7 @@ class FailureDetector:
             known = node is not None and node.phase is not Phase.LEFT and node.info.address == info.address
             listed = state.shared.listed.get(name) if state.config_in_log else None
             info = node.info if node and known else info if listed and listed.address == info.address else None
-        if info and not (node and node.phase is Phase.BANNED):
+        if info and not (node and (node.phase is Phase.BANNED or (seen.assumed and node.phase is Phase.FAILED))):
             # The count is one more than the committed one. Heartbeats that arrive while a report is in flight are not
             # counted, so a node may get traffic a little later, but never too early.
             needed = state.shared.health.checks_before_routing
