@@ -7,6 +7,7 @@ failing run can be repeated exactly. The mutants in mutants.py show that the che
 """
 
 import asyncio
+import math
 import os
 import random
 from collections.abc import Callable, Iterator
@@ -477,6 +478,7 @@ class Cluster:
             mock.patch.object(pysyncobj.syncobj, "createPoller", return_value=SimpleNamespace(poll=_nothing)),
             mock.patch.object(os, "urandom", self._entropy.randbytes),
             mock.patch.object(gale.core.apply, "SLOTS", SLOTS),
+            mock.patch("gale.runner.SLICE_S", math.inf),  # The real clock must not decide anything.
             mock.patch.object(gale.raft.snapshots, "PART_BYTES", self.setting.piece_bytes),
             mock.patch.object(gale.codec.snapshot, "PIECE_BYTES", self.setting.piece_bytes),
             mock.patch.object(Replica, "_SyncObj__doApplyCommand", applied),
