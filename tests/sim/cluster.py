@@ -479,6 +479,8 @@ class Cluster:
             mock.patch.object(os, "urandom", self._entropy.randbytes),
             mock.patch.object(gale.core.apply, "SLOTS", SLOTS),
             mock.patch("gale.runner.SLICE_S", math.inf),  # The real clock must not decide anything.
+            # An entry must fit into a batch, which some settings make far smaller than the real one.
+            mock.patch("gale.codec.verdicts.REPORT_BYTES_MAX", (self.setting.append_bytes or 12_000) - 100),
             mock.patch.object(gale.raft.snapshots, "PART_BYTES", self.setting.piece_bytes),
             mock.patch.object(gale.codec.snapshot, "PIECE_BYTES", self.setting.piece_bytes),
             mock.patch.object(Replica, "_SyncObj__doApplyCommand", applied),
