@@ -105,8 +105,7 @@ class StateBackups:
                 return outcome
             # The outcome of a first attempt may have been lost, and a retry is always reported as applied.
             after = self._consensus.state
-            last_sequence = before.transitions[-1].sequence
-            if not any(event.subject == SUBJECT and event.sequence > last_sequence for event in after.transitions):
+            if not any(event.subject == SUBJECT and event.sequence > before.last_event for event in after.transitions):
                 raise ConsensusError(
                     "another change was committed at the same time: gale-ctl events shows whether it was restored"
                 )

@@ -33,7 +33,7 @@ class LeaderPlacement(Feature):
         if not state.floating or state.leader != controller.address or not controller.leads:
             return None
         me, term = controller.address, controller.consensus.status().term
-        checked = term, state.transitions[-1].sequence if state.transitions else 0
+        checked = term, state.last_event
         if checked != self._checked:
             remembered = self._ruled_out if term == self._checked[0] else frozenset()
             self._checked, self._ruled_out = checked, remembered | ruled_out_by_operator(state, me)
