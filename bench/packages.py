@@ -16,6 +16,9 @@ PACKAGES = {
     "haproxy": "haproxy",
     "keepalived": "keepalived",
     "nginx": "nginx-light",
+    "/usr/lib/nginx/modules/ngx_stream_module.so": "libnginx-mod-stream",
+    "dnsmasq": "dnsmasq-base",
+    "cc": "build-essential",
     "nft": "nftables",
     "wrk": "wrk",
     "iperf3": "iperf3",
@@ -29,9 +32,9 @@ NO_SERVICES = Path("/usr/sbin/policy-rc.d")
 
 
 def missing() -> list[str]:
-    """Return the packages whose programs are not installed."""
+    """Return the packages whose programs or modules are not installed."""
     path = os.environ.get("PATH", "") + ":/usr/sbin:/sbin"
-    return [package for program, package in PACKAGES.items() if not shutil.which(program, path=path)]
+    return [package for program, package in PACKAGES.items() if not shutil.which(program, os.F_OK, path)]
 
 
 def install() -> None:

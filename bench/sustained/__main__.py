@@ -1,0 +1,94 @@
+"""Runs steady loads for longer than gale's timers, through gale, nginx and nftables, and counts what is lost.
+
+With gale, a move of the address and a power cut follow. The exit code is 1 if this tree's gale fails more than 1 in
+10,000 requests that were not in flight then, gives an answer to the wrong client, or moves the address by itself.
+
+Each GROUP is a list of workloads that run side by side, such as dns-2,tcp. Write tcp=4000 for another rate.
+"""
+
+import itertools
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import click
+
+from bench import packages
+from bench.sustained.measurement import CLUSTER_SIZES, Plan, measure
+from bench.sustained.outcomes import Run, violations
+from bench.sustained.rivals import RIVALS
+from bench.sustained.workloads import GROUPS, WORKLOADS, Workload
+from gale.errors import GaleError
+from tests.support.released import COMMITS
+
+PRODUCTS = *CLUSTER_SIZES, *RIVALS
+QUICK_S = 5
+
+
+def parse_group(group: str, scale: float) -> dict[str, Workload]:
+    workloads = {}
+    for word in group.split(","):
+        name, _, rate = word.partition("=")
+        if name not in WORKLOADS or (rate and not rate.isdecimal()):
+            raise click.UsageError(f"{word!r} is not NAME or NAME=RATE; the names are {', '.join(WORKLOADS)}")
+        workloads[name] = replace(WORKLOADS[name], rate=max(1, round(scale * int(rate or WORKLOADS[name].rate))))
+    return workloads
+
+
+def show(run: Run) -> None:
+    for name, row in run["workloads"].items():
+        click.echo(f"{name}, {row['rate']:,} a second: {sum(row['foreign_by_s'].values()):,} foreign answers")
+        for phase, counts in row["phases"].items():
+            click.echo(f"  {phase}: {json.dumps({key: value for key, value in counts.items() if value})}")
+    for phase, machines in run["counters"].items():
+        for name, counts in machines.items():
+            click.echo(f"{phase}, {name}: {json.dumps(counts)}")
+    for problem in run.get("problems", ()):
+        click.echo(f"problem at {problem['at_s']} s: {problem['text']}")
+    click.echo(f"packets lost in full queues: {json.dumps(run['overflows'])}")
+
+
+@click.command(help=__doc__, epilog=f"The workloads are {', '.join(WORKLOADS)}.")
+@click.argument("groups", nargs=-1, metavar="[GROUP]...")
+@click.option("--product", "products", type=click.Choice(PRODUCTS), multiple=True, help="Measure only this product.")
+@click.option("--release", type=click.Choice(list(COMMITS)), help="Measure this release of gale, 0.6.0 or later.")
+@click.option("--seconds", type=click.IntRange(1, 7_000), default=600, help="Keep the load steady for this long.")
+@click.option("--events/--no-events", default=True, help="End gale's runs with a move and a power cut.")
+@click.option("--scale", "scales", type=float, multiple=True, help="Multiply the rates. Repeat it to find the limit.")
+@click.option("--flows", type=int, default=0, help="Set forwarding.flows, so that more workloads fit side by side.")
+@click.option("--quick", is_flag=True, help="Run for a few seconds, without events.")
+@click.option("--json", "file", type=click.Path(path_type=Path), help="Also write the figures to this file.")
+def main(
+    *,
+    groups: tuple[str, ...],
+    products: tuple[str, ...],
+    release: str | None,
+    seconds: int,
+    events: bool,
+    scales: tuple[float, ...],
+    flows: int,
+    quick: bool,
+    file: Path | None,
+) -> None:
+    loads = [parse_group(group, scale) for group in groups or map(",".join, GROUPS) for scale in scales or (1,)]
+    runs, failed_runs = [], 0
+    try:
+        packages.install()
+        for product, workloads in itertools.product(products or PRODUCTS, loads):
+            click.echo(f"--- {product}: {', '.join(workloads)}")
+            plan = Plan(product, workloads, QUICK_S if quick else seconds, events and not quick, release or "", flows)
+            runs.append(run := measure(plan))
+            show(run)
+            for violation in violations(run):
+                click.echo(f"over the limit: {violation}")
+            failed_runs += product in CLUSTER_SIZES and not release and any(violations(run))
+            if file:
+                file.write_text(json.dumps({"results": runs}, indent=1) + "\n")
+    except GaleError as error:
+        raise click.ClickException(str(error)) from error
+    if failed_runs:
+        raise click.ClickException(f"gale was over a limit in {failed_runs} of the runs above")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,56 @@
+"""Serves a testbed with nginx or nftables, on one machine."""
+
+from bench.sustained.testbed import Service, Testbed
+from bench.sustained.workloads import TIMEOUT_S
+from tests.support.waiting import until
+
+NGINX_SESSIONS = {"one-way": "proxy_responses 0;", "exchange": f"proxy_timeout {TIMEOUT_S}s;", "lasting": "", "tcp": ""}
+NGINX_QUESTIONS = f"proxy_responses 1; proxy_timeout {TIMEOUT_S}s;"
+
+
+def start_nginx(testbed: Testbed) -> None:
+    """Tell nginx when each kind of session ends. By default, it would keep every socket for ten minutes."""
+    _add_addresses(testbed)
+    (lb,) = testbed.topology.lbs
+    testbed.shell(lb.namespace, "sysctl net.ipv4.ip_local_port_range='1024 65535'")
+    servers = []
+    for number, service in enumerate(testbed.services):
+        source = f"10.77.2.{65 + number}"  # Otherwise, all services would share the UDP ports of one address.
+        testbed.shell(lb.namespace, f"ip address add {source}/24 dev private")
+        servers.append(_nginx_server(service, source))
+    file, pid_file = testbed.folder / "nginx.conf", testbed.folder / "nginx.pid"
+    file.write_text(
+        f"load_module /usr/lib/nginx/modules/ngx_stream_module.so; daemon off; pid {pid_file}; worker_processes 4;"
+        f" events {{ worker_connections 60000; multi_accept on; }} stream {{ {' '.join(servers)} }}"
+    )
+    testbed.spawn(lb, "nginx", "nginx", "-e", "stderr", "-c", file)
+    until(lambda: None if pid_file.exists() else f"nginx: {testbed.lab.store.log('nginx').read_text()}", within_s=10)
+
+
+def _nginx_server(service: Service, source: str) -> str:
+    workload = service.workload
+    options = "udp rcvbuf=4m sndbuf=4m" if workload.protocol == "udp" else "backlog=4096"
+    return (
+        f"server {{ listen {service.address}:{workload.port} reuseport {options}; proxy_bind {source};"
+        f" proxy_pass {service.server.private}:{workload.port}; {NGINX_SESSIONS.get(workload.kind, NGINX_QUESTIONS)} }}"
+    )
+
+
+def start_nftables(testbed: Testbed) -> None:
+    """Translate both addresses, as gale does, with the default settings of connection tracking."""
+    _add_addresses(testbed)
+    (lb,) = testbed.topology.lbs
+    servers = ", ".join(f"{service.address} : {service.server.private}" for service in testbed.services)
+    rules = f"""table ip balancer {{
+        chain to_servers {{ type nat hook prerouting priority dstnat; dnat to ip daddr map {{ {servers} }}; }}
+        chain from_here {{ type nat hook postrouting priority srcnat; ct status dnat snat to {lb.private}; }}
+    }}\n"""
+    testbed.shell(lb.namespace, "sysctl net.ipv4.ip_forward=1; nft -f -", rules)
+
+
+def _add_addresses(testbed: Testbed) -> None:
+    for service in testbed.services:
+        testbed.shell(testbed.topology.lbs[0].namespace, f"ip address add {service.address}/24 dev public")
+
+
+RIVALS = {"nginx": start_nginx, "nftables": start_nftables}
