@@ -153,7 +153,7 @@ static __always_inline enum verdict public_verdict(struct xdp_md *ctx, struct pa
     }
     verdict = listener->mode == L4 ? nat_full(ctx, meta) : dsr_full(ctx, meta);
     if (UNSERVED_VERDICTS >> verdict & 1 && can_open_flow(meta))
-        CALL(count_unserved, (&(struct unserved){meta->listener, meta->protocol, meta->version, verdict}));
+        CALL(count_unserved, (&(struct unserved){meta->listener, meta->node, meta->protocol, meta->version, verdict}));
     return verdict == TOO_BIG ? CALL_ON(send_too_big, ctx, meta) : verdict;
 }
 

@@ -19,8 +19,29 @@ struct handshake_counts {
     __u32 watched;   /* This counts the SYNs that were sampled. */
     __u32 repeated;  /* This counts the sampled SYNs that were retransmitted. */
     __u32 dropped;   /* This is the sum of the following counters, which are named after verdicts. */
-    __u32 no_node, no_neighbour, not_on_link, no_address6, no_room;
+    __u32 no_node, no_neighbour, not_on_link, no_address6, no_port, no_room;
+    __u32 evicted; /* This counts the flows that were still in use when they lost their entry to a full table. */
+    /* The ratio of these two estimates how much of `returns` is unavailable (count_port_search). */
+    __u32 entries_probed, entries_taken;
 };
+
+/* This is the key of a member's counters. `kind` is the index of its service's counters. */
+struct counted_member {
+    __u16 kind, node;
+};
+
+/*
+ * These counters say which member is at fault. gale-lb removes them as it reads them, once a second. All CPUs share
+ * them, so they are written as little as possible: they stop at their maximum, and a member's first reply stops the
+ * first five. An update may be lost.
+ */
+struct member_counts {
+    __u16 begun, answered, refused;  /* These are for l4. A retransmitted SYN does not count. */
+    __u16 watched, repeated;         /* These are for l2 and l3. */
+    __u16 dropped;                   /* This counts the flows that were dropped after the member had been chosen. */
+    __u16 ports_probed, ports_taken; /* Their ratio estimates how many of its source ports are unavailable. */
+};
+#define PORT_SAMPLE 1024 /* After this many probes, only one search in this many is counted, and older ones fade. */
 
 /*
  * This is a SYN that was sampled in order to detect its retransmission. It keeps its entry for SAMPLE_LIFETIME, so a

@@ -113,6 +113,7 @@ static __always_inline enum verdict send_first(struct xdp_md *ctx, struct packet
         if (WITH_FLOATING && listener->floating)
             expect_synack(packet, index);
     }
+    COUNT_MEMBER(listener, packet->protocol, version, new_flow->path.number, MEMBER_COUNTER(begun));
     packet->node = new_flow->path.number;
     packet->nat_source = FLOW_SOURCE(&new_flow->path);
     packet->nat_port = new_flow->path.source_port;
@@ -255,13 +256,9 @@ enum verdict open_after_collision(struct call call) {
     if (failure == UNDECIDED)
         return args->version == 4 ? CALL_ON(send_inserted4, call.ctx, args) : CALL_ON(send_inserted6, call.ctx, args);
 
-    struct handshake_counts *counts =
-        handshake_counts_of(listener_at(args->listener), new_flow->path.protocol, args->version);
+    struct unserved packet = {args->listener, new_flow->path.number, new_flow->path.protocol, args->version, failure};
 
-    if (counts) {
-        counts->dropped++;
-        counts->no_room++;
-    }
+    CALL(count_unserved, &packet);
     return failure;
 }
 

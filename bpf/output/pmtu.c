@@ -6,12 +6,11 @@
 
 /* Return true if an ICMP error may be sent about this packet, and count it towards the rate limit. */
 static __always_inline bool may_send_too_big(const struct packet *packet, const int version, const bool dry_run) {
-    __u32 zero = 0;
-    struct answer_rate *rate = answer_rate.lookup(&zero);
+    struct scratch *scratch = this_scratch();
 
-    if (!rate || packet->fragment == NON_FIRST_FRAGMENT || is_icmp(packet->protocol, version))
+    if (!scratch || packet->fragment == NON_FIRST_FRAGMENT || is_icmp(packet->protocol, version))
         return false;
-    return dry_run || rate_allows(rate, bpf_jiffies64());
+    return dry_run || rate_allows(&scratch->answer_rate, bpf_jiffies64());
 }
 
 /*

@@ -266,6 +266,7 @@ long join_node(struct packet_meta *meta) {
     if (counts) {
         counts->answered++;
         counts->confirmed++;
+        COUNT_MEMBER(listener, IPPROTO_TCP, meta->version, path->number, MEMBER_COUNTER(answered));
     }
     path->isn = bpf_htonl(work->isn);
     *(volatile __u8 *)&splice->state = SPLICE_OWING;

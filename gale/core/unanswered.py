@@ -33,7 +33,8 @@ COUNTED_CAUSES = {
     "no_neighbour": "this machine has no route to its nodes, or they do not answer ARP: see gale-ctl node show",
     "not_on_link": "its nodes are behind a router, which mode l2 cannot pass: use l3 or l4",
     "no_address6": "its nodes have no IPv6 address: give them one",
-    "no_room": "the flow table or the ports towards its nodes are used up: raise forwarding.flows, or add nodes",
+    "no_port": "the source ports towards its nodes are used up: add nodes",
+    "no_room": "the flow table is full: raise forwarding.flows",
     "refused": "its nodes refuse them: nothing listens on its target port there",
 }
 """The packet path counts these causes directly, so they are certain."""

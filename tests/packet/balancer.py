@@ -214,7 +214,7 @@ class Balancer:
             self.table(name).clear()
         with self.table("cookie_filter").mmap() as cookies:
             cookies[:] = bytes(len(cookies))
-        self.table("answer_rate").clear()
+        self.table("scratches").clear()
         clear_globals(self.program.maps, "takeover", "suspects", "address_arrived", "cluster", "client_links")
         self.table("identification").update(0, 0)
         self.begin(self._first)

@@ -155,7 +155,7 @@ class DsrBalancer:
         for node in NODES:
             self.set_node(node)
         self.set_owner(NODE)
-        for name in ("fragments", "answer_rate", "strays"):
+        for name in ("fragments", "scratches", "strays"):
             self.maps[name].clear()
         for name in ("flows", "returns"):
             with self.maps[name].mmap() as memory:

@@ -41,7 +41,7 @@ from tests.packet.packets import CLIENT, SPORT, VIP, difference
 pytestmark = pytest.mark.thorough("it compares many frames with the packet path")
 
 FOUND_LISTENER, FOUND_SLOT, FOUND_NODE, FOUND_FLOW = 1, 2, 4, 8
-WRITTEN = ("verdicts", "service_traffic", "node_traffic", "answer_rate", "fragments", "flows", "returns", "strays")
+WRITTEN = ("verdicts", "service_traffic", "node_traffic", "member_counters", "fragments", "flows", "returns", "strays")
 """These are the maps that the packet path writes."""
 SMALL = tuple(name for name in WRITTEN if name != "node_traffic")
 

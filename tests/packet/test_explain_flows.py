@@ -39,7 +39,7 @@ WRITTEN = (
     "verdicts",
     "service_traffic",
     "node_traffic",
-    "answer_rate",
+    "member_counters",
     "fragments",
     "flows",
     "returns",

@@ -287,15 +287,15 @@ def test_errors_are_rate_limited(balancer: Balancer) -> None:
     packet = sized(BUILDERS[0], MTU + 1, "S")
     with on_one_cpu():
         balancer.public(packet)
-        table = balancer.table("answer_rate")
+        table = balancer.table("scratches")
         leaves = table[0]
         for leaf in leaves:
-            leaf.start, leaf.answers = balancer.jiffies(0), ANSWERS_PER_S - 1
+            leaf.answer_rate.start, leaf.answer_rate.answers = balancer.jiffies(0), ANSWERS_PER_S - 1
         table.update(0, b"".join(map(bytes, leaves)))
         verdicts = [balancer.public(packet).verdict for _ in range(3)]
         assert verdicts == ["too_big", "too_big_quiet", "too_big_quiet"]
         for leaf in leaves:
-            leaf.start, leaf.answers = balancer.jiffies(-1), ANSWERS_PER_S
+            leaf.answer_rate.start, leaf.answer_rate.answers = balancer.jiffies(-1), ANSWERS_PER_S
         table.update(0, b"".join(map(bytes, leaves)))
         assert balancer.public(packet).verdict == "too_big"
 
