@@ -3,6 +3,7 @@
 import os
 import signal
 import time
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -14,6 +15,11 @@ from bench.forwarder_lab import FORWARDER_CORE, LOAD_CORE, forwarder_lab
 from bench.large_lab import SimulatedNodes, large_lab, pid_of
 from bench.node_simulator import name_of
 from bench.records import Records
+from bench.sustained.measurement import Plan, apply_load, measure
+from bench.sustained.outcomes import STEADY
+from bench.sustained.rivals import start_nftables
+from bench.sustained.testbed import built_testbed
+from bench.sustained.workloads import WORKLOADS
 from gale_lab.options import LabOptions
 from tests.support.labs import lab_prefix
 from tests.support.waiting import until
@@ -55,6 +61,38 @@ def test_haproxy_keeps_its_connections_in_a_reload_but_not_in_a_crash() -> None:
             failover.watch(lab, 10, partial(event, active)) for event in (cluster.restart, cluster.crash)
         )
     assert (reloaded[failover.BROKEN], crashed[failover.BROKEN]) == (0, 100)
+
+
+LIGHT_LOADS = {name: replace(workload, rate=50) for name, workload in WORKLOADS.items()}
+
+
+@needs_packages
+@pytest.mark.parametrize("product", ["nginx", "nftables"])
+def test_the_rivals_serve_every_sustained_workload(product: str) -> None:
+    for name, row in measure(Plan(product, LIGHT_LOADS, seconds=2))["workloads"].items():
+        counts = row["phases"][STEADY]
+        assert counts["sent"], name
+        assert (counts["failed"], row["foreign_by_s"]) == (0, {}), name
+
+
+@needs_packages
+def test_the_sustained_load_notices_lost_and_foreign_datagrams() -> None:
+    """The foreign answers go to a port and to an address at which no socket is open."""
+    workloads = {name: LIGHT_LOADS[name] for name in ("exchanges", "lasting", "one-way", "tcp", "glibc")}
+    faults = """table ip faults { chain leaving {
+        type filter hook postrouting priority 200
+        udp sport 5001 udp dport set 9
+        udp sport 1812 ip daddr set 10.79.255.1
+        th dport { 53, 6000, 8125 } drop
+    }; }\n"""
+    with built_testbed(1, workloads) as testbed:
+        start_nftables(testbed)
+        testbed.shell(testbed.topology.lbs[0].namespace, "nft -f -", faults)
+        run = apply_load(Plan("nftables", workloads, seconds=1), testbed)
+    for name, row in run["workloads"].items():
+        counts = row["phases"][STEADY]
+        assert counts["failed"] == counts["sent"] > 0, name
+        assert row["foreign_by_s"].total() == (counts["sent"] if name in ("exchanges", "lasting") else 0), name
 
 
 AGENTS, TIMEOUT_S = 2_000, 5

@@ -4,10 +4,11 @@ With gale, a move of the address and a power cut follow. The exit code is 1 if t
 10,000 requests that were not in flight then, gives an answer to the wrong client, or moves the address by itself.
 
 Each GROUP is a list of workloads that run side by side, such as dns-2,tcp. Write tcp=4000 for another rate.
+The numbers 1 to 4 stand for the default groups.
 """
 
-import itertools
 import json
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,22 +18,33 @@ from bench import packages
 from bench.sustained.measurement import CLUSTER_SIZES, Plan, measure
 from bench.sustained.outcomes import Run, violations
 from bench.sustained.rivals import RIVALS
-from bench.sustained.workloads import GROUPS, WORKLOADS, Workload
+from bench.sustained.workloads import GROUPS, NGINX_GROUPS, WORKLOADS, Workload
 from gale.errors import GaleError
 from tests.support.released import COMMITS
 
 PRODUCTS = *CLUSTER_SIZES, *RIVALS
-QUICK_S = 5
+NUMBERED_GROUPS = {str(number): group for number, group in enumerate(GROUPS, 1)}
+GALE_S, RIVAL_S, QUICK_S = 600, 100, 5
 
 
 def parse_group(group: str, scale: float) -> dict[str, Workload]:
     workloads = {}
-    for word in group.split(","):
+    for word in NUMBERED_GROUPS.get(group, group).split(","):
         name, _, rate = word.partition("=")
         if name not in WORKLOADS or (rate and not rate.isdecimal()):
             raise click.UsageError(f"{word!r} is not NAME or NAME=RATE; the names are {', '.join(WORKLOADS)}")
         workloads[name] = replace(WORKLOADS[name], rate=max(1, round(scale * int(rate or WORKLOADS[name].rate))))
     return workloads
+
+
+def loads(
+    products: Sequence[str], groups: Sequence[str], scales: Sequence[float]
+) -> Iterator[tuple[str, dict[str, Workload]]]:
+    """Yield the product and the workloads of each run."""
+    for product in products:
+        for group in groups or (NGINX_GROUPS if product == "nginx" else GROUPS):
+            for scale in scales:
+                yield product, parse_group(group, scale)
 
 
 def show(run: Run) -> None:
@@ -52,7 +64,7 @@ def show(run: Run) -> None:
 @click.argument("groups", nargs=-1, metavar="[GROUP]...")
 @click.option("--product", "products", type=click.Choice(PRODUCTS), multiple=True, help="Measure only this product.")
 @click.option("--release", type=click.Choice(list(COMMITS)), help="Measure this release of gale, 0.6.0 or later.")
-@click.option("--seconds", type=click.IntRange(1, 7_000), default=600, help="Keep the load steady for this long.")
+@click.option("--seconds", type=click.IntRange(1, 7_000), help=f"By default {GALE_S} for gale, and else {RIVAL_S}.")
 @click.option("--events/--no-events", default=True, help="End gale's runs with a move and a power cut.")
 @click.option("--scale", "scales", type=float, multiple=True, help="Multiply the rates. Repeat it to find the limit.")
 @click.option("--flows", type=int, default=0, help="Set forwarding.flows, so that more workloads fit side by side.")
@@ -63,20 +75,21 @@ def main(
     groups: tuple[str, ...],
     products: tuple[str, ...],
     release: str | None,
-    seconds: int,
+    seconds: int | None,
     events: bool,
     scales: tuple[float, ...],
     flows: int,
     quick: bool,
     file: Path | None,
 ) -> None:
-    loads = [parse_group(group, scale) for group in groups or map(",".join, GROUPS) for scale in scales or (1,)]
     runs, failed_runs = [], 0
     try:
         packages.install()
-        for product, workloads in itertools.product(products or PRODUCTS, loads):
+        for product, workloads in list(loads(products or PRODUCTS, groups, scales or (1,))):
             click.echo(f"--- {product}: {', '.join(workloads)}")
-            plan = Plan(product, workloads, QUICK_S if quick else seconds, events and not quick, release or "", flows)
+            usual_s = RIVAL_S if product in RIVALS else GALE_S
+            steady_s = QUICK_S if quick else seconds or usual_s
+            plan = Plan(product, workloads, steady_s, events and not quick, release or "", flows)
             runs.append(run := measure(plan))
             show(run)
             for violation in violations(run):

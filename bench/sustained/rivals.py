@@ -2,9 +2,15 @@
 
 from bench.sustained.testbed import Service, Testbed
 from bench.sustained.workloads import TIMEOUT_S
+from gale_lab import processes
 from tests.support.waiting import until
 
-NGINX_SESSIONS = {"one-way": "proxy_responses 0;", "exchange": f"proxy_timeout {TIMEOUT_S}s;", "lasting": "", "tcp": ""}
+NGINX_SESSIONS = {
+    "one-way": "proxy_responses 0; proxy_timeout 1s;",
+    "exchange": "proxy_timeout 2s;",
+    "lasting": "",
+    "tcp": "",
+}
 NGINX_QUESTIONS = f"proxy_responses 1; proxy_timeout {TIMEOUT_S}s;"
 
 
@@ -18,12 +24,15 @@ def start_nginx(testbed: Testbed) -> None:
         source = f"10.77.2.{65 + number}"  # Otherwise, all services would share the UDP ports of one address.
         testbed.shell(lb.namespace, f"ip address add {source}/24 dev private")
         servers.append(_nginx_server(service, source))
+    # A worker may be limited to 20,000 files, and each lasting flow needs one.
+    workers = 6 if any(service.workload.kind == "lasting" for service in testbed.services) else 2
     file, pid_file = testbed.folder / "nginx.conf", testbed.folder / "nginx.pid"
     file.write_text(
-        f"load_module /usr/lib/nginx/modules/ngx_stream_module.so; daemon off; pid {pid_file}; worker_processes 4;"
-        f" events {{ worker_connections 60000; multi_accept on; }} stream {{ {' '.join(servers)} }}"
+        f"load_module /usr/lib/nginx/modules/ngx_stream_module.so; daemon off; pid {pid_file};"
+        f" worker_processes {workers}; events {{ worker_connections 60000; multi_accept on; }}"
+        f" stream {{ {' '.join(servers)} }}"
     )
-    testbed.spawn(lb, "nginx", "nginx", "-e", "stderr", "-c", file)
+    processes.raise_priority(testbed.spawn(lb, "nginx", "nginx", "-e", "stderr", "-c", file).pid)
     until(lambda: None if pid_file.exists() else f"nginx: {testbed.lab.store.log('nginx').read_text()}", within_s=10)
 
 

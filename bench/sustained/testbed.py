@@ -17,7 +17,7 @@ from gale_lab.topology import Instance
 from tests.support.labs import lab_prefix
 
 SERVICE_RANGE, CLIENT_RANGE = "10.77.1.64/27", "10.79.0.0/16"
-NICE = -5  # The load and the other products come before other work on the machine, but after gale-lb.
+NICE = -5  # The load comes before other work on the machine, but after the load balancer.
 HOST_NAME, LOOKUP_TIMEOUT_S = "server.test", 2
 OVERFLOWS = "UdpRcvbufErrors", "UdpSndbufErrors", "TcpExtListenOverflows"
 

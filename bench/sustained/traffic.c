@@ -24,6 +24,7 @@
 enum {
     SLOW_S = 4,
     TIMEOUT_S = 6,
+    PROMPT_TIMEOUT_S = 3,    /* Giving up on lost datagrams early saves file descriptors. */
     LASTING_INTERVAL_S = 20, /* Each lasting flow sends this often, so there are RATE times as many flows. */
     LAG_MAX_S = 2,
     TICK_US = 20000,
@@ -246,6 +247,14 @@ static void continue_connection(uint32_t id) {
 }
 
 static void expire_requests(void) {
+    static uint32_t checked;
+    for (; kind != TCP && checked != next_request; checked++) {
+        struct request *request = &requests[checked % RING];
+        if (request->is_open && now_s < request->began_s + PROMPT_TIMEOUT_S)
+            break;
+        if (request->is_open && (request->missing[PROMPT] || request->missing[NEVER]))
+            finish(request);
+    }
     for (; oldest_request != next_request; oldest_request++) {
         struct request *request = &requests[oldest_request % RING];
         if (request->is_open && now_s < request->began_s + TIMEOUT_S)

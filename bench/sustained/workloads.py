@@ -35,10 +35,14 @@ WORKLOADS = {
     "tcp": Workload("short TCP connections", "tcp", 6000, 2_000),
     "lasting": Workload("requests in 55,000 lasting UDP flows", "lasting", 5001, 55_000 // LASTING_INTERVAL_S),
 }
-GROUPS = (
-    ("dns-2", "aaaa-1000", "exchanges", "lasting"),
-    ("dns-20", "aaaa-2", "one-way"),
-    ("dns-1000", "aaaa-20", "questions"),
-    ("tcp", "glibc"),
-)
+GROUPS = "dns-2,aaaa-1000,exchanges,lasting", "dns-20,aaaa-2,one-way", "dns-1000,aaaa-20,questions", "tcp,glibc"
 """Each group needs about one core. The default flow table has as many entries as four servers have ports."""
+NGINX_GROUPS = (
+    "dns-20,one-way",
+    "dns-2,dns-1000",
+    "aaaa-2,glibc",
+    "aaaa-20,exchanges",
+    "aaaa-1000,questions",
+    "tcp,lasting",
+)
+"""With larger groups, nginx would lack CPU time on two cores."""

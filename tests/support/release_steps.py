@@ -49,6 +49,11 @@ def _kernel(name: str, arguments: str, variables: str = "") -> dict[str, Step]:
     return {f"kernel-{name}": Step(command=tuple(f"env {variables} scripts/kernel-e2e {arguments}".split()))}
 
 
+def _sustained(cluster: str) -> dict[str, Step]:
+    command = ".venv/bin/python", "-m", "bench.sustained", "--product", cluster
+    return {f"sustained-{cluster}-{group}": Step(command=(*command, group)) for group in "1234"}
+
+
 _ISOLATED_LEADER = "test_partitions.py::test_an_isolated_leader_acknowledges_nothing_that_it_could_not_commit"
 _NGINX = "nginx libnginx-mod-stream"
 _DATABASES = "mariadb-client-core mariadb-server-core pgbouncer postfix postgresql redis-server"
@@ -98,8 +103,12 @@ STEPS = {
     **_tests("upgrade-traffic", "e2e/dataplane/test_upgrade.py"),
     **_tests("upgrade-procedure", "e2e/dataplane/test_upgrade_procedure.py", apt="bird2 wireguard-go", parts=2),
     **_tests(
-        "bench", "e2e/test_bench.py tests/packet/test_bench.py", apt=f"{_NGINX} build-essential haproxy keepalived"
+        "bench",
+        "e2e/test_bench.py tests/packet/test_bench.py",
+        apt=f"{_NGINX} build-essential dnsmasq-base haproxy keepalived",
     ),
+    **_sustained("pair"),
+    **_sustained("three"),
     **_tests("servers", "e2e/servers", apt=_DATABASES, script="scripts/install-test-servers"),
     **_tests("kubernetes", "e2e/kubernetes", script="scripts/install-kubernetes-lab", parts=2),
     **_tests("installation", "e2e/installation", apt="build-essential debhelper pipx", parts=2),
