@@ -27,6 +27,21 @@ def await_causes(lab: Lab, **by_mode: str) -> None:
     until(missing, within_s=20, pause_s=0.2)
 
 
+def test_one_member_that_passes_its_check_but_serves_no_client_is_named(lab: Lab) -> None:
+    service = OPTIONS.service("l2")
+
+    def await_report(wanted: bool) -> None:
+        metric = "gale_service_lost_flows_ratio{"
+        until(lambda: None if (metric in web_page(lab, "lb-0", "/metrics")) == wanted else metric, 20, 0.2)
+
+    with lab.traffic([f"{lab.topology.lbs[0].public}:{service.port}"], concurrency=40, rate=20, client="client"):
+        with filtered(lab, "node-1", f"ip daddr {lab.topology.lbs[0].public} tcp dport {service.port} drop"):
+            await_report(True)
+            line = f"flows of {service.name} (TCP over IPv4) fail at member node-1: it counts as healthy, but"
+            assert line in " ".join(Ctl.of(lab)("cluster status").split())
+        await_report(False)
+
+
 def test_unanswered_services_are_reported_with_their_cause(lab: Lab) -> None:
     of_clients = f"tcp sport >= 1024 tcp dport {OPTIONS.service('l4').target_port}"
     for name in ("node-1", "node-2"):

@@ -99,6 +99,10 @@ class LocalStatus:
     conditions: tuple[Condition, ...] = ()  # This is everything that is wrong or not ready yet.
     # For each service whose new flows get no reply, this is the likely cause.
     unanswered: Mapping[str, str] = field(default_factory=dict)
+    # For each service and cause that is reported, this is the share of the recent flows that it has cost.
+    lost: Mapping[tuple[str, str], float] = field(default_factory=dict)
+    evicted: Mapping[str, int] = field(default_factory=dict)  # This counts the evicted flows of each service.
+    scarce: tuple[tuple[str, str], ...] = ()  # These are running out: ("table", "") or ("ports", a service).
     flooded: tuple[str, ...] = ()  # These services are under a SYN flood, which gale answers with cookies.
     # Outlier detection has ejected these ports, each given as a node's number and a port, for these reasons.
     refusing: tuple[tuple[tuple[int, int], str], ...] = ()

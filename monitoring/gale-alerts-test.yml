@@ -206,6 +206,22 @@ tests:
           - { labels: '{alertname="GaleServiceUnanswered"}', value: 1 }
           - { labels: '{alertname="GaleServiceSeemsUnanswered"}', value: 1 }
 
+  - name: the ports of a server become scarce, and then run out
+    interval: 30s
+    input_series:
+      - { series: 'gale_capacity_low{job="gale",instance="a",resource="ports",service="dns"}', values: "1x10" }
+      - { series: 'gale_service_lost_flows_ratio{job="gale",instance="a",service="dns",cause="no_port"}', values: "_x4 0.02x6" }
+      - { series: 'gale_trouble{job="gale",instance="a",part="lost flows"}', values: "_x4 1x6" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 90s
+        exp_samples: [{ labels: '{alertname="GaleCapacityLow"}', value: 1 }]
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - { labels: '{alertname="GaleCapacityLow"}', value: 1 }
+          - { labels: '{alertname="GaleServiceLosesFlows"}', value: 1 }
+
   - name: one service has a short SYN flood, and another a long one
     interval: 30s
     input_series:

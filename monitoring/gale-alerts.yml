@@ -107,6 +107,25 @@ groups:
             Port scans and forged packets look the same while the service has no real clients. Try the service from a
             client.
 
+      - alert: GaleServiceLosesFlows
+        expr: gale_service_lost_flows_ratio > 0
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/reference/symptoms.md#some-flows-fail
+          summary: "The service {{ $labels.service }} loses flows at {{ $labels.instance }} ({{ $labels.cause }})"
+          description: >-
+            Run "gale-ctl status" to see the member and the remedy.
+
+      - alert: GaleCapacityLow
+        expr: gale_capacity_low == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/reference/symptoms.md#ports-or-the-table-are-running-out
+          summary: "{{ $labels.instance }} has little room left for new flows ({{ $labels.resource }})"
+          description: >-
+            Run "gale-ctl status" to see what is running out, and the remedy.
+
       - alert: GaleSynFlood
         expr: gale_service_syn_flood == 1
         for: 1m
@@ -199,7 +218,7 @@ groups:
             backup of that state, and review it.
 
       - alert: GaleTrouble
-        expr: gale_trouble{part!~"consensus|answers|disk|diverged|replaced_state"} == 1
+        expr: gale_trouble{part!~"consensus|answers|lost flows|disk|diverged|replaced_state"} == 1
         for: 1m
         labels: { severity: warning }
         annotations:

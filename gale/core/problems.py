@@ -128,6 +128,12 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         with_partner="gale-ctl cluster transfer lets another one do the lookups.",
         is_harmless=True,
     ),
+    "ejections": ProblemKind(
+        "A member passes its health check, but has accepted no connection from this load balancer for five seconds.",
+        "Check that server's program and firewall, and let its health check use the service's target port.",
+        "docs/SERVICES.md#retries",
+        is_harmless=True,
+    ),
     "fail_open": ProblemKind(
         "All nodes of a service fail their checks, and gale keeps using them.",
         "Repair whatever they all depend on.",
@@ -187,6 +193,12 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "The program that [local_check] watches on this machine fails its check, or the check cannot run.",
         "Start or repair that program, or correct [local_check] in that machine's lb.toml.",
         "docs/reference/failover.md#local-checks",
+        is_local=True,
+    ),
+    "lost flows": ProblemKind(
+        "A service loses flows, because source ports or the flow table are used up, or a member serves no client.",
+        "Apply the remedy in the message. The report ends within 15 seconds of the last loss.",
+        "docs/reference/symptoms.md#some-flows-fail",
         is_local=True,
     ),
     "machine": ProblemKind(

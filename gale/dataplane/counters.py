@@ -119,6 +119,19 @@ class HandshakeCounters:
                 self._previous[index] = current
         return counts
 
+    def take_members(self) -> dict[tuple[str, str], dict[int, HandshakeCounts]]:
+        """Return the counts since the last call for all members with new flows, by service, kind and node number."""
+        table, services = self._maps["member_counters"], self._directory().services
+        names = [field for field, *_ in table.Leaf._fields_]
+        counts: dict[tuple[str, str], dict[int, HandshakeCounts]] = {}
+        for keys, values in table.batches(STEP, delete=True):
+            rows = zip(struct.iter_unpack("=HH", keys), struct.iter_unpack(f"={len(names)}H", values), strict=True)
+            for (index, node), words in rows:
+                service, kind = divmod(index, len(KINDS))
+                if service < len(services):
+                    counts.setdefault((services[service], KINDS[kind]), {})[node] = dict(zip(names, words, strict=True))
+        return counts
+
 
 class FloodCounters:
     """FloodCounters tell which services the packet path considers to be under a SYN flood (bpf/splice/syn_flood.c)."""

@@ -107,6 +107,21 @@ UNANSWERED = Family(
     "1 while no new flow of the service is answered, and otherwise absent.",
     ("service", "cause"),
 )
+LOST = Family(
+    "gale_service_lost_flows_ratio",
+    "The share of recent flows that fail through a shortage or a faulty member. It is absent unless that is a problem.",
+    ("service", "cause"),
+)
+EVICTED = Family(
+    "gale_service_flows_evicted_total",
+    "Flows that were still in use when a full flow table evicted them.",
+    ("service",),
+)
+SCARCE = Family(
+    "gale_capacity_low",
+    "1 while the flow table (table) or a member's source ports (ports) are nearly used up, and otherwise absent.",
+    ("resource", "service"),
+)
 FLOODED = Family(
     "gale_service_syn_flood", "1 while gale answers a SYN flood with cookies, and otherwise absent.", ("service",)
 )
@@ -209,6 +224,9 @@ def _own_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
     problems = local.problems
     yield PROBLEM, [((code,), code in problems) for code in sorted({*PROBLEM_CODES, *problems})]
     yield UNANSWERED, [(labels, 1) for labels in sorted(local.unanswered.items())]
+    yield LOST, sorted(local.lost.items())
+    yield EVICTED, [((service.name,), local.evicted.get(service.name, 0)) for service in state.shared.services]
+    yield SCARCE, [(labels, 1) for labels in local.scarce]
     yield FLOODED, [((service,), 1) for service in local.flooded]
     yield GENERATION, one(local.generation)
     yield COMMITTED, one(state.generation)

@@ -80,7 +80,7 @@ class Rule(NamedTuple):
 _PUBLIC_PATH = ("public link", "public address")
 _PRIVATE_PATH = ("server reach", SERVERS_LOST, "source address")
 _MEMBERS = (FAILED_MEMBER, EJECTED_MEMBER)
-_SYMPTOMS = ("ways to nodes", "answers", NOT_READY)
+_SYMPTOMS = ("ways to nodes", "answers", "ejections", NOT_READY)
 _CLUSTER_VIEW = (ABSENT, NO_QUORUM, NO_LEASE, *_MEMBERS, NO_HEALTHY_MEMBER, "service addresses", "fail_open")
 
 RULES = (
@@ -102,6 +102,7 @@ RULES = (
     Rule((NO_QUORUM,), (NOT_READY,), _never_attached),
     Rule(_MEMBERS, (NO_HEALTHY_MEMBER,), _anywhere),
     Rule((NO_HEALTHY_MEMBER,), ("answers", REJECTED_FLOWS), _anywhere),
+    Rule((EJECTED_MEMBER,), ("ejections",), _anywhere),
 )
 """The rules must form no circle. Among problems with the same impact, the causes of earlier rules are listed first."""
 

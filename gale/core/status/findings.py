@@ -12,7 +12,7 @@ from gale.core.status import causes
 from gale.core.status.facts import ClusterFacts, Impact, LoadBalancerHealth, Problem
 from gale.core.status.terms import CHECKS, EJECTED, FAILED, HEALTHY, IGNORED, SLOW, UNREACHABLE, members_text
 
-_REJECTIONS = frozenset({"refused", "no_room", "not_on_link", "no_address6"})  # See gale/core/unanswered.py.
+_REJECTIONS = frozenset({"refused", "no_port", "no_room", "not_on_link", "no_address6"})  # See core/unanswered.py.
 
 
 def find_problems(cluster: ClusterFacts) -> Iterator[Problem]:

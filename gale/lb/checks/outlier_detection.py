@@ -4,7 +4,7 @@ The packet path finds the suspects (bpf/nat/retry.c), and gale/core/checks/outli
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
@@ -15,6 +15,8 @@ from gale.contracts import Clock
 from gale.core.checks.data_paths import OwnSources, nat_sources, tcp_check
 from gale.core.checks.outliers import Outliers
 from gale.core.checks.tally import CheckTarget
+from gale.core.conditions import Condition
+from gale.core.listing import join_some
 from gale.core.services.service import ip_version
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.ejections import MemberPort
@@ -34,6 +36,8 @@ PORTS_MAX = 8  # At most this many ports are probed when a node falls silent.
 PROBE_DELAYS_S = 0.0, 0.03, 0.06  # A round has several probes, so that one lost packet ejects nobody.
 TIMEOUT_S = 1.5
 ROUND_PAUSE_S = 0.2
+REPORT_AFTER_MS = 5_000  # By then, a restart is usually over, or the member's health check has failed.
+EJECTIONS = Condition("ejections")
 
 
 class OutlierDetection(Feature):
@@ -58,6 +62,7 @@ class OutlierDetection(Feature):
         self._new_flows = 0
         self._polls = self.add_job(self._poll, POLL_MS)
         self._watches: dict[MemberPort, asyncio.Task[None]] = {}
+        self._lasting: dict[MemberPort, str] = {}  # These ejections are reported, so that every status shows them.
         self._lines = LogRateLimiter("more members were marked than this")
 
     def _poll(self) -> None:
@@ -78,6 +83,10 @@ class OutlierDetection(Feature):
 
     def status(self, status: LocalStatus) -> LocalStatus:
         return replace(status, refusing=self._outliers.reasons())
+
+    def conditions(self) -> Iterable[Condition]:
+        if self._lasting:
+            yield EJECTIONS.because(f"new connections avoid {join_some(sorted(self._lasting.values()), 3)}")
 
     def close(self) -> None:
         super().close()
@@ -114,7 +123,7 @@ class OutlierDetection(Feature):
 
     async def _watch(self, member: MemberPort, listener: int) -> None:
         """Keep a suspect ejected for as long as its probes fail."""
-        ejected = False
+        ejected, since_ms = False, self._now_ms()
         try:
             with suppress(DataplaneError):  # The map of ejections is full.
                 while (target := self._target(member, listener)) and await self._fails(member, listener, target):
@@ -122,12 +131,15 @@ class OutlierDetection(Feature):
                     if not ejected and self._lines.allows(self._now_ms()):
                         log.info("new connections avoid a member", reason=self._outliers.reason(member))
                     ejected = True
+                    if self._now_ms() - since_ms >= REPORT_AFTER_MS:
+                        self._lasting[member] = self._outliers.reason(member)
                     await asyncio.sleep(ROUND_PAUSE_S)
                 self._dataplane().ejections.restore(member)
                 if target and ejected and self._lines.allows(self._now_ms()):
                     log.info("a member accepts connections again", address=target.address, port=member.port)
         finally:
             self._outliers.restore(member)
+            self._lasting.pop(member, None)
             del self._watches[member]
 
     async def _fails(self, member: MemberPort, listener: int, target: CheckTarget) -> bool:

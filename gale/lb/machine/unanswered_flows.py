@@ -1,24 +1,47 @@
-"""Reports services whose new flows get no reply. gale/core/unanswered.py makes the decision."""
+"""Reports services that lose new flows, and warns before source ports or the flow table run out.
 
-from collections.abc import Callable, Iterable, Mapping
+gale/core/unanswered.py and gale/core/occupancy.py make the decisions.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
+from typing import Protocol
 
 from gale.contracts import Clock
-from gale.core.conditions import Condition
+from gale.core.conditions import Condition, Severity
 from gale.core.filter_order import Obstacle, describe_obstacles
-from gale.core.listing import abridged
+from gale.core.listing import abridged, join_some
+from gale.core.occupancy import PORTS_LIMIT, TABLE_LIMIT, Occupancy
 from gale.core.shared_config import Service
 from gale.core.steps import Steps
-from gale.core.unanswered import HandshakeCounts, HandshakeHistory, describe_cause
+from gale.core.unanswered import (
+    MORE_PORTS,
+    MORE_ROOM,
+    SHORTAGES,
+    HandshakeCounts,
+    HandshakeHistory,
+    describe_cause,
+    describe_loss,
+)
 from gale.lb.feature import Feature
 from gale.types import LocalStatus
 
 ROUND_MS = 1_000  # A round starts this often. With many busy services, it may take longer.
 NAMED_MAX = 3
 UNANSWERED = Condition("answers")
+LOST = Condition("lost flows")
+UNCERTAIN = Condition("uncertain answers", severity=Severity.WARNING)
+SCARCE = Condition("capacity", severity=Severity.WARNING, cleared_event="ports and the flow table have room again")
 
-ReadHandshakeCounts = Callable[[str], Mapping[str, HandshakeCounts]]
-"""This function returns a service's handshake counters since its last call, by protocol and IP version."""
+MemberCounts = Mapping[tuple[str, str], Mapping[int, HandshakeCounts]]
+
+
+class HandshakeSource(Protocol):
+    """A HandshakeSource returns the counts since the last call (gale/dataplane/counters.py)."""
+
+    def take(self, name: str) -> Mapping[str, HandshakeCounts]: ...
+    def take_members(self) -> MemberCounts: ...
 
 
 class UnansweredFlowsMonitor(Feature):
@@ -30,46 +53,105 @@ class UnansweredFlowsMonitor(Feature):
     name = "answers"
 
     def __init__(
-        self, read_counts: ReadHandshakeCounts, clock: Clock, obstacles: Callable[[], Iterable[Obstacle]] = tuple
+        self, source: Callable[[], HandshakeSource], clock: Clock, obstacles: Callable[[], Iterable[Obstacle]] = tuple
     ) -> None:
         super().__init__(clock)
         self._obstacles = obstacles
-        self._read_counts = read_counts
+        self._source = source
         self._histories: dict[str, dict[str, HandshakeHistory]] = {}
-        # For each service, these are the cause and a line that explains it.
-        self._found: dict[str, tuple[str, str]] = {}
+        self._outages: dict[str, str] = {}
+        self._lost: dict[tuple[str, str], float] = {}
+        self._evicted = Counter[str]()
+        self._table = Occupancy(TABLE_LIMIT)
+        self._ports: dict[tuple[str, str, int], Occupancy] = {}  # by service, kind and node number
+        self._scarce: tuple[tuple[str, str], ...] = ()
         self.add_job(self._round, ROUND_MS)
 
     def has_findings(self) -> bool:
-        return bool(self._found)
+        return bool(self._outages)
 
     def status(self, status: LocalStatus) -> LocalStatus:
-        return replace(status, unanswered={name: cause for name, (cause, _) in self._found.items()})
+        return replace(
+            status, unanswered=self._outages, lost=self._lost, evicted=dict(self._evicted), scarce=self._scarce
+        )
 
     def _round(self) -> Steps[None]:
         """Examine each service once, forget the services that are gone, and report the findings."""
         services = self._state.shared.services
         self._histories = {service.name: self._histories.get(service.name, {}) for service in services}
-        self._found = {name: finding for name, finding in self._found.items() if name in self._histories}
+        members: MemberCounts | None = None
+        totals, active = Counter[str](), dict[str, Service]()
         for service in services:
-            self._examine(service)
+            name = service.name
+            counts, histories = self._source().take(name), self._histories[name]
+            if counts or not all(history.is_idle for history in histories.values()):
+                active[name] = service
+                members = self._source().take_members() if members is None else members
+                histories |= {
+                    kind: HandshakeHistory(kind.startswith("UDP")) for kind in counts.keys() - histories.keys()
+                }
+                for kind, history in histories.items():
+                    second = counts.get(kind, {})
+                    history.add(service, second, members.get((name, kind), {}), self._state.slot_owners(name))
+                    totals.update(second if service.mode == "l4" else {})
+                    self._evicted[name] += second.get("evicted", 0)
             yield
-        lines = abridged([self._found[name][1] for name in sorted(self._found)], NAMED_MAX, "services")
-        self._conditions.report(UNANSWERED.because("; ".join(lines)))
+        if active or self._outages or self._lost:
+            yield from self._report_losses(active)
+        if active or self._ports or self._table.left_s:
+            self._table.add(totals["entries_probed"] / 16, totals["entries_taken"] / 16, totals["begun"] > 0)
+            self._report_capacity(services, members or {})
 
-    def _examine(self, service: Service) -> None:
-        """Add the last second to a service's histories, and update its finding."""
-        counts, histories = self._read_counts(service.name), self._histories[service.name]
-        histories |= {kind: HandshakeHistory() for kind in counts.keys() - histories.keys()}
-        causes: dict[str, list[str]] = {}
-        for kind, history in sorted(histories.items()):
-            history.add(counts.get(kind, {}))
-            if cause := history.cause(service, kind.startswith("UDP")):
-                causes.setdefault(cause, []).append(kind)
-        self._found.pop(service.name, None)
-        if causes:
-            # Prefer a cause that is more certain than these two.
-            cause = min(causes, key=lambda cause: cause in ("unconfirmed", "silent_udp"))
-            flows = f"new flows of {service.name} ({', '.join(causes[cause])})"
-            obstacle = next(iter(describe_obstacles(self._obstacles())), "")
-            self._found[service.name] = cause, f"{flows} get no answer: {describe_cause(cause, service, obstacle)}"
+    def _report_losses(self, services: Mapping[str, Service]) -> Steps[None]:
+        outages, lost = dict[str, str](), dict[tuple[str, str], float]()
+        unanswered, uncertain, losses = list[str](), list[str](), list[str]()
+        for name, service in sorted(services.items()):
+            histories = dict(sorted(self._histories[name].items()))
+            for kind, history in histories.items():
+                for loss in history.losses.values():
+                    lost[name, loss.cause] = max(loss.share, lost.get((name, loss.cause), 0))
+                    members = self._names(service, loss.members if len(losses) < NAMED_MAX else ())
+                    losses.append(describe_loss(loss, name, kind, members))
+            if causes := [history.outage for history in histories.values() if history.outage]:
+                # Prefer a cause that is more certain than these two.
+                cause = outages[name] = min(causes, key=lambda cause: cause in ("unconfirmed", "silent_udp"))
+                kinds = [kind for kind, history in histories.items() if history.outage == cause]
+                why = describe_cause(cause, service, next(iter(describe_obstacles(self._obstacles())), ""))
+                members = self._names(service, self._state.slot_owners(name) if len(unanswered) < NAMED_MAX else ())
+                line = f"new flows of {name} ({', '.join(kinds)}) get no answer: {why}{members and f' ({members})'}"
+                may_be_scan = cause == "unconfirmed" or (cause == "silent_udp" and service.ports)
+                if cause not in SHORTAGES:  # A shortage is among the losses, even while it costs every flow.
+                    (uncertain if may_be_scan else unanswered).append(line)
+            yield
+        self._report(UNANSWERED, unanswered, "services")
+        self._report(UNCERTAIN, uncertain, "services")
+        self._report(replace(LOST, log_changes=lost.keys() != self._lost.keys()), losses, "losses")
+        self._outages, self._lost = outages, lost
+
+    def _report_capacity(self, services: Iterable[Service], members: MemberCounts) -> None:
+        for (name, kind), by_node in members.items():
+            for node, counts in by_node.items():
+                if counts["ports_taken"]:
+                    self._ports.setdefault((name, kind, node), Occupancy(PORTS_LIMIT))
+        crowded: dict[str, set[int]] = {}
+        for (name, kind, node), ports in list(self._ports.items()):
+            counts = members.get((name, kind), {}).get(node, {})
+            ports.add(counts.get("ports_probed", 0), counts.get("ports_taken", 0), bool(counts))
+            if not ports.left_s:
+                del self._ports[name, kind, node]
+            elif ports.is_high and node in self._state.slot_owners(name):
+                crowded.setdefault(name, set()).add(node)
+        lines = {("table", ""): f"the flow table is nearly full: {MORE_ROOM}"} if self._table.is_high else {}
+        for service in services:
+            if names := self._names(service, crowded.get(service.name, ())):
+                lines["ports", service.name] = f"{service.name} has few source ports left for {names}: {MORE_PORTS}"
+        self._scarce = tuple(lines)
+        self._report(SCARCE, list(lines.values()), "services")
+
+    def _names(self, service: Service, numbers: Collection[int]) -> str:
+        members = self._state.members_of(service) if numbers else ()
+        names = sorted(member.name for member in members if member.number in numbers)
+        return f"member{'s' * (len(names) > 1)} {join_some(names, NAMED_MAX)}" if names else ""
+
+    def _report(self, kind: Condition, lines: list[str], noun: str) -> None:
+        self._conditions.report(kind.because("; ".join(abridged(lines, NAMED_MAX, noun))))

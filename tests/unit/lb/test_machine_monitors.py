@@ -8,7 +8,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from gale.core.commands import Announce
-from gale.core.conditions import not_ready_reasons, problems_by_code
+from gale.core.conditions import not_ready_reasons, problems_by_code, warning_texts
 from gale.core.shared_config import Service, SharedConfig
 from gale.core.state import ClusterState, Reference
 from gale.core.unanswered import KEPT_S
@@ -29,7 +29,8 @@ def test_a_service_without_replies_is_a_problem_until_a_flow_is_answered() -> No
     services = tuple(Service(f"web-{number}", 80 + number, 80) for number in range(5))
     state = ClusterState(reference=Reference(SharedConfig(services=services), enforced=False))
     clock, counts = ManualClock(), {"begun": 1}
-    feature = UnansweredFlowsMonitor(lambda service: {"TCP over IPv4": counts}, clock)
+    source = SimpleNamespace(take=lambda service: {"TCP over IPv4": counts}, take_members=dict)
+    feature = UnansweredFlowsMonitor(lambda: source, clock)
 
     def run_for(seconds: int) -> dict[str, str]:
         for _ in range(seconds):
@@ -44,6 +45,32 @@ def test_a_service_without_replies_is_a_problem_until_a_flow_is_answered() -> No
     assert not not_ready_reasons(feature.conditions())
     counts.update(answered=1, confirmed=1)
     assert run_for(1) == {}
+
+
+def test_a_filling_table_is_a_warning_and_then_one_problem_that_is_logged_once() -> None:
+    state = ClusterState(reference=Reference(SharedConfig(services=(Service("web", 80, 80),)), enforced=False))
+    clock, counts = ManualClock(), dict[str, dict[str, int]]()
+    feature = UnansweredFlowsMonitor(lambda: SimpleNamespace(take=lambda service: counts, take_members=dict), clock)
+
+    def run_for(seconds: int, **second: int) -> dict[str, str]:
+        counts["UDP over IPv4"] = second
+        for _ in range(seconds):
+            clock.now_ms += 1_000
+            feature.advance(state)
+        return problems_by_code(feature.conditions())
+
+    remedy = "full: raise forwarding.flows, and restart gale-lb"
+    assert not run_for(5, begun=900, entries_probed=4_000, entries_taken=1_200)
+    assert warning_texts(feature.conditions()) == (f"the flow table is nearly {remedy}",)
+    with capture_logs() as logs:
+        for lost in (10, 100):
+            assert run_for(8, begun=100 - lost, dropped=lost, no_room=lost) == {
+                "lost flows": f"{lost} % of the recent flows of web (UDP over IPv4) fail: the flow table is {remedy}"
+            }
+    assert len(logs) == 1
+    assert not run_for(KEPT_S, begun=100)
+    run_for(KEPT_S, begun=100)
+    assert not list(feature.conditions())
 
 
 class FakeHairpin:

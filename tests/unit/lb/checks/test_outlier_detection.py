@@ -102,8 +102,12 @@ async def test_a_refusing_member_stays_ejected_until_it_accepts_a_connection(rig
     await eventually(lambda: rig.dataplane.ejected)
     assert rig.probed == {CheckTarget(WEB.address, tcp_check(80), OWN_ADDRESS)}
     assert rig.outliers.reasons() == (((1, 80), f"{WEB.address} port 80: Connection refused"),)
+    assert not list(rig.feature.conditions())
+    rig.clock.now_ms += outlier_detection.REPORT_AFTER_MS
+    await eventually(lambda: any(f"avoid {WEB.address} port 80" in found.text for found in rig.feature.conditions()))
     rig.result = Result()
     await eventually(lambda: not rig.dataplane.suspects)
+    assert not list(rig.feature.conditions())
     assert rig.outliers.reasons() == ()
 
 
