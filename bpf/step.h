@@ -23,8 +23,8 @@ enum step {
     FORWARD_SPLICED,
     FORWARD_IN_MOVED_SLOT,
 
-    /* nat_open.c has to search again, and to include the ports that it has avoided. */
-    SEARCH_ALL_PORTS,
+    /* The search for a port has to be repeated, usually among more ports (port_search.c). */
+    SEARCH_AGAIN,
 
     /* proxy_guard() asks for these, and proxy_to_node() runs them. */
     STRIP_PAYLOAD,

@@ -330,10 +330,11 @@ class FlowSyncMessage:
 
     flows: SharedFlows
     complete: bool  # Every flow has been sent at least once.
-    # The remaining fields are None before version 0.6.0.
+    # The next three fields are None before version 0.6.0.
     sent_ms: int | None = None  # This is the sender's monotonic clock.
     scanned_ms: int | None = None  # By the same clock, all flows that were established at this time have been sent.
     mirrored: int | None = None  # This is the serial number of the last message that its kernel has sent to this peer.
+    borrows_ports: bool = False  # It may have UDP flows at ports from other shares (bpf/failover/port_shares.h).
 
 
 @dataclass(frozen=True, slots=True)

@@ -349,9 +349,9 @@ static __always_inline bool has_arrived_within(__u32 number, __u64 jiffies) {
     return lease && (bpf_ktime_get_ns() - lease->since) / (SECOND / 1000) * JIFFIES_PER_S < jiffies * 1000;
 }
 
-/* Return true if a node's datagram without a flow is for a port that this load balancer could give to a new one. */
-static __always_inline bool is_for_own_share(const union address *source, __be16 source_port) {
-    return is_in_own_share(source_port) && !is_own_address(source, 4) && floating_at(source);
+/* Return true for a SNAT address whose UDP flows other load balancers may have opened. */
+static __always_inline bool is_shared_source(const union address *source) {
+    return GLOBALS->cluster.udp_ports.count && !is_own_address(source, 4) && floating_at(source);
 }
 
 #if WITH_ROUTED
@@ -448,7 +448,7 @@ static __always_inline enum verdict unmatched_reply_verdict(const union address 
     return NOT_A_REPLY;
 }
 
-static __always_inline bool is_for_own_share(const union address *source, __be16 source_port) {
+static __always_inline bool is_shared_source(const union address *source) {
     return false;
 }
 

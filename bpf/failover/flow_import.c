@@ -222,14 +222,17 @@ static __always_inline bool may_replace(const struct return_path *path, __u64 wo
     const struct return_path *copy = &import->copy.path;
     __u64 rank = rank_of_path(path, copy, word, import->copy.now);
 
-    if (path->protocol == IPPROTO_UDP && is_in_own_share(path->source_port) && word & (USED | ENDED)) {
+    if (path->protocol == IPPROTO_UDP && word & (USED | ENDED)) {
         bool is_kept = is_reserved(path, word, import->copy.now);
 
-        if (is_kept && !has_same_port(path, copy))
-            return false; /* No other load balancer keeps this port reserved. */
-        /* Nobody else can have given this port to a client since. */
-        if ((is_kept || word & USED) && has_same_port(path, copy) && is_served_here(copy->listener, FLOW_SOURCE(copy)))
-            return is_for_client(path, &copy->client, copy->client_port, copy->listener);
+        if (!has_same_port(path, copy)) {
+            if (is_kept && is_in_own_share(path->source_port))
+                return false; /* This load balancer would give the port away too early. */
+        } else if (is_served_here(copy->listener, FLOW_SOURCE(copy))) {
+            /* Nobody else can have given the port of a current flow to another client. */
+            return (word & USED ? is_expired_copy(path, word, import->copy.now) : !is_kept) ||
+                   is_for_client(path, &copy->client, copy->client_port, copy->listener);
+        }
     }
     if (!(word & USED))
         return true;
@@ -331,7 +334,7 @@ long import_report(struct import *import) {
             store_client_numbers(path, word, import->progress.numbers, false);
     } else if (is_served_here(path->listener, FLOW_SOURCE(path)) && !CALL(has_expired, path)) {
         update_word(&path->word, word, 0, import->copy.now, JIFFIES_PER_S);
-        confirm_if_due(path, word);
+        confirm_if_due(&(struct client_packet){.word = word, .index = index_of_path(path), .is_indirect = true});
     }
     return 0;
 }

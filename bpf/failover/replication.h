@@ -131,7 +131,9 @@ struct mirror {
 struct client_packet {
     __u64 word;               /* The packet has found this state word in its return path. */
     struct sequences numbers; /* A node's answer would have these. A SYN's data does not count. */
-    __u32 index, tcp_flags;
+    __u32 index;
+    __u16 tcp_flags;
+    __u16 is_indirect; /* This is 1 if only a node's datagram, or a report, shows that the UDP flow is active. */
 };
 
 /* These are the arguments of the functions in flow_import.c. */

@@ -218,7 +218,7 @@ long start_record(struct log_step *step) {
     if (lease && !step->opens) {
         if (clock >= lease->until) /* This is a copy of a flow, which the holder of its address logs. */
             return false;
-        if (is_copied(step->word)) /* The connection came with the address. */
+        if (listener->protocol == IPPROTO_TCP && is_copied(step->word)) /* The connection came with the address. */
             start = lease->since;
     }
 

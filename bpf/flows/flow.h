@@ -61,10 +61,13 @@
 /*
  * These two flags are for the TCP flows of floating addresses (tcp_proof.c). Versions before 0.7.0 used their bits for
  * the version, so the entries of a table that was taken over may have them by chance. In TCP, the next
- * reply that is delivered clears UNPROVEN. In UDP it stays, and only makes packets a little slower.
+ * reply that is delivered clears UNPROVEN. In an established UDP flow it may stay, and only makes packets a little
+ * slower.
  */
 #define UNPROVEN (1ULL << (WORD_FLAGS + 8)) /* The node may have another client's connection at this port. */
 #define CLAIMED (1ULL << (WORD_FLAGS + 9))  /* The client has replaced both numbers in `sequences` with its own. */
+
+/* Short UDP flows have their own use for the last four flags (udp_life.h). */
 
 /*
  * Entries of `flows` do not record FINs. There, the same bit means that the flow no longer needs to be guarded against

@@ -6,7 +6,7 @@
  * the last ACKs through. tcp_sequences.c decides whether a RST or FIN counts as a close.
  *
  * A flow is ESTABLISHED once its client has proved that it receives the replies. In TCP it does so by acknowledging the
- * node's initial sequence number, and in UDP by sending again after a reply. A sender of spoofed packets does not get
+ * node's initial sequence number, and udp_life.h has the rule for UDP. A sender of spoofed packets does not get
  * that far, so a flood of half-open flows evicts other half-open flows, but never an active established one. If all
  * entries that a new flow could use hold active established flows, the new flow has to wait.
  *
@@ -31,7 +31,6 @@
 #define TIMEOUT_ANSWERED TICKS(180)     /* This is for UDP after a reply. */
 
 /* If nothing else is free, a flow may be evicted once it has been idle for this long. */
-#define EVICT_OPENING_AFTER TICKS(3)      /* This is for a half-open UDP flow. */
 #define EVICT_HANDSHAKE_AFTER TICKS(0.5)  /* A spoofed SYN holds its port only for this long. */
 #define EVICT_ESTABLISHED_AFTER TICKS(60) /* This is for an established flow. */
 

@@ -93,6 +93,8 @@ long kill_flow(struct kill_request *request) {
         if (lock_entry(&path->word, word)) {
             log_killed(path, word, request->ending);
             kill_entry(path, killed);
+            if (path->protocol == IPPROTO_UDP && !(word & ESTABLISHED)) /* It keeps its port no longer than before. */
+                killed = ENDED | (word & (QUESTIONS | WORD_TIMESTAMP));
             unlock_entry(&path->word, killed | (word & ESTABLISHED)); /* renew_flow() needs the flag. */
             return true;
         }

@@ -209,7 +209,7 @@ long count_flow(struct return_path *path) {
     __u64 word = read_word(&path->word);
     __u32 now = bpf_jiffies64();
     struct connection_count *connections = connection_count_of(listener_at(path->listener), path->number);
-    bool stuck = path->protocol == IPPROTO_TCP && !(word & ESTABLISHED) && word_age(word, now) >= EVICT_OPENING_AFTER;
+    bool stuck = path->protocol == IPPROTO_TCP && !(word & ESTABLISHED) && word_age(word, now) >= TICKS(3);
     struct flow_match match;
 
     if (connections && !stuck && !is_expired(word, path->protocol, path->listener, now) &&

@@ -42,7 +42,7 @@ static __always_inline bool is_held_fast(struct packet *packet, const struct lis
  */
 static __always_inline bool is_plainly_reusable(const struct return_path *path, __u64 word, __u32 now) {
     if (!(word & USED))
-        return !(WITH_FLOATING && word & ENDED); /* A killed flow may keep its port (port_shares.h). */
+        return !(word & ENDED); /* A killed UDP flow may keep its port. */
     return word & ENDED && path->protocol == IPPROTO_TCP &&
            word_age(word, now) >= (word & NODE_FIRST ? PORT_REUSE_DELAY_TCP : TIMEOUT_ENDED);
 }
@@ -52,7 +52,7 @@ long is_reusable_path(struct new_flow *new_flow) {
     const struct return_path *path = new_flow ? return_entry_of(new_flow) : NULL;
 
     return path && new_flow->word & USED && may_leave_stale_entry(path, new_flow->word, new_flow->now) &&
-           rank_of_used_path(path, &new_flow->path, new_flow->word, new_flow->now) >= RANK(REUSABLE);
+           rank_of_expired(path, has_same_port(path, &new_flow->path), new_flow->word, new_flow->now) >= RANK(REUSABLE);
 }
 
 /* Return the first or second entry of a new flow's set if it is vacant, and store its word. Otherwise return NULL. */

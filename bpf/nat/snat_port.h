@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * This file has the parameters of SNAT port allocation, which find_port() in nat_open.c carries out. A flow keeps the
+ * This file has the parameters of SNAT port allocation, which port_search.c carries out. A flow keeps the
  * client's own port if that is free, and otherwise gets a pseudo-random one.
  *
  * Unless its SNAT address floats, a flow shares that address with this machine's own connections. It then skips ports
@@ -9,19 +9,36 @@
  * then sorts out the replies.
  *
  * If a fraction u of the ports towards a node is in use, all probes fail with a probability of u^PORT_PROBES. That is
- * one new flow in 160 at 90 %, and one in a million at 75 %. Each probe costs a cache miss, so searches are cut short
- * while most of them fail.
+ * one new flow in 2,400 at 97 %, and one in 500,000 at 95 %. Each probe costs a cache miss, so a node's searches are
+ * cut short while most of them fail.
  */
 #pragma once
-#include "abi.h"
+#include "flows/flow.h"
 
-#define PORT_PROBES 48 /* A search tries at most this many ports. */
+#define PORT_PROBES 256 /* A search tries at most this many ports. */
+#define PORT_PROBES_USUAL                                                                                              \
+    48 /* It tries more than these only if a flow would otherwise lose its port or be refused.                         \
+        */
 /* After the first, this many probes are equal on all load balancers and releases. */
 #define PORT_PROBES_SHARED 8
-#define CROWDED_AFTER 4        /* After this many recent failed searches, one of the next two limits applies. */
-#define PORT_PROBES_FLOOD 4    /* This is the limit if a half-open flow can be evicted. */
-#define PORT_PROBES_CROWDED 16 /* This is the limit otherwise. */
-#define PORT_LOW 1024          /* Random ports range from this one to 65535. */
+#define HURRIED_AFTER 4     /* After this many failed searches within a second, one of the next two limits applies. */
+#define PORT_PROBES_FLOOD 4 /* This is the limit once a port can be reused. */
+#define PORT_PROBES_HOPELESS 16 /* This is the limit if those searches have found none. */
+#define PORT_LOW 1024           /* Random ports range from this one to 65535. */
+
+#define DEMAND_MEMORY TICKS(30)
+
+/* Return what is known about the ports of a return path's node. Now and then, two nodes share an entry. */
+static __always_inline struct port_demand *demand_at(const struct return_path *path);
+
+/* Return when a client's address was last seen to have BUSY_CLIENT_PORTS among the first ports of one search. */
+static __always_inline __u32 *busy_client(const union address *client);
+#define BUSY_CLIENT_PORTS 3
+
+/* Return true if such a time, or one of struct port_demand, still applies. */
+static __always_inline bool is_recent(__u32 time, __u32 now) {
+    return time && now - time + 1 < DEMAND_MEMORY; /* Another CPU may have seen the next tick. */
+}
 
 /* Return the nth port from PORT_LOW that is not avoided. This has no branch, because it is used in an unrolled loop. */
 static __always_inline __be16 nth_port(__u32 n, struct port_range avoided) {

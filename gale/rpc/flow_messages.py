@@ -39,6 +39,7 @@ def flow_batch(message: FlowSyncMessage) -> pb.FlowBatch:
         sent_ms=message.sent_ms,
         scanned_ms=message.scanned_ms,
         mirrored=message.mirrored,
+        borrows_ports=message.borrows_ports,
     )
 
 
@@ -77,4 +78,5 @@ def flows_from_batch(batch: pb.FlowBatch) -> FlowSyncMessage:
         batch.sent_ms if batch.HasField("sent_ms") else None,
         batch.scanned_ms if batch.HasField("scanned_ms") else None,
         batch.mirrored if batch.HasField("mirrored") else None,
+        batch.borrows_ports,
     )

@@ -10,6 +10,7 @@ import struct
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import compress
 from typing import Any
 
 from scapy.packet import Packet
@@ -91,6 +92,8 @@ int verified_private(struct __sk_buff *skb) {
 """
 """This program runs the private side as if a NIC had verified the packet's transport checksum."""
 
+PORT_TIMES = "busy_clients", "borrowed", "others_borrowed"
+"""These fields of `globals` hold times."""
 STAMP = 0xFFFFFFFF
 SYN, SYN_ACK = 0x02, 0x12
 WORD = 8
@@ -196,6 +199,7 @@ class Balancer:
         self.program = load(settings, secrets=secrets or seeded_secrets(settings), modes=modes)
         self.flows, self.returns = (Table(self.program.maps[name]) for name in ("flows", "returns"))
         self.settings = self._first = settings
+        self.renewed = set[int]()  # These indexes of `sequences` may have a time instead of TCP's numbers.
         self.reset()
 
     def reset(self) -> None:
@@ -314,9 +318,26 @@ class Balancer:
         for table in (self.flows, self.returns):
             table.age(ticks)
         age_client_links(self.program.maps, ticks)
-        cluster = self.table("globals").field("cluster").cast("I")
-        if cluster[1]:  # This is the time at which its share of the UDP ports has changed.
-            cluster[1] = cluster[1] - ticks & STAMP
+        shared = self.table("globals")
+        demands = shared.field("port_demands").cast("I")  # The first four of its eight numbers are times.
+        others = (shared.field(name).cast("I") for name in ("address_arrived", *PORT_TIMES))
+        for times in (*others, *(demands[field::8] for field in range(4))):
+            for index in compress(range(len(times)), times.tolist()):
+                times[index] = times[index] - ticks & STAMP
+        if "leases" in self.program.maps:
+            self._age_failover(ticks, round(seconds * 1e9))
+
+    def _age_failover(self, ticks: int, nanoseconds: int) -> None:
+        """Move back the arrivals of the floating addresses, and the reservations that gaps have renewed."""
+        for number in range(1, len(self.settings.floating) + 1):
+            lease = self.table("leases")[number]
+            if lease.since:
+                self.table("leases").update(
+                    number, struct.pack("=2Q", lease.until, (lease.since - nanoseconds) % 2**64)
+                )
+        for index in self.renewed:
+            if renewed := self.table("sequences")[index].next:
+                self.table("sequences").update(index, struct.pack("=2I", 0, renewed - ticks & STAMP))
 
     def set_flag(self, flag: str) -> None:
         """Set a state flag on all flows, in both tables."""
@@ -326,6 +347,10 @@ class Balancer:
     def forget_flows(self) -> None:
         for table in (self.flows, self.returns):
             table.clear()
+        clear_globals(self.program.maps, "port_demands", *PORT_TIMES)
+        for index in self.renewed:
+            self.table("sequences").update(index, bytes(8))
+        self.renewed.clear()
 
     def hold_every_port(self) -> None:
         """Fill `returns` with copies of the only flow, so that every SNAT port towards its node is in use."""

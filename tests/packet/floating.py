@@ -40,6 +40,16 @@ class SyncingBalancer(Balancer):
         """Become the holder of the floating address."""
         hold_for_ever(self.settings, self.program.maps)
 
+    def hold_since_boot(self) -> None:
+        """Do the same, with a lease that `idle` makes older. Otherwise flows could get older than the lease."""
+        self.hold()
+        self.table("leases").update(1, struct.pack("=2Q", 1 << 63, 1))
+
+    def miss_replication(self, gap_s: float) -> int:
+        """Do what gale-lb does after such a gap, in a table with only UDP flows. Return the number of reservations."""
+        self.renewed.update(self.returns.indexes())
+        return self.sharing.renew_udp_flows([VIP], gap_s)
+
     def exported(self, everything: bool = False) -> list[SharedFlows]:
         """Export the changed flows, or all of them, and return the batches that are not empty."""
         parts = self.sharing.everything() if everything else self.sharing.changes()

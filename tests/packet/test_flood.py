@@ -23,7 +23,7 @@ FULL = range(1 << 20, (1 << 20) + 8 * FLOWS)
 """These are so many clients that nearly every entry of the table is taken."""
 ACTIVE_S = 60
 """An established flow that has had a packet within this time is never evicted."""
-EVICT_AFTER_S = {True: 0.5, False: 3}
+EVICT_AFTER_S = {True: 0.5, False: 7}
 """A flow that is still opening keeps its port for at least this long. The key is True for TCP, and False for UDP."""
 FOURFOLD = TENFOLD[: 4 << 16]
 """These are four times as many clients as a node has ports."""

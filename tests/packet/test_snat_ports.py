@@ -431,7 +431,7 @@ def test_all_ports_in_use(balancer: Balancer, builder: FrameBuilder) -> None:
         balancer.public(refused).must_be("no_port", refused)
     balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
     balancer.set_slots(NODE_B)
-    balancer.public(refused).must_be("no_port", refused)
+    balancer.public(refused).must_be("no_room", refused)
     balancer.idle(ACTIVE_S)
     balancer.public(refused).must_be("opened", builder.to_node("S", node=NODE_B, sport=SPORT + 1))
 

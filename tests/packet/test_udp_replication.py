@@ -14,7 +14,7 @@ from gale.dataplane.listeners import STAMP_LAG_S
 from gale.linux.bpf.test_run import run_program
 from gale.types import FlowChoice
 from tests.packet.floating import SOURCE, TCP4, SyncingBalancer, adopt, flow_admin, move
-from tests.packet.packets import CLIENT, NODE_B, SPORT, VIP, FrameBuilder
+from tests.packet.packets import CLIENT, NODE_B, SPORT, FrameBuilder
 
 Pair = tuple[SyncingBalancer, SyncingBalancer]
 UDP4 = FrameBuilder(4, "udp")
@@ -26,6 +26,7 @@ SHARES = [udp_port_share(name, "ab") for name in "ab"]
 def pair(floating_pair: Pair) -> Pair:
     for balancer, share in zip(floating_pair, SHARES, strict=True):
         balancer.sharing.set_cluster(share, False)
+    floating_pair[0].hold_since_boot()
     return floating_pair
 
 
@@ -104,7 +105,40 @@ def test_a_flow_that_was_not_replicated_does_not_meet_one_of_the_next_holder(pai
     assert reply(second, port) == "flow_awaited"
 
 
-def test_a_crowded_load_balancer_stays_within_its_share(pair: Pair) -> None:
+@pytest.mark.parametrize(
+    ("datagrams", "is_finished"),
+    [("qa", True), ("qqaa", True), ("q", False), ("qqa", False), ("qaa", False), ("qqqaa", False)],
+)
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_port_is_kept_longer_while_an_answer_may_come(pair: Pair, datagrams, is_finished, is_killed) -> None:
+    first, _ = pair
+    first.sharing.set_cluster(ONE_PORT, False)
+    for datagram in datagrams:  # Each is a question or an answer.
+        assert send(first) == ONE_PORT[0] if datagram == "q" else reply(first, ONE_PORT[0]) == CLIENT
+    assert send(first, OTHER) == "no_port"
+    assert not is_killed or kill_all(first) == 1
+    first.idle(3)
+    assert send(first, OTHER) == (ONE_PORT[0] if is_finished else "no_port")
+    first.idle(4)
+    assert send(first, OTHER) == ONE_PORT[0]
+
+
+@pytest.mark.parametrize("has_borrowed", [False, True])
+def test_a_returning_holder_distrusts_its_share_only_if_the_other_has_borrowed(pair: Pair, has_borrowed: bool) -> None:
+    first, second = pair
+    first.sharing.set_cluster(SHARES[0], False, may_borrow=True)
+    reply(first, port := send(first))
+    assert not first.sharing.borrows_ports()
+    move(first, second)
+    wait(pair, 7)
+    if has_borrowed:
+        first.sharing.note_borrowing()
+    move(second, first)
+    assert reply(first, port) == ("copy_expired" if has_borrowed else CLIENT)
+    assert (send(first, OTHER) in SHARES[0][::16]) == has_borrowed
+
+
+def test_beside_an_older_version_a_crowded_load_balancer_stays_within_its_share(pair: Pair) -> None:
     first, _ = pair
     first.sharing.set_cluster(range(2_000, 2_004), False)
     assert {send(first, port=port) for port in range(1, 12)} == {*range(2_000, 2_004), "no_port"}
@@ -157,6 +191,9 @@ def test_a_port_to_which_a_node_still_sends_is_the_last_choice(pair: Pair) -> No
     port = send(first, OTHER)
     first.forget_flows()
     assert reply(first, port) == "not_a_reply"
+    assert send(first, OTHER) != port
+    assert send(first) == "no_port"
+    first.idle(7)
     assert send(first, OTHER) != port
     assert send(first) == port
 
@@ -276,10 +313,12 @@ def test_a_flow_that_has_gone_on_unnoticed_keeps_its_port(pair: Pair) -> None:
     for _ in range(5):
         wait(pair, 100)
         assert reply(second, port) == CLIENT
-    assert first.sharing.renew_udp_flows([VIP], 200) == 0, "it had expired before such a short gap"
-    assert first.sharing.renew_udp_flows([VIP], 500) == 1
+    assert first.miss_replication(200) == 0, "it had expired before such a short gap"
+    assert first.miss_replication(500) == 1
     move(second, first)
-    assert (send(first, OTHER), send(first)) == ("no_port", port)
+    assert (send(first, OTHER), reply(first, port)) == ("no_port", "copy_expired"), "the port may have been borrowed"
+    wait(pair, 213)
+    assert send(first, OTHER) == port
 
 
 @pytest.mark.thorough("it takes some thousand frames")
@@ -299,7 +338,7 @@ def test_no_history_of_losses_and_moves_delivers_to_another_client(pair: Pair, s
             case "wait":
                 wait(pair, seconds := rng.choice((1.1, 1.1, 4, 20, 50, 170, 400)))
                 if (gap_s := gap_s + seconds * is_cut) > 5:
-                    standby.sharing.renew_udp_flows([VIP], gap_s)
+                    standby.miss_replication(gap_s)
                     gap_s = 0
             case "move":
                 move(holder, standby)

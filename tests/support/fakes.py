@@ -103,6 +103,7 @@ class MemorySharing:
         self.adopted: set[int] = set()
         self.most = 1_000_000
         self.known = frozenset(self.LISTENERS.values())
+        self.borrows = self.others_borrow = False
         self.renewals: list[tuple[set[str], float]] = []
         self._unsent: set[int] = set()
         self._received_s: dict[int, float] = {}
@@ -123,8 +124,14 @@ class MemorySharing:
         for start in range(0, len(flows), self.PART):
             yield self._pack(flows[start : start + self.PART])
 
-    def set_cluster(self, udp_ports: range, has_older_versions: bool) -> None:
-        self.cluster = udp_ports, has_older_versions
+    def set_cluster(self, udp_ports: range, has_older_versions: bool, may_borrow: bool) -> None:
+        self.cluster = udp_ports, has_older_versions, may_borrow
+
+    def borrows_ports(self) -> bool:
+        return self.borrows
+
+    def note_borrowing(self) -> None:
+        self.others_borrow = True
 
     def renew_udp_flows(self, addresses: Collection[str], gap_s: float) -> int:
         self.renewals.append((set(addresses), gap_s))

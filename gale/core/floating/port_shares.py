@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping
 
 from gale.core.state import ClusterState
-from gale.core.versions import FLOW_PROGRESS_SINCE
+from gale.core.versions import BORROWED_PORTS_SINCE, FLOW_PROGRESS_SINCE
 
 PORTS = range(1_024, 65_536)
 TOLERATED_GAP_MS = 5_000
@@ -12,7 +12,7 @@ TOLERATED_DELAY_MS = 4_000
 
 
 def udp_port_share(me: str, members: Collection[str]) -> range:
-    """Return the ports from which a load balancer opens UDP flows. The range is empty if it is alone and has all."""
+    """Return the ports that a load balancer prefers for UDP flows. The range is empty if it is alone and has all."""
     ordered = sorted({me, *members})
     if len(ordered) == 1:
         return range(0)
@@ -23,6 +23,11 @@ def udp_port_share(me: str, members: Collection[str]) -> range:
 def has_older_versions(state: ClusterState) -> bool:
     """Return whether some load balancer does not send the progress of flows."""
     return bool(state.why_unsupported(FLOW_PROGRESS_SINCE))
+
+
+def may_borrow_ports(state: ClusterState) -> bool:
+    """Return whether every load balancer allows for flows that another one has opened from its share."""
+    return not state.why_unsupported(BORROWED_PORTS_SINCE)
 
 
 class ReplicationGaps:

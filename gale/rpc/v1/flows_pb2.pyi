@@ -794,6 +794,7 @@ class FlowBatch(_message.Message):
     SENT_MS_FIELD_NUMBER: _builtins.int
     SCANNED_MS_FIELD_NUMBER: _builtins.int
     MIRRORED_FIELD_NUMBER: _builtins.int
+    BORROWS_PORTS_FIELD_NUMBER: _builtins.int
     entries: _builtins.bytes
     """Each entry has 32 bytes."""
     complete: _builtins.bool
@@ -822,6 +823,8 @@ class FlowBatch(_message.Message):
     """By the same clock, all flows that were established at this time have been sent."""
     mirrored: _builtins.int
     """This is the serial number of the last datagram that the sender's kernel has sent to the caller."""
+    borrows_ports: _builtins.bool
+    """The sender has recently opened UDP flows from the source ports of other load balancers, or is about to."""
     @_builtins.property
     def listeners(self) -> _containers.MessageMap[_builtins.int, Global___FlowListener]:
         """The entries refer to these listeners by number."""
@@ -847,10 +850,11 @@ class FlowBatch(_message.Message):
         sent_ms: _builtins.int | None = ...,
         scanned_ms: _builtins.int | None = ...,
         mirrored: _builtins.int | None = ...,
+        borrows_ports: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_mirrored", b"_mirrored", "_scanned_ms", b"_scanned_ms", "_sent_ms", b"_sent_ms", "mirrored", b"mirrored", "scanned_ms", b"scanned_ms", "sent_ms", b"sent_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mirrored", b"_mirrored", "_scanned_ms", b"_scanned_ms", "_sent_ms", b"_sent_ms", "complete", b"complete", "cookies", b"cookies", "entries", b"entries", "listeners", b"listeners", "mirrored", b"mirrored", "progress", b"progress", "scanned_ms", b"scanned_ms", "sent_ms", b"sent_ms", "sources", b"sources", "splices", b"splices", "strays", b"strays", "ways", b"ways"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mirrored", b"_mirrored", "_scanned_ms", b"_scanned_ms", "_sent_ms", b"_sent_ms", "borrows_ports", b"borrows_ports", "complete", b"complete", "cookies", b"cookies", "entries", b"entries", "listeners", b"listeners", "mirrored", b"mirrored", "progress", b"progress", "scanned_ms", b"scanned_ms", "sent_ms", b"sent_ms", "sources", b"sources", "splices", b"splices", "strays", b"strays", "ways", b"ways"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__mirrored: _TypeAlias = _typing.Literal["mirrored"]  # noqa: Y015
     _WhichOneofArgType__mirrored: _TypeAlias = _typing.Literal["_mirrored", b"_mirrored"]  # noqa: Y015

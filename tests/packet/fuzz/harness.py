@@ -41,7 +41,7 @@ SHARED_COUNTERS = (
     "BPF_PERCPU_ARRAY(verdicts, __u64, VERDICT_COUNT);",
     'BPF_F_TABLE("array", __u32, __u64, verdicts, VERDICT_COUNT, BPF_F_MMAPABLE);',
 )
-REPEATABLE = ("random = now ^ flow_hash(", "random = flow_hash(")
+REPEATABLE = ("new_flow->now ^ flow_hash(", "flow_hash(")
 TIMELESS = [
     (f"#define {name} TICKS(", f"#define {name} TICKS(9999 * ")
     for name in ("EJECTION_TIME", "RETRY_MEMORY", "SYN_RETRANSMIT_MIN")
@@ -336,7 +336,7 @@ class Harness:
             table[:] = bytes(len(table))
         for name in ("fragments", "strays", "outliers", "attempts"):
             self.program.maps[name].clear()
-        clear_globals(self.program.maps, "suspects", "unproved_segments", "spent_cookies")
+        clear_globals(self.program.maps, "suspects", "unproved_segments", "spent_cookies", "port_demands")
         if self.program.load_constants["SPLICING"]:
             self.hello_words[:] = memoryview(bytes(8 * len(self.hello_words))).cast("Q")
             self.program.maps["cached_splices"].clear()
