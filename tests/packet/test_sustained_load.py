@@ -1,0 +1,122 @@
+"""Test that one server's ports are enough for busy UDP services, and that a shortage stays with that server."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.packet.floating import TCP4
+from tests.packet.flood import Flood
+from tests.packet.packets import NODE_A, NODE_B
+from tests.packet.workloads import DNS, UDP4, Site, StoppedBalancer, Workload, client_at
+
+pytestmark = pytest.mark.thorough("hundreds of thousands of frames")
+
+QUESTIONS = Workload(3_000, slow=1 / 50, unanswered=1 / 100)
+LOOKUPS = replace(QUESTIONS, rate=5_000, port=DNS)
+ONE_WAY = Workload(5_000, unanswered=1)
+WORKLOADS = {
+    "dns": LOOKUPS,
+    "dns-pairs": replace(LOOKUPS, questions=2),
+    "questions": QUESTIONS,
+    "exchanges": Workload(1_000, round_trips=3),
+    "one-way": ONE_WAY,
+}
+
+
+@pytest.fixture(scope="module")
+def pair(bpf: None) -> tuple[StoppedBalancer, StoppedBalancer]:
+    return StoppedBalancer(), StoppedBalancer()
+
+
+def carry(site: Site, workload: Workload, seconds: int, seconds_after_moves: tuple[int, ...]) -> None:
+    site.run(workload, seconds)
+    assert site.outcomes.keys() <= {"delivered"}, site.outcomes
+    in_flight = 0
+    for after_s in seconds_after_moves:
+        in_flight += site.fail_over()
+        site.run(workload, after_s)
+    assert site.outcomes.keys() <= {"delivered", "lost"}, site.outcomes
+    assert site.outcomes["lost"] <= in_flight
+
+
+@pytest.mark.parametrize(
+    ("name", "addresses", "seconds", "after_moves"),
+    [
+        ("dns-pairs", 2, 16, (5,)),
+        ("questions", 20, 26, (14, 5)),
+        ("exchanges", 1_000, 66, ()),
+        ("one-way", 3, 24, (3,)),
+    ],
+)
+def test_a_load_goes_on_after_it_has_needed_more_ports_than_there_are(pair, name, addresses, seconds, after_moves):
+    carry(Site(pair, 3), replace(WORKLOADS[name], addresses=addresses), seconds, after_moves)
+
+
+@pytest.mark.release("millions of frames")
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("size", "addresses"), [(3, 2), (2, 3), (3, 20), (2, 1_000), (1, 5)])
+@pytest.mark.parametrize("name", WORKLOADS)
+def test_a_load_outlasts_every_timer(pair, name: str, size: int, addresses: int) -> None:
+    carry(Site(pair, size), replace(WORKLOADS[name], addresses=addresses), 300, (30, 30) if size > 1 else ())
+
+
+def test_55_000_lasting_flows_keep_their_ports_through_a_pause_and_a_failover(pair) -> None:
+    site, clients = Site(pair, 7), [client_at(number % 100, 2_000 + number // 100) for number in range(55_000)]
+    ports = []
+    for first in range(0, len(clients), 11_000):
+        ports += site.converse(clients[first : first + 11_000])
+        site.wait(4)
+    for pause_s in (25, 150):
+        assert site.converse(clients) == ports
+        site.wait(pause_s)
+    site.fail_over()
+    assert [site.holder.answer(port) for port in ports] == clients
+
+
+@pytest.mark.parametrize("period_s", [0.5, 1, 5, 25])
+def test_a_flow_that_stays_active_is_replicated_while_ports_are_being_reused(pair, period_s: float) -> None:
+    site, clients = Site(pair, 2), [client_at(5_000, port) for port in range(2_000, 2_100)]
+    Flood(site.holder).send(UDP4, "", range(70_000))
+    site.wait(7)
+    ports = site.converse(clients)
+    for _ in range(max(3, round(3 / period_s))):
+        site.wait(period_s)
+        assert site.converse(clients) == ports
+    site.fail_over()
+    assert [site.holder.answer(port) for port in ports] == clients
+
+
+@pytest.mark.parametrize("timeout_s", [0, 60])
+def test_at_a_crowded_server_only_an_idle_timeout_makes_a_brief_exchange_last(pair, timeout_s: int) -> None:
+    site, flood, clients = Site(pair, 2), Flood(pair[0]), [client_at(5_000, port) for port in range(2_000, 2_100)]
+    site.holder.set_idle_timeout(timeout_s)
+    flood.send(UDP4, "", range(40_000))
+    ports = site.converse(clients)
+    assert ports == site.converse(clients)
+    site.wait(55)
+    flood.send(UDP4, "", range(100_000, 300_000))
+    kept = sum(site.holder.answer(port) == client for port, client in zip(ports, clients, strict=True))
+    assert kept == (len(clients) if timeout_s else 0)
+
+
+@pytest.mark.parametrize("builder", [TCP4, UDP4], ids=["tcp", "udp"])
+def test_a_server_without_ports_costs_another_server_no_flow(pair, builder) -> None:
+    site, flood = Site(pair, 3), Flood(pair[0])
+    holder = site.holder
+    holder.set_slots(NODE_B)
+    flood.send(TCP4, "S", range(30_000))
+    for table in (holder.flows, holder.returns):
+        table.set_flag("established")
+    site.wait(100)
+    flood.send(TCP4, "S", range(30_000, 32_000))
+    flood.send(UDP4, "", range(2_000))
+    site.wait(10)
+    before = {entry.index: entry.client for entry in holder.returns.entries()}
+    assert len(before) == 34_000
+    holder.set_slots(NODE_A)
+    for first in (1_000_000, 2_000_000):
+        assert flood.send(builder, "S", range(first, first + 200_000)).keys() == {"opened", "no_port"}
+        site.wait(8)
+    assert before.items() <= {entry.index: entry.client for entry in holder.returns.entries()}.items()
+    holder.set_slots(NODE_B)
+    assert flood.send(TCP4, "S", range(40_000, 45_000)) == {"opened": 5_000}
