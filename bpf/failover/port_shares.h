@@ -38,6 +38,11 @@ static __always_inline bool is_in_own_share(__be16 port) {
 
 #define RESERVE_STEP 16
 
+static __always_inline bool is_in_reserve(const struct return_path *path) {
+    return WITH_FLOATING && !(bpf_ntohs(path->source_port) % RESERVE_STEP) && GLOBALS->cluster.may_borrow &&
+           listener_at(path->listener)->floating;
+}
+
 /* Scale a random number to a port of a range, either in the reserve or outside of it. */
 static __always_inline __be16 port_in_range(__u32 random, struct port_range range, bool in_reserve) {
     __u64 port = range.first + ((__u64)random * range.count >> 32);

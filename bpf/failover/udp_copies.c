@@ -20,6 +20,22 @@ static __always_inline bool is_expired_copy(const struct return_path *path, __u6
     return has_arrived_within(number, age) || !may_open(number, bpf_ktime_get_ns());
 }
 
+/*
+ * Return true if a client's datagram has to open a new flow, because its short one is left over in the reserve. A
+ * client that reuses its ports would otherwise still have questions open there when the next holder needs the reserve.
+ */
+long must_leave_reserve(struct return_path *path) {
+    if (!path || path->protocol != IPPROTO_UDP || !is_in_reserve(path))
+        return false;
+
+    __u32 now = bpf_jiffies64();
+    __u64 word = read_word(&path->word);
+
+    if (word & ESTABLISHED || has_address_just_arrived(now) || is_lasting(path, word, now, word & ANSWERED))
+        return false;
+    return word_age(word, now) >= ANSWER_WAIT || is_dns(listener_at(path->listener)) || is_busy(path, now);
+}
+
 /* Mark the port of a node's datagram that has no usable flow, as if its flow had just been killed (kill.c). */
 long mark_port_in_use(struct packet_meta *meta) {
     if (!meta || !is_shared_source(&meta->destination))

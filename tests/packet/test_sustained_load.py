@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.packet.balancer import SLOTS
 from tests.packet.floating import TCP4
 from tests.packet.flood import Flood
 from tests.packet.packets import NODE_A, NODE_B
@@ -42,8 +43,8 @@ def carry(site: Site, workload: Workload, seconds: int, seconds_after_moves: tup
 @pytest.mark.parametrize(
     ("name", "addresses", "seconds", "after_moves"),
     [
-        ("dns-pairs", 2, 16, (5,)),
-        ("questions", 20, 26, (14, 5)),
+        ("dns-pairs", 2, 5, (18, 5)),
+        ("questions", 20, 26, (5,)),
         ("exchanges", 1_000, 66, ()),
         ("one-way", 3, 24, (3,)),
     ],
@@ -120,3 +121,18 @@ def test_a_server_without_ports_costs_another_server_no_flow(pair, builder) -> N
     assert before.items() <= {entry.index: entry.client for entry in holder.returns.entries()}.items()
     holder.set_slots(NODE_B)
     assert flood.send(TCP4, "S", range(40_000, 45_000)) == {"opened": 5_000}
+
+
+def test_expired_udp_flows_make_room_before_an_idle_connection_does(pair) -> None:
+    site, flood = Site(pair, 1), Flood(pair[0])
+    holder = site.holder
+    for number in range(1, 17):
+        holder.set_node(number, f"10.0.1.{number}")
+    holder.set_owners(1 + slot % 16 for slot in range(SLOTS))
+    flood.send(TCP4, "S", range(5_000))
+    for turn in range(1, 9):
+        for table in (holder.flows, holder.returns):
+            table.set_flag("established")
+        site.wait(200)
+        assert flood.send(UDP4, "", range(turn << 20, (turn << 20) + 40_000)) == {"opened": 40_000}
+    assert flood.send(TCP4, "A", range(5_000)) == {"forwarded": 5_000}
