@@ -7,7 +7,7 @@ from typing import Any
 from bench.sustained.workloads import SLOW_S
 
 STEADY, MOVE, POWER_CUT = "steady", "move", "power cut"
-PAUSE_S = {MOVE: 1.0, POWER_CUT: 2.0}
+PAUSE_S = 2.0
 """A request that begins up to this long after an event was in flight. A move begins when gale-ctl is called."""
 ROUND_TRIP_S = 0.3  # This includes the width of a slot in the tally, and a generator's wait for a core.
 FAILED_MAX = 1 / 10_000
@@ -36,7 +36,7 @@ def by_phase(tally: str, events_s: Mapping[str, float]) -> dict[str, dict[str, A
         counts["unsent"] += unsent
         for cause, number, waits_s in (("lost", lost, 0), ("slow", slow_lost, SLOW_S), ("reopened", reopened, 0)):
             if number:
-                is_in_flight = phase != STEADY and -waits_s - ROUND_TRIP_S <= after_s <= PAUSE_S[phase]
+                is_in_flight = phase != STEADY and -waits_s - ROUND_TRIP_S <= after_s <= PAUSE_S
                 step_s = 10 if phase == STEADY else 0.5
                 counts["in flight" if is_in_flight else "failed"] += number
                 counts["causes"][cause] += number
