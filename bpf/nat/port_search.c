@@ -157,7 +157,7 @@ long choose_next_port(struct new_flow *new_flow) {
         new_flow->random =
             WITH_FLOATING ? port_hash(&wanted->client, wanted->client_port, wanted->node_port)
                           : new_flow->now ^ flow_hash(&wanted->client, wanted->client_port, wanted->listener) >> 32;
-    if (!new_flow->probes || prefers_own_share(new_flow, demand))
+    if (!new_flow->probes || (new_flow->probes == PORT_PROBES_SHARED && prefers_own_share(new_flow, demand)))
         new_flow->search = (struct port_search){}; /* These probes are no sample of all ports. */
     if (new_flow->probes == PORT_PROBES_SHARED) {
         set_demand(&demand->crowded, new_flow->now);
@@ -256,7 +256,8 @@ static __always_inline enum step find_port(void *ctx, struct new_flow *new_flow)
     for (int probe = 0; probe < PORT_PROBES; probe++)
         if (!CALL(choose_next_port, new_flow) || CALL_ON(try_port, ctx, new_flow))
             break;
-    if (!new_flow->in_reserve && !prefers_own_share(new_flow, demand_at(&new_flow->path)))
+    new_flow->search.in_own_share = prefers_own_share(new_flow, demand_at(&new_flow->path));
+    if (!new_flow->in_reserve)
         CALL(count_port_search, new_flow);
     return CALL(finish_search, new_flow);
 }

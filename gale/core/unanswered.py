@@ -38,7 +38,7 @@ A UDP service on any other port is expected to reply only after it has been seen
 MORE_PORTS = "add servers, add other addresses or ports of a server as members, or set a shorter idle_timeout"
 MORE_ROOM = "raise forwarding.flows, and restart gale-lb"
 SHORTAGES = {
-    "no_port": f"the source ports are used up: {MORE_PORTS}",
+    "no_port": f"the source ports are used up: {MORE_PORTS} (once others have room, drain the full member for a while)",
     "no_room": f"the flow table is full: {MORE_ROOM}",
     "evicted": f"open flows are evicted, because the flow table is full: {MORE_ROOM}",
 }
