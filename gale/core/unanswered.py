@@ -35,7 +35,10 @@ ANSWERING_PORTS = frozenset({53, 88, 123, 443, 853, 1812, 3478})
 A UDP service on any other port is expected to reply only after it has been seen to do so.
 """
 
-MORE_PORTS = "add servers, add other addresses or ports of a server as members, or set a shorter idle_timeout"
+MORE_PORTS = (
+    "add servers, add other addresses or ports of a server as members,"
+    " or set a shorter idle_timeout if most flows are established but idle"
+)
 MORE_ROOM = "raise forwarding.flows, and restart gale-lb"
 SHORTAGES = {
     "no_port": f"the source ports are used up: {MORE_PORTS} (once others have room, drain the full member for a while)",

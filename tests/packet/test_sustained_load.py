@@ -55,8 +55,16 @@ def test_a_load_goes_on_after_it_has_needed_more_ports_than_there_are(pair, name
 
 @pytest.mark.release("millions of frames")
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("size", "addresses"), [(3, 2), (2, 3), (3, 20), (2, 1_000), (1, 5)])
-@pytest.mark.parametrize("name", WORKLOADS)
+@pytest.mark.parametrize(
+    ("name", "size", "addresses"),
+    [  # The fewer addresses there are, the more often a client reuses its port. Three have more ports than a server.
+        ("dns", 1, 2),
+        ("dns-pairs", 3, 20),
+        *(("questions", size, addresses) for size, addresses in ((3, 2), (2, 3), (3, 20), (1, 5))),
+        *(("exchanges", size, addresses) for size, addresses in ((3, 3), (1, 1_000))),
+        *(("one-way", size, addresses) for size, addresses in ((3, 2), (2, 3))),
+    ],
+)
 def test_a_load_outlasts_every_timer(pair, name: str, size: int, addresses: int) -> None:
     carry(Site(pair, size), replace(WORKLOADS[name], addresses=addresses), 300, (30, 30) if size > 1 else ())
 

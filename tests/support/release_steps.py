@@ -67,6 +67,7 @@ STEPS = {
     **_tests("sim-mutants", "tests/sim/test_mutants.py", "-n2"),
     **_tests("packet-long", "tests/packet", "-n2"),
     **_tests("packet-fuzzer", "tests/packet/test_fuzz.py", "-n2", parts=2),
+    **_tests("packet-sustained", "tests/packet/test_sustained_load.py", "-n2"),
     **_tests("packet-comparison", "tests/packet/test_splice_comparison.py"),
     **_tests(
         "labs-checks",
