@@ -23,6 +23,7 @@ PARTS = {
     "control": 350,
     "scale": 270,
     "floods": 100,
+    "sustained": 6_900,
 }
 """PARTS maps each benchmark's module to its usual duration in seconds on two cores.
 

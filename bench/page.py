@@ -11,6 +11,7 @@ from typing import Any
 from bench import tables
 from bench.headline import headline
 from bench.sizing import sizing
+from bench.sustained.summary import event_rows, rate_rows, steady_rows
 from tests.support.about import RESULTS, ROOT
 
 DOCUMENTS = ROOT / "docs/PERFORMANCE.md", RESULTS / "README.md", ROOT / "README.md"
@@ -24,12 +25,15 @@ SUMMARIES: dict[str, Callable[[Results], str]] = {
     "machine": lambda results: tables.machines({part: result["about"] for part, result in results.items()}),
     "headline": headline,
     "sizing": sizing,
+    "sustained-rates": lambda results: tables.by_row(rate_rows(results["sustained"]["results"])),
+    "sustained-events": lambda results: tables.by_row(event_rows(results["sustained"]["results"])),
 }
 TABLES: dict[str, Callable[[Any], str]] = {
     "cpu": tables.cpu,
     "packet": tables.packets,
     "control": tables.control,
     "idle": tables.idle,
+    "sustained": lambda runs: tables.by_row(steady_rows(runs)),
 }
 """TABLES formats the parts whose results have a form of their own. All others have rows of named cells."""
 

@@ -18,13 +18,13 @@ from bench import packages
 from bench.sustained.measurement import CLUSTER_SIZES, Plan, measure
 from bench.sustained.outcomes import Run, violations
 from bench.sustained.rivals import RIVALS
-from bench.sustained.workloads import GROUPS, NGINX_GROUPS, WORKLOADS, Workload
+from bench.sustained.workloads import FASTER_GROUPS, GROUPS, NGINX_GROUPS, WORKLOADS, Workload
 from gale.errors import GaleError
 from tests.support.released import COMMITS
 
 PRODUCTS = *CLUSTER_SIZES, *RIVALS
 NUMBERED_GROUPS = {str(number): group for number, group in enumerate(GROUPS, 1)}
-GALE_S, RIVAL_S, QUICK_S = 600, 100, 5
+GALE_S, RIVAL_S, FASTER_S, QUICK_S = 600, 100, 30, 5
 
 
 def parse_group(group: str, scale: float) -> dict[str, Workload]:
@@ -82,19 +82,23 @@ def main(
     quick: bool,
     file: Path | None,
 ) -> None:
+    plans = []
+    for product, workloads in loads(products or PRODUCTS, groups, scales or (1,)):
+        steady_s = QUICK_S if quick else seconds or (RIVAL_S if product in RIVALS else GALE_S)
+        plans.append(Plan(product, workloads, steady_s, events and not quick, release or "", flows))
+    judged = [plan for plan in plans if plan.product in CLUSTER_SIZES and not release]
+    if not (groups or products or release or quick):
+        plans += [Plan("three", parse_group(group, 1), FASTER_S) for group in FASTER_GROUPS]
     runs, failed_runs = [], 0
     try:
         packages.install()
-        for product, workloads in list(loads(products or PRODUCTS, groups, scales or (1,))):
-            click.echo(f"--- {product}: {', '.join(workloads)}")
-            usual_s = RIVAL_S if product in RIVALS else GALE_S
-            steady_s = QUICK_S if quick else seconds or usual_s
-            plan = Plan(product, workloads, steady_s, events and not quick, release or "", flows)
+        for plan in plans:
+            click.echo(f"--- {plan.product}: {', '.join(plan.workloads)}")
             runs.append(run := measure(plan))
             show(run)
             for violation in violations(run):
                 click.echo(f"over the limit: {violation}")
-            failed_runs += product in CLUSTER_SIZES and not release and any(violations(run))
+            failed_runs += plan in judged and any(violations(run))
             if file:
                 file.write_text(json.dumps({"results": runs}, indent=1) + "\n")
     except GaleError as error:

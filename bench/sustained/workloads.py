@@ -37,6 +37,13 @@ WORKLOADS = {
 }
 GROUPS = "dns-2,aaaa-1000,exchanges,lasting", "dns-20,aaaa-2,one-way", "dns-1000,aaaa-20,questions", "tcp,glibc"
 """Each group needs about one core. The default flow table has as many entries as four servers have ports."""
+FASTER_GROUPS = (
+    "questions=15000,one-way=7500,exchanges=3000",
+    "dns-1000=15000,aaaa-2=10000",
+    "one-way=10000,tcp=4000",
+    "exchanges=8000,questions=20000",
+)
+"""A complete benchmark ends with these, which look for gale's limits and may therefore fail."""
 NGINX_GROUPS = (
     "dns-20,one-way",
     "dns-2,dns-1000",
