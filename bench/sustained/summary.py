@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from bench.sustained.outcomes import STEADY, UNSENT_MAX, Run
-from bench.sustained.workloads import WORKLOADS
+from bench.sustained.workloads import LASTING_INTERVAL_S, WORKLOADS, Workload
 
 COLUMNS = {"three": "gale, three", "pair": "gale, a pair", "nginx": "nginx", "nftables": "nftables"}
 
@@ -35,10 +35,10 @@ def event_rows(runs: Sequence[Run]) -> Rows:
 def rate_rows(runs: Sequence[Run]) -> Rows:
     """Return the results at higher rates than the usual ones."""
     return {
-        f"{workload.label}, {row['rate']:,} a second": {"failed": _steady_cell(run, row)}
+        _label_at(workload, row["rate"]): {"failed": _steady_cell(run, row)}
         for name, workload in WORKLOADS.items()
         for run in runs
-        if (row := run["workloads"].get(name)) and row["rate"] > workload.rate and workload.kind != "lasting"
+        if (row := run["workloads"].get(name)) and row["rate"] > workload.rate
     }
 
 
@@ -59,3 +59,9 @@ def _at_usual_rates(runs: Sequence[Run]) -> Iterator[tuple[str, Run, dict[str, A
         for name, row in run["workloads"].items():
             if row["rate"] == WORKLOADS[name].rate:
                 yield WORKLOADS[name].label, run, row
+
+
+def _label_at(workload: Workload, rate: int) -> str:
+    if workload.kind == "lasting":
+        return f"requests in {rate * LASTING_INTERVAL_S:,} lasting UDP flows"
+    return f"{workload.label}, {rate:,} a second"
