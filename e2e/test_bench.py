@@ -16,7 +16,7 @@ from bench.large_lab import SimulatedNodes, large_lab, pid_of
 from bench.node_simulator import name_of
 from bench.records import Records
 from bench.sustained.measurement import Plan, apply_load, measure
-from bench.sustained.outcomes import STEADY
+from bench.sustained.outcomes import POWER_CUT, STEADY
 from bench.sustained.rivals import start_nftables
 from bench.sustained.testbed import built_testbed
 from bench.sustained.workloads import WORKLOADS
@@ -93,6 +93,17 @@ def test_the_sustained_load_notices_lost_and_foreign_datagrams() -> None:
         counts = row["phases"][STEADY]
         assert counts["failed"] == counts["sent"] > 0, name
         assert row["foreign_by_s"].total() == (counts["sent"] if name in ("exchanges", "lasting") else 0), name
+
+
+@needs_packages
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("product", ["pair", "three"])
+def test_a_power_cut_soon_after_a_move_misdirects_no_answer(product: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("bench.sustained.measurement.AFTER_EVENT_S", 6)
+    row = measure(Plan(product, {"dns-20": WORKLOADS["dns-20"]}, seconds=10, events=True))["workloads"]["dns-20"]
+    last = row["phases"][POWER_CUT]
+    assert last["causes"]["slow"], "answers must have been due"
+    assert row["foreign_by_s"] == {}
 
 
 AGENTS, TIMEOUT_S = 2_000, 5

@@ -335,6 +335,7 @@ class FlowSyncMessage:
     scanned_ms: int | None = None  # By the same clock, all flows that were established at this time have been sent.
     mirrored: int | None = None  # This is the serial number of the last message that its kernel has sent to this peer.
     borrows_ports: bool = False  # It may have UDP flows at ports from other shares (bpf/failover/port_shares.h).
+    used_reserves: tuple[str, ...] = ()  # At these floating addresses, it also has some in the common reserve.
 
 
 @dataclass(frozen=True, slots=True)

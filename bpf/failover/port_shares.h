@@ -6,9 +6,10 @@
  *
  * 1. At a floating address, each load balancer opens UDP flows from its own share of the ports. Only when that is
  *    crowded does it borrow from the other shares, and its stream then says so.
- * 2. Every 16th port belongs to the reserve, which is normally unused. If its predecessor may have borrowed, a new
- *    holder uses the reserve for ANSWER_WAIT, because answers may still arrive at any other port. It leaves the reserve
- *    earlier only if that is full of flows that are established or unanswered (port_search.c).
+ * 2. Some ports are kept in reserve. If its predecessor may have borrowed, a new holder uses the common reserve for
+ *    ANSWER_WAIT, because answers may still arrive at any other port, and its stream says so. If the address moves
+ *    again that soon, the next holder uses its own reserve, a smaller one within its share that is never borrowed.
+ *    A reserve is left earlier only if it is full of flows that are established or unanswered (port_search.c).
  * 3. An entry is a copy unless its address has been held here since its last datagram. A copy forwards nothing once it
  *    has been idle for its lifetime. An established flow gets that from the holder (udp_tracking.c), so a copy does not
  *    outlive its original, even if timeouts are changed. For a short flow it is ANSWER_WAIT, if others have borrowed.
@@ -36,26 +37,34 @@ static __always_inline bool is_in_own_share(__be16 port) {
     return (__u16)(bpf_ntohs(port) - GLOBALS->cluster.udp_ports.first) < GLOBALS->cluster.udp_ports.count;
 }
 
-#define RESERVE_STEP 16
+enum reserve { NO_RESERVE, COMMON_RESERVE, OWN_RESERVE };
 
+/* Of each 64 ports, the multiples of 16 are in the common reserve, and the one at this offset is in an own reserve. */
+#define OWN_RESERVE_OFFSET 8
+#define RESERVED_PORTS (0x0001000100010001ULL | 1 << OWN_RESERVE_OFFSET)
+
+/* Return true if a flow's port is in either reserve. */
 static __always_inline bool is_in_reserve(const struct return_path *path) {
-    return WITH_FLOATING && !(bpf_ntohs(path->source_port) % RESERVE_STEP) && GLOBALS->cluster.may_borrow &&
+    return WITH_FLOATING && RESERVED_PORTS >> bpf_ntohs(path->source_port) % 64 & GLOBALS->cluster.may_borrow &&
            listener_at(path->listener)->floating;
 }
 
-/* Scale a random number to a port of a range, either in the reserve or outside of it. */
-static __always_inline __be16 port_in_range(__u32 random, struct port_range range, bool in_reserve) {
+/* Scale a random number to a port of a range, either in one of the reserves or outside of both. */
+static __always_inline __be16 port_in_range(__u32 random, struct port_range range, enum reserve reserve) {
     __u64 port = range.first + ((__u64)random * range.count >> 32);
 
-    if (!in_reserve)
-        return bpf_htons(port + (is_less(port % RESERVE_STEP, 1) & GLOBALS->cluster.may_borrow));
-    port -= port % RESERVE_STEP;
-    return bpf_htons(port + is_less(port, range.first) * RESERVE_STEP);
+    if (!reserve)
+        return bpf_htons(port + (RESERVED_PORTS >> port % 64 & GLOBALS->cluster.may_borrow));
+
+    __u64 step = reserve == OWN_RESERVE ? 64 : 16, offset = reserve == OWN_RESERVE ? OWN_RESERVE_OFFSET : 0;
+
+    port -= (port - offset) & (step - 1);
+    return bpf_htons(port + is_less(port, range.first) * step);
 }
 
 /* Scale a random number to a port of this load balancer's share. */
 static __always_inline __be16 port_in_own_share(__u32 random) {
-    return port_in_range(random, GLOBALS->cluster.udp_ports, false);
+    return port_in_range(random, GLOBALS->cluster.udp_ports, NO_RESERVE);
 }
 
 /* Return the lifetime of a UDP flow in jiffies, or 0 if it has none. Its return path has it in `isn`, in seconds. */

@@ -18,7 +18,7 @@
 /* These count from a flow's timestamp, which may lag by a second. So the manual promises one second less. */
 #define ANSWER_WAIT TICKS(7)   /* A flow with an open question keeps its port this long. Resolvers wait five seconds. */
 #define FINISHED_WAIT TICKS(2) /* A flow without one keeps its port this long, because the exchange may go on. */
-#define RESERVE_WAIT TICKS(0.1) /* This replaces FINISHED_WAIT in the few ports of the reserve (port_shares.h). */
+#define RESERVE_WAIT TICKS(0.1) /* This replaces FINISHED_WAIT in the few ports of a reserve (port_shares.h). */
 
 /* In `returns`, a short flow has this state in two bits that only TCP needs. */
 enum questions { ONE_OPEN, TWO_OPEN, UNCOUNTED, NONE_OPEN };

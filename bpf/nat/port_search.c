@@ -27,23 +27,34 @@ static __always_inline bool is_port_of_socket(void *ctx, struct new_flow *new_fl
            CALL_ON(has_socket, ctx, new_flow);
 }
 
-/* Return true if a new flow has to try the reserve first (port_shares.h). */
-static __always_inline bool needs_reserve(const struct new_flow *new_flow) {
-#if WITH_FLOATING
-    const struct listener *listener = listener_at(new_flow->path.listener);
-
-    return has_address_just_arrived(new_flow->now) && uses_port_share(listener) && GLOBALS->cluster.may_borrow &&
-           is_recent(GLOBALS->others_borrowed, new_flow->now) &&
-           has_arrived_within(floating_of(listener, FLOW_SOURCE(&new_flow->path)), ANSWER_WAIT);
-#else
-    return false;
-#endif
-}
-
 /* Change a time or a counter. All CPUs read it, so it is written only if its value is new. */
 static __always_inline void set_demand(__u32 *field, __u32 value) {
     if (!DRY_RUN && *field != value)
         *field = value;
+}
+
+/* Return the enum reserve that a new flow has to try first (port_shares.h), and note any use of the common one. */
+long choose_reserve(struct new_flow *new_flow) {
+#if WITH_FLOATING
+    if (!new_flow)
+        return NO_RESERVE;
+
+    const struct listener *listener = listener_at(new_flow->path.listener);
+    __u32 number = floating_of(listener, FLOW_SOURCE(&new_flow->path)), now = new_flow->now;
+
+    if (!uses_port_share(listener) || !GLOBALS->cluster.may_borrow || !is_recent(GLOBALS->others_borrowed, now) ||
+        !has_arrived_within(number, ANSWER_WAIT))
+        return NO_RESERVE;
+
+    __u32 used = *GLOBAL_ARRAY(__u32, others_used_reserve, number);
+
+    if (used && now - used + 1 < ANSWER_WAIT) /* gale-lb may have seen the next tick. */
+        return OWN_RESERVE;
+    set_demand(GLOBAL_ARRAY(__u32, used_reserve, number), now);
+    return COMMON_RESERVE;
+#else
+    return NO_RESERVE;
+#endif
 }
 
 /* Return true for a silent short UDP flow whose own node would reuse its port at any moment. */
@@ -65,7 +76,7 @@ long rank_of_port(struct new_flow *new_flow) {
 
     if (has_same_port(path, &new_flow->path)) {
         new_flow->ports_of_client += address_equal(&path->client, &new_flow->path.client);
-        if (new_flow->in_reserve && (word & (ANSWERED | ESTABLISHED)) == ANSWERED)
+        if (new_flow->reserve && (word & (ANSWERED | ESTABLISHED)) == ANSWERED)
             set_demand(&demand_at(path)->answering, now);
     } else if (rank >> 32 == HALF_OPEN && is_spare(path, word, now) &&
                !is_recent(demand_at(&new_flow->path)->exhausted, now)) {
@@ -117,7 +128,7 @@ static __always_inline bool may_hurry(const struct new_flow *new_flow, const str
         return false;
     if (is_udp && new_flow->rank >= RANK(RECENTLY_EXPIRED) && is_dns(listener_at(new_flow->path.listener)))
         return true;
-    if (new_flow->in_reserve || demand->failures < HURRIED_AFTER || now - demand->failed >= JIFFIES_PER_S)
+    if (new_flow->reserve || demand->failures < HURRIED_AFTER || now - demand->failed >= JIFFIES_PER_S)
         return false;
     if (new_flow->rank >= RANK(RECENTLY_EXPIRED))
         return true;
@@ -134,7 +145,7 @@ static __always_inline bool may_hurry(const struct new_flow *new_flow, const str
 static __always_inline bool is_search_complete(const struct new_flow *new_flow) {
     if (new_flow->probes < PORT_PROBES_USUAL)
         return false;
-    return new_flow->probes >= PORT_PROBES - 1 || new_flow->rank >= RANK(RECENTLY_EXPIRED) || new_flow->in_reserve ||
+    return new_flow->probes >= PORT_PROBES - 1 || new_flow->rank >= RANK(RECENTLY_EXPIRED) || new_flow->reserve ||
            new_flow->avoided.count || 4 * new_flow->collisions > 3 * new_flow->probes;
 }
 
@@ -173,11 +184,11 @@ long choose_next_port(struct new_flow *new_flow) {
     new_flow->random = next_random(new_flow->random);
     if (!uses_port_share(listener_at(wanted->listener)))
         wanted->source_port = random_port(new_flow->random, new_flow->avoided);
-    else if (!GLOBALS->cluster.may_borrow || prefers_own_share(new_flow, demand))
-        wanted->source_port = port_in_range(new_flow->random, GLOBALS->cluster.udp_ports, new_flow->in_reserve);
+    else if (!GLOBALS->cluster.may_borrow || new_flow->reserve == OWN_RESERVE || prefers_own_share(new_flow, demand))
+        wanted->source_port = port_in_range(new_flow->random, GLOBALS->cluster.udp_ports, new_flow->reserve);
     else
         wanted->source_port =
-            port_in_range(new_flow->random, (struct port_range){PORT_LOW, PORTS - PORT_LOW}, new_flow->in_reserve);
+            port_in_range(new_flow->random, (struct port_range){PORT_LOW, PORTS - PORT_LOW}, new_flow->reserve);
     return true;
 }
 
@@ -192,6 +203,15 @@ static __always_inline void note_failure(struct port_demand *demand, const struc
     demand->failed = new_flow->now;
     if (new_flow->rank < RANK(RECENTLY_EXPIRED))
         demand->exhausted = new_flow->now;
+}
+
+/*
+ * Return true if a node has answered no flow in a full reserve, so that it has no answers for the predecessor's clients
+ * either. An own reserve is so small that it can fill up before the first answer is due.
+ */
+static __always_inline bool answers_nobody(const struct new_flow *new_flow, const struct port_demand *demand) {
+    return !is_recent(demand->answering, new_flow->now) &&
+           (new_flow->reserve == COMMON_RESERVE || new_flow->now - (__u32)GLOBALS->address_arrived >= JIFFIES_PER_S);
 }
 
 /* Finish a search that has gone beyond its first choice. If it has found no free port, lock the best candidate. */
@@ -217,9 +237,8 @@ enum step finish_search(struct new_flow *new_flow) {
             UPLINK->ports_borrowed = 1;
         return SEARCH_AGAIN;
     }
-    /* A node that answers nobody would fill the reserve at once, and has no answers for the predecessor's clients. */
-    if (new_flow->in_reserve && !new_flow->rank && !is_recent(demand->answering, new_flow->now)) {
-        new_flow->in_reserve = false;
+    if (new_flow->reserve && !new_flow->rank && answers_nobody(new_flow, demand)) {
+        new_flow->reserve = NO_RESERVE;
         return SEARCH_AGAIN;
     }
 
@@ -233,7 +252,7 @@ enum step finish_search(struct new_flow *new_flow) {
         new_flow->rank = new_flow->other_rank;
         new_flow->port = new_flow->other_port;
     }
-    if (!DRY_RUN && !new_flow->is_hurried && !new_flow->in_reserve)
+    if (!DRY_RUN && !new_flow->is_hurried && !new_flow->reserve)
         note_failure(demand, new_flow, is_table_full);
     new_flow->path.source_port = new_flow->port;
 
@@ -250,14 +269,14 @@ enum step finish_search(struct new_flow *new_flow) {
 /* Allocate a SNAT port, and lock its entry of `returns`. Return GO_ON on success. */
 static __always_inline enum step find_port(void *ctx, struct new_flow *new_flow) {
     new_flow->probes = new_flow->collisions = new_flow->other_rank = 0;
-    if (likely(!new_flow->in_reserve && CALL_ON(try_port, ctx, new_flow)))
+    if (likely(!new_flow->reserve && CALL_ON(try_port, ctx, new_flow)))
         return GO_ON;
 #pragma unroll
     for (int probe = 0; probe < PORT_PROBES; probe++)
         if (!CALL(choose_next_port, new_flow) || CALL_ON(try_port, ctx, new_flow))
             break;
     new_flow->search.in_own_share = prefers_own_share(new_flow, demand_at(&new_flow->path));
-    if (!new_flow->in_reserve)
+    if (!new_flow->reserve)
         CALL(count_port_search, new_flow);
     return CALL(finish_search, new_flow);
 }

@@ -40,6 +40,7 @@ def flow_batch(message: FlowSyncMessage) -> pb.FlowBatch:
         scanned_ms=message.scanned_ms,
         mirrored=message.mirrored,
         borrows_ports=message.borrows_ports,
+        used_reserves=message.used_reserves,
     )
 
 
@@ -79,4 +80,5 @@ def flows_from_batch(batch: pb.FlowBatch) -> FlowSyncMessage:
         batch.scanned_ms if batch.HasField("scanned_ms") else None,
         batch.mirrored if batch.HasField("mirrored") else None,
         batch.borrows_ports,
+        tuple(batch.used_reserves),
     )

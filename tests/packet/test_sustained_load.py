@@ -43,7 +43,7 @@ def carry(site: Site, workload: Workload, seconds: int, seconds_after_moves: tup
 @pytest.mark.parametrize(
     ("name", "addresses", "seconds", "after_moves"),
     [
-        ("dns-pairs", 2, 5, (18, 5)),
+        ("dns-pairs", 2, 5, (5,)),
         ("questions", 20, 26, (5,)),
         ("exchanges", 1_000, 66, ()),
         ("one-way", 3, 24, (3,)),
@@ -51,6 +51,25 @@ def carry(site: Site, workload: Workload, seconds: int, seconds_after_moves: tup
 )
 def test_a_load_goes_on_after_it_has_needed_more_ports_than_there_are(pair, name, addresses, seconds, after_moves):
     carry(Site(pair, 3), replace(WORKLOADS[name], addresses=addresses), seconds, after_moves)
+
+
+LATER_GAPS = [pytest.param((gap_s,), marks=pytest.mark.release("more of the same")) for gap_s in (6, 9, 14, 18, 22)]
+
+
+@pytest.mark.parametrize("gaps_s", [(2, 3), *LATER_GAPS], ids=str)
+def test_no_answer_reaches_another_client_if_the_address_soon_moves_again(pair, gaps_s: tuple[int, ...]) -> None:
+    site, workload = Site(pair, 3), replace(WORKLOADS["dns-pairs"], addresses=2)
+    for seconds in (4, *gaps_s):
+        site.run(workload, seconds)
+        site.fail_over()
+    site.run(workload, 7)
+    refused = site.outcomes["refused"]  # This load is too much for a load balancer's own reserve.
+    site.run(workload, 1)
+    assert (site.outcomes["misdelivered"], site.outcomes["refused"]) == (0, refused)
+
+
+def test_a_moderate_load_loses_only_what_is_in_flight_if_the_address_soon_moves_back(pair) -> None:
+    carry(Site(pair, 2), replace(QUESTIONS, rate=1_000), 25, (4, 8))
 
 
 @pytest.mark.release("millions of frames")

@@ -138,8 +138,6 @@ class Site:
         """Give the address to the standby, and return the number of answers that are in flight."""
         self._replicate()
         with patch("time.monotonic_ns", lambda: NOW), patch.object(jiffies, "now", lambda: NOW):
-            if self.holder.sharing.borrows_ports():
-                self.standby.sharing.note_borrowing()
             move(self.holder, self.standby)
         self.holder, self.standby, self._moved_ms = self.standby, self.holder, self._now_ms
         return sum(map(len, self._slow.values()))
@@ -156,6 +154,10 @@ class Site:
         self._replicated_ms, parts = self._now_ms, self.holder.exported()
         self.replicated += sum(part.count for part in parts)
         adopt(self.standby, parts)
+        with patch.object(jiffies, "now", lambda: NOW):
+            if self.holder.sharing.borrows_ports():
+                self.standby.sharing.note_borrowing()
+            self.standby.sharing.note_used_reserves(self.holder.sharing.used_reserves())
 
     def _request(self, workload: Workload) -> None:
         client = client_at(self._random.randrange(workload.addresses), self._random.choice(CLIENT_PORTS))

@@ -104,6 +104,7 @@ class MemorySharing:
         self.most = 1_000_000
         self.known = frozenset(self.LISTENERS.values())
         self.borrows = self.others_borrow = False
+        self.reserves = self.others_reserves = tuple[str, ...]()
         self.renewals: list[tuple[set[str], float]] = []
         self._unsent: set[int] = set()
         self._received_s: dict[int, float] = {}
@@ -132,6 +133,12 @@ class MemorySharing:
 
     def note_borrowing(self) -> None:
         self.others_borrow = True
+
+    def used_reserves(self) -> tuple[str, ...]:
+        return self.reserves
+
+    def note_used_reserves(self, addresses: Collection[str]) -> None:
+        self.others_reserves += tuple(addresses)
 
     def renew_udp_flows(self, addresses: Collection[str], gap_s: float) -> int:
         self.renewals.append((set(addresses), gap_s))

@@ -92,6 +92,7 @@ class FlowReceiver:
         self._serials: range | None = None  # The peer's previous message reported these messages of its kernel.
         self._lost = 0
         self.borrows_ports = False  # This is what the peer's last message said.
+        self.used_reserves: tuple[str, ...] = ()  # So is this, until FlowExchange has passed it on.
         self._awaits_mirror = True  # Nothing on this connection has shown yet that the kernel's messages arrive.
         self._stalled_ms = self._sent_ms  # A message last arrived more than STALL_MS late at this time.
         self._blocked_with: Assignments = frozenset()  # The peer had these when its kernel's messages went missing.
@@ -191,6 +192,7 @@ class FlowReceiver:
                             self._adopt(flows)
                     self._last_message_ms = self._clock.monotonic_ms()
                     self._sends_flows, self.borrows_ports = True, message.borrows_ports
+                    self.used_reserves = message.used_reserves
                     if is_first:  # Changes were missed, so a standby that has stayed connected is the better holder.
                         self._sent_ms = self._scanned_ms = self._last_message_ms - NEVER_MS
                         is_first, connected_ms, self._awaits_mirror = False, self._last_message_ms, True

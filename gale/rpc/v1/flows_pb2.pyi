@@ -795,6 +795,7 @@ class FlowBatch(_message.Message):
     SCANNED_MS_FIELD_NUMBER: _builtins.int
     MIRRORED_FIELD_NUMBER: _builtins.int
     BORROWS_PORTS_FIELD_NUMBER: _builtins.int
+    USED_RESERVES_FIELD_NUMBER: _builtins.int
     entries: _builtins.bytes
     """Each entry has 32 bytes."""
     complete: _builtins.bool
@@ -835,6 +836,10 @@ class FlowBatch(_message.Message):
         IPv6 address, followed by an IPv6 address.
         """
 
+    @_builtins.property
+    def used_reserves(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """At these floating addresses, it has just opened UDP flows from the ports that are reserved for a new holder."""
+
     def __init__(
         self,
         *,
@@ -851,10 +856,11 @@ class FlowBatch(_message.Message):
         scanned_ms: _builtins.int | None = ...,
         mirrored: _builtins.int | None = ...,
         borrows_ports: _builtins.bool = ...,
+        used_reserves: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_mirrored", b"_mirrored", "_scanned_ms", b"_scanned_ms", "_sent_ms", b"_sent_ms", "mirrored", b"mirrored", "scanned_ms", b"scanned_ms", "sent_ms", b"sent_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mirrored", b"_mirrored", "_scanned_ms", b"_scanned_ms", "_sent_ms", b"_sent_ms", "borrows_ports", b"borrows_ports", "complete", b"complete", "cookies", b"cookies", "entries", b"entries", "listeners", b"listeners", "mirrored", b"mirrored", "progress", b"progress", "scanned_ms", b"scanned_ms", "sent_ms", b"sent_ms", "sources", b"sources", "splices", b"splices", "strays", b"strays", "ways", b"ways"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mirrored", b"_mirrored", "_scanned_ms", b"_scanned_ms", "_sent_ms", b"_sent_ms", "borrows_ports", b"borrows_ports", "complete", b"complete", "cookies", b"cookies", "entries", b"entries", "listeners", b"listeners", "mirrored", b"mirrored", "progress", b"progress", "scanned_ms", b"scanned_ms", "sent_ms", b"sent_ms", "sources", b"sources", "splices", b"splices", "strays", b"strays", "used_reserves", b"used_reserves", "ways", b"ways"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__mirrored: _TypeAlias = _typing.Literal["mirrored"]  # noqa: Y015
     _WhichOneofArgType__mirrored: _TypeAlias = _typing.Literal["_mirrored", b"_mirrored"]  # noqa: Y015
