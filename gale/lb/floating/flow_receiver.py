@@ -92,7 +92,7 @@ class FlowReceiver:
         self._serials: range | None = None  # The peer's previous message reported these messages of its kernel.
         self._lost = 0
         self.borrows_ports = False  # This is what the peer's last message said.
-        self.used_reserves: tuple[str, ...] = ()  # So is this, until FlowExchange has passed it on.
+        self.used_reserves: tuple[str, ...] = ()  # The last message named these addresses. FlowExchange clears this.
         self._awaits_mirror = True  # Nothing on this connection has shown yet that the kernel's messages arrive.
         self._stalled_ms = self._sent_ms  # A message last arrived more than STALL_MS late at this time.
         self._blocked_with: Assignments = frozenset()  # The peer had these when its kernel's messages went missing.
