@@ -18,6 +18,7 @@ from dns.rrset import RRset
 
 from gale.core.dns.tracking import RECORD_TYPES, RECORDS_MAX, Reply
 from gale.net.resolver_files import ResolvConf
+from gale.net.streams import write
 
 EDNS_BYTES = 1_232
 NO_SUCH_NAME = Reply(error="DNS says that there is no such name", is_negative=True)
@@ -130,7 +131,7 @@ async def _over_tcp(query: dns.message.Message, server: str, timeout_s: float) -
     async with asyncio.timeout(timeout_s):
         reader, writer = await asyncio.open_connection(server, 53)
         with closing(writer):
-            writer.write(query.to_wire(prepend_length=True))
+            write(writer, query.to_wire(prepend_length=True))
             size = int.from_bytes(await reader.readexactly(2))
             if message := await _parsed(query, await reader.readexactly(size)):
                 return message

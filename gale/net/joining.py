@@ -32,6 +32,7 @@ from gale.errors import ConfigError, ErrorKind, NoAnswerError, RefusedError, Rem
 from gale.net.certificate_files import CERTIFICATE_ERRORS
 from gale.net.certificates import fingerprint
 from gale.net.released_texts import kind_of_refusal
+from gale.net.streams import write
 
 REQUEST_MAX = 4 << 10
 REPLY_MAX = 16 << 20  # A load balancer is sent the shared part of lb.toml.
@@ -125,7 +126,7 @@ async def ask(address: str, context: ssl.SSLContext, request: Request, source: s
                 host, port, ssl=context, limit=REPLY_MAX, local_addr=(source, 0) if source else None
             )
             try:
-                writer.write(msgspec.json.encode(request) + b"\n")
+                write(writer, msgspec.json.encode(request) + b"\n")
                 line = await reader.readuntil(b"\n")
             finally:
                 writer.transport.abort()

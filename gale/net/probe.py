@@ -32,6 +32,7 @@ from gale.core.services.check_protocols import mysql
 from gale.net.dialogue import ANSWER_MAX, Dialogue, body_problem
 from gale.net.ping import ping
 from gale.net.source_ports import SourcePorts
+from gale.net.streams import write
 from gale.net.subprocesses import run_command
 
 log = structlog.get_logger()
@@ -257,7 +258,7 @@ class _Probe:
         self.cleanup.push_async_callback(_with_close_timeout, partial(_close_in_order, reader, writer, self.dialogue))
         try:
             start_tls = partial(writer.start_tls, _unverified_context()) if check.protocol else None
-            problem = await self.dialogue.run(writer.write, reader.read, start_tls)
+            problem = await self.dialogue.run(partial(write, writer), reader.read, start_tls)
         except asyncio.CancelledError:
             if check.protocol == "mysql":
                 writer.transport.abort()
@@ -333,7 +334,7 @@ class _Probe:
         self.cleanup.callback(writer.transport.abort)
         self.dialogue.connected = True
         if self.proxy_version:
-            writer.write(_text_header(writer) if self.proxy_version == 1 else PROXY_LOCAL)
+            write(writer, _text_header(writer) if self.proxy_version == 1 else PROXY_LOCAL)
         if context:
             await writer.start_tls(context, server_hostname=name)
         self.cleanup.push_async_callback(_with_close_timeout, writer.wait_closed)
@@ -348,7 +349,7 @@ class _Probe:
         secure, http = url.scheme == "https", h11.Connection(h11.CLIENT)
         reader, writer = await self._open(url.port or (443 if secure else 80), url.hostname or "", secure)
         request = self._request(url)
-        writer.write(http.send(request) + http.send(h11.EndOfMessage()))
+        write(writer, http.send(request) + http.send(h11.EndOfMessage()))
         interim_lines = 0
         while True:
             try:

@@ -14,6 +14,7 @@ from gale.errors import HostError
 from gale.log import Refusals
 from gale.net.listener import TLS_HANDSHAKE, Bounds, LimitedListener
 from gale.net.rate_limit import Limits
+from gale.net.streams import write
 from gale.rpc.source_address import PIECE, copy_stream
 
 LOOPBACK = "127.0.0.1"
@@ -69,7 +70,7 @@ async def _relay(first: bytes, reader: asyncio.StreamReader, writer: asyncio.Str
     answers, requests = await asyncio.open_connection(LOOPBACK, port, local_addr=(LOOPBACK, 0))
     seen_as = f"ipv4:{LOOPBACK}:{requests.get_extra_info('sockname')[1]}"
     relayed_peers[seen_as] = f"ipv4:{peer[0]}:{peer[1]}"
-    requests.write(first)
+    write(requests, first)
     answering = asyncio.create_task(copy_stream(answers, writer))
     try:
         await copy_stream(reader, requests)

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager, suppress
 
 from gale.core.host_port import split_host_port
 from gale.errors import NoAnswerError
+from gale.net.streams import write
 
 CONNECT_S = 2.0
 PIECE = 64 * 1024
@@ -31,8 +32,8 @@ async def connect_from(source: str, address: str) -> AsyncIterator[str]:
         if tasks:  # gRPC is reconnecting, but the remote connection is gone.
             writer.transport.abort()
             return
-        for read, write in ((reader, remote[1]), (remote[0], writer)):
-            tasks.add(asyncio.create_task(copy_stream(read, write)))
+        for ends in ((reader, remote[1]), (remote[0], writer)):
+            tasks.add(asyncio.create_task(copy_stream(*ends)))
 
     listener = socket.socket(socket.AF_UNIX)
     listener.bind("")  # The kernel picks an abstract name.
@@ -50,6 +51,6 @@ async def copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     """Copy data until either end closes, and then close the writer, which ends the other direction too."""
     with suppress(OSError):
         while piece := await reader.read(PIECE):
-            writer.write(piece)
+            write(writer, piece)
             await writer.drain()
     writer.close()

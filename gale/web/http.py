@@ -12,6 +12,7 @@ import h11
 
 from gale.net.listener import Bounds
 from gale.net.rate_limit import Limits, Sources
+from gale.net.streams import write
 
 if TYPE_CHECKING:
     from gale.net.identities import Identity
@@ -139,7 +140,7 @@ async def _refuse(
     if connection.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
         return
     await _send(connection, writer, Response(f"{reason}\n", code, headers={"connection": "close"}))
-    if writer.can_write_eof():
+    if not writer.is_closing() and writer.can_write_eof():
         writer.write_eof()
     with suppress(TimeoutError):
         async with asyncio.timeout(LINGER_S):
@@ -165,7 +166,7 @@ async def _request(
         event = connection.next_event()
         if event is h11.NEED_DATA:
             if connection.they_are_waiting_for_100_continue:
-                writer.write(connection.send(h11.InformationalResponse(status_code=100, headers=[])) or b"")
+                write(writer, connection.send(h11.InformationalResponse(status_code=100, headers=[])) or b"")
             content = await reader.read(HEAD_MAX)
             if content and not begun:
                 begun = True
@@ -217,12 +218,12 @@ async def _send(connection: h11.Connection, writer: asyncio.StreamWriter, answer
     }
     head = h11.Response(status_code=answer.code, headers=list(headers.items()))
     async with asyncio.timeout(WRITE_S):
-        writer.write(connection.send(head) or b"")
+        write(writer, connection.send(head) or b"")
         for piece in pieces if whole else ():
             for begin in range(0, len(piece), PIECE):
-                writer.write(connection.send(h11.Data(data=piece[begin : begin + PIECE])) or b"")
+                write(writer, connection.send(h11.Data(data=piece[begin : begin + PIECE])) or b"")
                 await writer.drain()
-        writer.write(connection.send(h11.EndOfMessage()) or b"")
+        write(writer, connection.send(h11.EndOfMessage()) or b"")
         await writer.drain()
 
 
