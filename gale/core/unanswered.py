@@ -29,8 +29,9 @@ LOST_SHARE, RECOVERED_SHARE = 0.01, 0.0025  # A report begins above the first sh
 SUSPECTS_MAX = 32  # At most this many members of a service are followed at once.
 UNCONFIRMED_MIN = 6  # Port scanners complete no handshake either.
 REPEATED_SHARE = 0.8
-ANSWERING_PORTS = frozenset({53, 88, 123, 443, 853, 1812, 3478})
-"""These UDP ports always reply: DNS, Kerberos, NTP, QUIC, RADIUS and STUN.
+TFTP = 69
+ANSWERING_PORTS = frozenset({53, TFTP, 88, 123, 443, 853, 1812, 3478})
+"""These UDP ports always reply: DNS, TFTP, Kerberos, NTP, QUIC, RADIUS and STUN.
 
 A UDP service on any other port is expected to reply only after it has been seen to do so.
 """
@@ -235,6 +236,8 @@ def describe_cause(cause: str, service: Service, obstacle: str = "") -> str:
     """Return the explanation of a cause for operators. `obstacle` describes what may hide packets on this machine."""
     if obstacle and cause not in COUNTED_CAUSES:
         return f"their packets may not reach gale's programs: {obstacle}"
+    if cause == "silent_udp" and TFTP in (service.port, service.target_port):
+        return "TFTP servers must answer from the port that was asked, as dnsmasq does with --tftp-single-port"
     unheard = _REPLIES_LOST if service.mode == "l4" else _DSR_REPLIES_LOST
     return {
         **COUNTED_CAUSES,

@@ -123,8 +123,9 @@ def _load_balancer_problems(cluster: ClusterFacts, lb: LoadBalancerHealth) -> It
         step = replace if cluster.quorum else _recovery_step(cluster)
         yield absent(f"{since}{cause}.{risk}", f"Check gale-lb there. {step}")
     elif lb.role == SLOW:
-        text = f"{subject} is slow: it takes part in the cluster, but has not reported its status ({lb.reason})."
-        yield Problem(impact, text, "Try again. If it stays so, check that machine's load and its API port.")
+        text = f"{subject} is slow or behind a firewall: it takes part in Raft, but its API is silent ({lb.reason})."
+        step = "If this lasts, open gale's ports there as docs/NETWORKS.md lists them, and check that machine's load."
+        yield Problem(impact, text, step)
     elif lb.role == IGNORED:
         yield absent(f"is ignored: {lb.reason}.", read_log)
     elif lb.reason:

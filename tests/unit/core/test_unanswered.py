@@ -72,6 +72,8 @@ def test_udp_is_reported_only_where_replies_are_expected() -> None:
     assert not any(causes(replace(DIRECT, port=53), one_way, udp=True))
     assert causes(WEB, [HEALTHY, *one_way], udp=True)[-1] == "silent_udp"
     assert causes(replace(WEB, port=53), one_way, udp=True)[-1] == "silent_udp"
+    tftp = replace(WEB, port=69)
+    assert "--tftp-single-port" in describe_cause(causes(tftp, one_way, udp=True)[-1], tftp)
 
 
 Members = dict[int, HandshakeCounts]
