@@ -2,9 +2,10 @@
 
 "keep" keeps them, and "reset" resets them. Without the key they are kept while a load balancer says that the member's
 port refuses new connections: a server that stops gracefully closes its port first, and then finishes its work.
+They are also kept for a while if the last member falls silent (checks/silent_members.py).
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from gale.core.nodes import Node, NodeInfo
@@ -13,6 +14,9 @@ from gale.core.shared_config import ANY_NODE, SharedConfig
 
 MACHINE = ""  # In place of a check's key, this stands for the load balancers' check of the whole node.
 AGENT = "gale-node"  # In place of a check's key, this stands for the check that gale-node runs.
+
+Awaited = Mapping[str, Collection[tuple[str, int]]]
+"""For each node's name, Awaited has the service and the number of its silent members that keep their flows."""
 
 
 class MemberEndpoint(NamedTuple):
@@ -68,7 +72,9 @@ def _members_on_node(service: Service, info: NodeInfo) -> Iterator[Member]:
         yield from service.by_node.get(name, ())
 
 
-def _endpoints_with_policy(shared: SharedConfig, node: Node) -> Iterator[tuple[MemberEndpoint, bool]]:
+def _endpoints_with_policy(
+    shared: SharedConfig, node: Node, awaited: Collection[tuple[str, int]]
+) -> Iterator[tuple[MemberEndpoint, bool]]:
     """Yield each endpoint of a node, and whether a failure keeps its flows."""
     refusing: dict[str | None, set[int]] = {}
     for report in node.refusing:
@@ -76,14 +82,15 @@ def _endpoints_with_policy(shared: SharedConfig, node: Node) -> Iterator[tuple[M
             refusing.setdefault(key, set()).update(report.ports)
     for endpoint in member_endpoints(shared, node):
         refuses = endpoint.port in refusing.get(endpoint.key, ()) or endpoint.port in refusing.get(MACHINE, ())
-        yield endpoint, endpoint.service.on_failure == KEEP or (refuses and not endpoint.service.on_failure)
+        may_continue = refuses or (endpoint.service.name, endpoint.number) in awaited
+        yield endpoint, endpoint.service.on_failure == KEEP or (may_continue and not endpoint.service.on_failure)
 
 
-def surviving_flows(shared: SharedConfig, node: Node) -> SurvivingFlows:
+def surviving_flows(shared: SharedConfig, node: Node, awaited: Collection[tuple[str, int]] = ()) -> SurvivingFlows:
     """Divide the flows of a failed node into those that continue and those that end."""
-    if not node.refusing and not any(service.on_failure == KEEP for service in shared.services):
+    if not (node.refusing or awaited) and not any(service.on_failure == KEEP for service in shared.services):
         return SurvivingFlows(frozenset(), ())
-    policies = list(_endpoints_with_policy(shared, node))
+    policies = list(_endpoints_with_policy(shared, node, awaited))
     numbers = {endpoint.number for endpoint, keeps in policies if keeps}
     used = {endpoint.number for endpoint, _ in policies}
     refusing = {port for report in node.refusing for port in report.ports}
@@ -100,7 +107,7 @@ def surviving_flows(shared: SharedConfig, node: Node) -> SurvivingFlows:
 
 
 def after_failures(
-    shared: SharedConfig, nodes: Iterable[Node], failed: Mapping[str, frozenset[int]]
+    shared: SharedConfig, nodes: Iterable[Node], failed: Mapping[str, frozenset[int]], awaited: Awaited
 ) -> tuple[set[int], Mapping[str, frozenset[int]]]:
     """Apply `on_failure` to `failed`, which is ClusterState.failed.
 
@@ -112,13 +119,14 @@ def after_failures(
         name: set(members) for name, members in failed.items() if name in services and services[name].on_failure != KEEP
     }
     for node in nodes:
-        if node.keeps_flows:
-            kept = surviving_flows(shared, node)
+        silent = awaited.get(node.info.id, ())
+        if node.keeps_flows or (silent and not node.phase.forwards):
+            kept = surviving_flows(shared, node, silent)
             staying |= kept.numbers
             for endpoint in kept.ended:
                 ended.setdefault(endpoint.service.name, set()).add(endpoint.number)
-        elif node.refusing:
-            for endpoint, keeps in _endpoints_with_policy(shared, node):
+        elif node.refusing or silent:
+            for endpoint, keeps in _endpoints_with_policy(shared, node, silent):
                 if keeps and endpoint.service.name in ended:
                     ended[endpoint.service.name].discard(endpoint.number)
     return staying, {name: frozenset(numbers) for name, numbers in ended.items() if numbers}

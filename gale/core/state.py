@@ -23,7 +23,7 @@ from gale.core.nodes import Node as Node
 from gale.core.nodes import NodeInfo as NodeInfo
 from gale.core.nodes import Refusing as Refusing
 from gale.core.nodes import Votes as Votes
-from gale.core.on_failure import after_failures
+from gale.core.on_failure import Awaited, after_failures
 from gale.core.phase import FORWARDING as FORWARDING
 from gale.core.phase import Phase as Phase
 from gale.core.roster import Roster
@@ -415,15 +415,14 @@ class ClusterState:
             nodes = (known for known in nodes if any(map(known.info.address_for, versions)))
         return {number: 1 for node in nodes for number in former.intersection(node.numbers)}
 
-    def view(self) -> View:
+    def view(self, awaited: Awaited | None = None) -> View:
         """Return the nodes, slot tables and bans that the kernel's maps must hold."""
-        staying, failed = after_failures(self.shared, self.nodes.values(), self.failed)
+        staying, failed = after_failures(self.shared, self.nodes.values(), self.failed, awaited or {})
         nodes = {
             number: Addresses(node.info.address, node.info.address6, port)
             for node in self.nodes.values()
-            if node.phase in FORWARDING or node.keeps_flows
             for port, number in ((0, node.number), *node.ports.items())
-            if not node.keeps_flows or number in staying
+            if node.phase in FORWARDING or number in staying
         }
         return View(
             self.generation,

@@ -1,7 +1,8 @@
 """Defines the forwarding view, which is the part of a committed state that the kernel's maps must hold.
 
-Two load balancers at the same applied index have equal views. Their interfaces and their neighbours' MAC addresses are
-not part of the view: gale/dataplane/ adds those when it writes the maps.
+Two load balancers at the same applied index have equal views, except that each one times the wait for silent members
+itself (checks/silent_members.py). Their interfaces and their neighbours' MAC addresses are not part of the view:
+gale/dataplane/ adds those when it writes the maps.
 """
 
 from collections.abc import Container, Mapping
@@ -68,6 +69,10 @@ class View:
     failed: Mapping[str, frozenset[int]] = field(default_factory=lambda: MappingProxyType({}))
     bans: BanTable = field(default_factory=BanTable)
     weights: Mapping[str, bytes] = field(default_factory=lambda: MappingProxyType({}))
+
+    def has_flows(self, service: str, number: int) -> bool:
+        """Return whether a service's open connections to the member with this number continue."""
+        return number in self.nodes and number not in self.failed.get(service, ())
 
     def owners(self, table: str) -> frozenset[int]:
         """Return the node numbers that own at least one slot of a table."""

@@ -13,11 +13,13 @@ import structlog
 
 from gale.conditions import ConditionTracker
 from gale.contracts import Clock, DataplaneControl
+from gale.core.checks.silent_members import WAIT_MS, SilentMembers
 from gale.core.checks.tracker import HealthTracker
 from gale.core.conditions import Condition, Severity
 from gale.core.floating.confirmation import STARTS
 from gale.core.flow_rules import FlowRules
 from gale.core.key_rotation import keys_in_force
+from gale.core.listing import join_some
 from gale.core.member_replacement import view_during_replacement
 from gale.core.plan import SetServices, Write, plan
 from gale.core.problems import LOADING
@@ -83,6 +85,8 @@ class Reconciler:
         """These are the floating addresses in the order that the data plane uses, or None until they are written."""
         self.repairs = 0
         self._draining = DrainCounter(lambda: dataplane.inspection.flows, clock, me)
+        self._silent = SilentMembers(me, health)
+        self._of_state = View()  # the state's own view, from which the wanted one is derived
         self._wanted = View()
         self._writes = deque[Write]()  # the rest of the current plan
         self._planned: object = None  # the inputs from which the wanted view was computed
@@ -210,8 +214,8 @@ class Reconciler:
     def _write(self, state: ClusterState, shared: SharedConfig) -> bool:
         """Perform the next writes, and return whether none is left. A plan is finished before the next one is made."""
         inputs = state.generation, shared
-        if not self._writes and inputs != self._planned:
-            view = replace(state.view(), services=shared.services, floating=shared.floating)
+        if not self._writes and (view := self._next_view(state, is_new=inputs != self._planned)):
+            view = replace(view, services=shared.services, floating=shared.floating)
             view = with_weights(state, view_during_replacement(state, view), self._dataplane.view)
             self._wanted = view
             self._writes = deque(plan(self._dataplane.view, view))
@@ -227,6 +231,20 @@ class Reconciler:
         if self._writes or inputs != self._planned:
             self._wake()
         return not self._writes
+
+    def _next_view(self, state: ClusterState, is_new: bool) -> View | None:
+        """Return the state's view with the silent members that keep their flows, or None if nothing has changed."""
+        if is_new:
+            self._of_state = state.view()
+        before = self._silent.awaited
+        self._silent.update(state, self._of_state, self._clock.monotonic_ms())
+        awaited = self._silent.awaited
+        if not is_new and awaited == before:
+            return None
+        if added := sorted(awaited.keys() - before.keys()):
+            text = "keeping the connections of silent nodes, because no other member answers"
+            log.info(text, nodes=join_some(added, 3), at_most_s=WAIT_MS // 1_000)
+        return state.view(awaited) if awaited else self._of_state
 
     def _now_s(self) -> float:
         return self._clock.monotonic_ms() / 1_000

@@ -45,7 +45,7 @@ class MemoryFlows:
         # Each entry is the number of a node that left the view, and the reason.
         self.departures: list[tuple[int, str]] = []
         self.problem = self.cause = ""  # These are the error that `follow` raises, and the cause of the last `kill`.
-        self._rules = FlowRules()
+        self.rules = FlowRules()
 
     async def list_flows(self, choice: FlowChoice, most: int) -> tuple[list[Flow], bool]:
         flows = [flow for flow in self.all if _matches(flow, choice)]
@@ -59,7 +59,7 @@ class MemoryFlows:
         return node not in self.unsettled
 
     def follow(self, rules: FlowRules) -> None:
-        before, self._rules = self._rules, rules
+        before, self.rules = self.rules, rules
         for number, was in before.view.nodes.items() if rules.view is not before.view else ():
             now = rules.view.nodes.get(number)
             if now is None or (now.address, now.port) != (was.address, was.port):

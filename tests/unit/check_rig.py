@@ -124,7 +124,7 @@ class Rig:
     def open_flows(self, service: str = "web") -> set[str]:
         """Return the addresses at which the service's open connections go on."""
         view = self.dataplane.view
-        failed = self.lb.state.view().failed.get(service, ())
+        failed = self.dataplane.inspection.flows.rules.view.failed.get(service, ())
         return {node.address for number, node in view.nodes.items() if number not in failed}
 
     @property

@@ -98,6 +98,11 @@ class CheckTally:
         """Return whether the last probe failed, or the target has not recovered from being down."""
         return bool(self.failed) or self.verdict == DOWN
 
+    @property
+    def is_returning(self) -> bool:
+        """Return whether a target without a `rise` of its own was down, and has just begun to pass again."""
+        return self.verdict == DOWN and 0 < self.passed < INITIAL_PROBES and not self.rise
+
     def count(self, problem: str, drain: bool, policy: HealthPolicy, now_ms: int) -> None:
         """Add one result, and update the verdict."""
         self.reason = problem or self.reason

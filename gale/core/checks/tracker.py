@@ -106,6 +106,7 @@ class HealthTracker:
         """The nodes that have both gale-node and a [[node]] check, with the address of their last heartbeat."""
         self.check_reasons: dict[Subject, str] = {}
         self.report_is_urgent = False  # The caller resets it when it has asked for a report.
+        self.awaited_nodes: Set[str] = frozenset()  # Clients wait for these silent nodes (silent_members.py).
         self._planner = CheckPlanner()
         self.blocked_paths = BlockedPaths()
         self._fail_open = FailOpen()
@@ -299,6 +300,8 @@ class HealthTracker:
             for name, key in self.plan.subjects.get(target, ()):
                 if target in self.plan.nodes[name].checks[key][-TRIGGERING_CHECKS:]:
                     self.evaluate(state, (name, key), now_ms)
+                if name in self.awaited_nodes and self.tallies[target].is_returning:
+                    pause_s = 0
         return pause_s
 
     def _skip_check(self, target: CheckTarget, error: str, now_ms: int) -> None:
