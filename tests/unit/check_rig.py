@@ -33,6 +33,8 @@ ME, A, B = "10.0.0.1:9090", "10.1.0.1", "10.1.0.2"
 SOURCES = OwnSources("10.0.0.1", "fd00::1")
 PASSING, FAILING = Result(), Result("ill")
 REFUSED, SILENT = Result("Connection refused"), Result("no answer within 1 s")
+UNAVAILABLE = Result("the answer is 503 Service Unavailable")
+LONG = pytest.mark.thorough("many seconds of checks are simulated")
 WEB = 'service = [{ name = "web", port = 80 }]\n'
 MAIL_TOO = 'service = [{ name = "web", port = 80 }, { name = "mail", port = 25 }]\n'
 BOTH = f'node = [{{ address = "{A}" }}, {{ address = "{B}" }}]\n'
@@ -146,6 +148,15 @@ def rig_fixture(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
     yield made
     made.stop()
     made.loop.close()
+
+
+def web(keys: str) -> str:
+    return WEB.replace("80", f"80, {keys}")
+
+
+def commit(rig: Rig, command: Command) -> None:
+    rig.loop.run_until_complete(rig.consensus.propose(command))
+    rig.wait(0.2)
 
 
 def named(**addresses: str) -> str:

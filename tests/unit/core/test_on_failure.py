@@ -5,23 +5,32 @@ from collections.abc import Callable
 import pytest
 
 from gale.codec.commands import decode, encode
-from gale.core.commands import Announce, Ban, Command, RefusingPorts, Report, ReportMembers
+from gale.core.commands import Announce, Ban, RefusingPorts, Report, ReportMembers
 from gale.core.on_failure import MACHINE
 from gale.core.services.check import Check
 from gale.core.state import NodeInfo
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
 from gale.net.prober import Prober
-from tests.unit.check_rig import BOTH, FAIL_OPEN, ME, PASSING, REFUSED, SILENT, WEB, A, B, Rig
+from tests.unit.check_rig import (
+    BOTH,
+    FAIL_OPEN,
+    LONG,
+    ME,
+    PASSING,
+    REFUSED,
+    SILENT,
+    UNAVAILABLE,
+    WEB,
+    A,
+    B,
+    Rig,
+    commit,
+    web,
+)
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
-UNAVAILABLE = Result("the answer is 503 Service Unavailable")
-LONG = pytest.mark.thorough("many seconds of checks are simulated")
 Answer = Callable[[Check], Result]
-
-
-def web(keys: str) -> str:
-    return WEB.replace("80", f"80, {keys}")
 
 
 def only_a(answer: Answer) -> Callable[[str, Check], Result]:
@@ -48,11 +57,6 @@ def throughout(rig: Rig, seconds: float, holds: Callable[[], bool], at_each_step
         rig.wait(0.1)
         assert holds()
     assert not rig.cut
-
-
-def commit(rig: Rig, command: Command) -> None:
-    rig.loop.run_until_complete(rig.consensus.propose(command))
-    rig.wait(0.2)
 
 
 CHECK_VARIANTS = {

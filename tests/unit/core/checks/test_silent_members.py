@@ -5,9 +5,8 @@ import pytest
 from gale.core.commands import Ban
 from gale.core.state import NodeInfo
 from gale.lb.checks.heartbeats import HeartbeatReceiver
-from tests.unit.check_rig import BOTH, PASSING, SILENT, WEB, A, B, Rig
+from tests.unit.check_rig import BOTH, LONG, PASSING, SILENT, UNAVAILABLE, WEB, A, B, Rig, commit, web
 from tests.unit.check_rig import rig_fixture as rig_fixture
-from tests.unit.core.test_on_failure import LONG, UNAVAILABLE, commit, web
 
 ONLY_A = f'node = [{{ address = "{A}" }}]\n'
 PRIMARY = web(f'nodes = ["{A}", "{B}"], check = {{ http = "/primary" }}')
