@@ -3,7 +3,6 @@
 import json
 import re
 import signal
-import socket
 import threading
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -152,11 +151,7 @@ class HAProxy(Peer):
         self._reload(signal.SIGUSR2, "Loading success")
 
     def run_admin_command(self, command: str) -> str:
-        """Send a command to the runtime API, and return the answer."""
-        with socket.socket(socket.AF_UNIX) as sock, sock.makefile() as reader:
-            sock.connect(f"{self.folder}/admin")
-            sock.sendall(f"{command}\n".encode())
-            return reader.read().strip()
+        return haproxy.admin(self.folder / "admin", command)
 
 
 class NginxStream(Peer):

@@ -1,6 +1,7 @@
 """Runs a real HAProxy, as a peer to compare gale with or as a server behind it."""
 
 import shutil
+import socket
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -30,6 +31,14 @@ def start(lab: Lab, name: str, config: str, *options: str, launcher: Sequence[st
 
 def config_file(lab: Lab, name: str) -> Path:
     return lab.store.config(f"{name}-haproxy").with_suffix(".cfg")
+
+
+def admin(path: Path, line: str) -> str:
+    """Send a command to the runtime API at this socket, and return the answer."""
+    with socket.socket(socket.AF_UNIX) as sock, sock.makefile() as reader:
+        sock.connect(str(path))
+        sock.sendall(f"{line}\n".encode())
+        return reader.read().strip()
 
 
 @contextmanager

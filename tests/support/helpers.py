@@ -280,7 +280,10 @@ class Usage:
 
 
 def usage(lab: Lab, name: str) -> Usage:
-    pid = lab.running(name)["lb"].pid
+    return process_usage(lab.running(name)["lb"].pid)
+
+
+def process_usage(pid: int) -> Usage:
     folder = Path("/proc") / str(pid)
     fields = (folder / "stat").read_text().rpartition(")")[2].split()
     return Usage(

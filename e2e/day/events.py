@@ -1,0 +1,209 @@
+"""Implements the events of a day. Each happens at both sites at the same time, and returns its title for the table."""
+
+import os
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+from e2e.day.products import SERVICES, STAGING
+from e2e.day.records import LOCAL
+from e2e.day.servers import PARTS
+from e2e.day.sides import Side
+from e2e.day.site import BALANCERS, DATA_SERVER, WEB_SERVERS
+from gale_lab import processes
+from tests.support.waiting import until
+
+SNAPSHOT_S, DISK_STALL_S, DEAD_S, DEAD_PORT_S = 7, 10, 7, 25
+QUIET = ("quiet", "night")
+
+
+@dataclass
+class Scene:
+    """A Scene has both sides, and what an event needs to know at its start."""
+
+    gale: Side
+    peers: Side
+    holder: str = ""
+    seconds: float = 0.0
+
+    @property
+    def standby(self) -> str:
+        return next(name for name in BALANCERS if name != self.holder)
+
+    def on_both(self, work: Callable[[Side], object]) -> None:
+        with ThreadPoolExecutor(2) as pool:
+            list(pool.map(work, (self.gale, self.peers)))
+
+
+Event = Callable[[Scene], str]
+EVENTS: dict[str, Event] = {}
+
+
+def event(function: Event) -> Event:
+    EVENTS[function.__name__] = function
+    return function
+
+
+@event
+def quiet(scene: Scene) -> str:
+    time.sleep(scene.seconds)
+    return "no event"
+
+
+@event
+def night(scene: Scene) -> str:
+    """Let only the local proxy have new clients, so that no handshake with a service shows that the address works."""
+    everybody = [*scene.gale.clients.values(), *scene.peers.clients.values()]
+    for clients in everybody:
+        clients.makes_new_requests = clients.kind.name == LOCAL
+    time.sleep(scene.seconds)
+    for clients in everybody:
+        clients.makes_new_requests = True
+    return "no event, few clients"
+
+
+@event
+def wake(scene: Scene) -> str:
+    scene.on_both(lambda side: [clients.wake() for clients in side.clients.values() if not clients.kind.request])
+    return "idle clients return"
+
+
+@event
+def download(scene: Scene) -> str:
+    scene.on_both(lambda side: side.clients["download"].transfer("/part " * PARTS, within_s=300))
+    return "download of 6 GiB"
+
+
+@event
+def deployment(scene: Scene) -> str:
+    def deploy(side: Side) -> None:
+        for name in WEB_SERVERS:
+            side.product.set_drained(name, True)
+            time.sleep(0.5)
+            side.servers.stop_nginx(name)
+            side.servers.start_nginx(name)
+            side.product.set_drained(name, False)
+            side.product.await_ready()
+
+    scene.on_both(deploy)
+    return "deployment"
+
+
+@event
+def reload(scene: Scene) -> str:
+    def change(side: Side) -> None:
+        side.product.services = SERVICES if STAGING in side.product.services else (*SERVICES, STAGING)
+        side.product.reload()
+
+    scene.on_both(change)
+    return "reload"
+
+
+@event
+def upgrade(scene: Scene) -> str:
+    def roll(side: Side) -> None:
+        for name in (scene.standby, scene.holder):
+            side.product.upgrade(name)
+            side.product.await_ready()
+
+    release = scene.gale.site.hosts[scene.holder].release
+    scene.on_both(roll)
+    scene.on_both(Side.start_clients)
+    return f"upgrade from {release.name}" if release else "rolling restart"
+
+
+@event
+def reboot(scene: Scene) -> str:
+    scene.on_both(lambda side: side.product.set_drained(scene.holder, True))
+    time.sleep(2)
+    scene.on_both(lambda side: side.shut_down(scene.holder))
+    scene.on_both(lambda side: side.boot(scene.holder))
+    scene.on_both(lambda side: side.product.set_drained(scene.holder, False))
+    return f"reboot of holder {scene.holder}"
+
+
+def _die_and_return(scene: Scene, name: str) -> None:
+    scene.on_both(lambda side: side.power_off(name))
+    time.sleep(DEAD_S)
+    scene.on_both(lambda side: side.boot(name))
+
+
+@event
+def death(scene: Scene) -> str:
+    _die_and_return(scene, scene.holder)
+    return f"death of holder {scene.holder}"
+
+
+@event
+def standby_death(scene: Scene) -> str:
+    _die_and_return(scene, scene.standby)
+    return f"death of standby {scene.standby}"
+
+
+def _snapshot(scene: Scene, *names: str) -> None:
+    scene.on_both(lambda side: side.site.pause(names))
+    try:
+        time.sleep(SNAPSHOT_S)
+    finally:
+        scene.on_both(lambda side: side.site.resume())
+
+
+@event
+def server_snapshot(scene: Scene) -> str:
+    _snapshot(scene, DATA_SERVER)
+    return "snapshot of the only server"
+
+
+@event
+def holder_snapshot(scene: Scene) -> str:
+    _snapshot(scene, scene.holder)
+    return f"snapshot of holder {scene.holder}"
+
+
+@event
+def standby_snapshot(scene: Scene) -> str:
+    _snapshot(scene, scene.standby)
+    return f"snapshot of standby {scene.standby}"
+
+
+@event
+def pair_snapshot(scene: Scene) -> str:
+    _snapshot(scene, *BALANCERS)
+    return "snapshot of both"
+
+
+@event
+def stalled_disks(scene: Scene) -> str:
+    """Stop a web server, and freeze both load balancers' disks while gale records that. An idle gale writes nothing."""
+    gale = scene.gale.product
+    before = gale.journal_times()
+    scene.on_both(lambda side: side.servers.stop_nginx(WEB_SERVERS[0]))
+    until(lambda: "a write to both journals" if set(before) & set(gale.journal_times()) else None, 10)
+    try:
+        scene.on_both(lambda side: side.site.freeze_disks())
+        time.sleep(DISK_STALL_S)
+    finally:
+        scene.on_both(lambda side: side.site.thaw_disks())
+    scene.on_both(lambda side: side.servers.start_nginx(WEB_SERVERS[0]))
+    return "stalled disks"
+
+
+@event
+def busy_neighbour(scene: Scene) -> str:
+    """Run two endless loops for each processor. Both sites feel them, because they share the processors."""
+    host, command = scene.gale.site.hosts[scene.holder], ["timeout", str(scene.seconds), "sha256sum", "/dev/zero"]
+    loops = [host.spawn("neighbour", *command) for _ in range(2 * len(os.sched_getaffinity(0)))]
+    for loop in loops:
+        processes.set_priority(loop.pid, 0)
+    processes.wait_gone(loops, 2 * scene.seconds)
+    return "busy neighbour"
+
+
+@event
+def dead_switch_port(scene: Scene) -> str:
+    """Cut the holder off from the servers while its link stays up, so that only health checks can notice."""
+    scene.on_both(lambda side: side.site.faults.cut(scene.holder, "private"))
+    time.sleep(DEAD_PORT_S)
+    scene.on_both(lambda side: side.site.faults.repair())
+    return f"dead switch port of holder {scene.holder}"

@@ -1,0 +1,81 @@
+"""Defines what is recorded during a day. All times are seconds since 1970, so that they can be found in the logs."""
+
+import json
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+GALE, PEERS = PRODUCTS = ("gale", "peers")
+LOCAL = "local proxy"
+"""This kind of client uses a program on the holder, so it loses its connections whenever the address moves."""
+
+
+class Request(NamedTuple):
+    """A Request was sent on the open `connection` with this name, or else on a new connection or as a datagram."""
+
+    product: str
+    kind: str
+    connection: str
+    start_s: float
+    end_s: float
+    error: str = ""
+
+
+class Period(NamedTuple):
+    """A Period lasts from the start of an event until both sites have recovered. A quiet one has no event."""
+
+    title: str
+    start_s: float
+    end_s: float
+    is_quiet: bool = False
+
+    def has(self, at_s: float) -> bool:
+        return self.start_s <= at_s < self.end_s
+
+
+class Move(NamedTuple):
+    """In a Move, the client on the LAN has learned of a new holder."""
+
+    product: str
+    at_s: float
+    holder: str
+
+
+class Status(NamedTuple):
+    """A Status is the verdict of one gale-lb about its cluster."""
+
+    machine: str
+    at_s: float
+    impact: str
+    problems: list[str]
+
+
+class Resources(NamedTuple):
+    """Resources are what one gale-lb uses."""
+
+    machine: str
+    at_s: float
+    megabytes: float
+    descriptors: int
+    flows: int
+    log_lines: int
+
+
+@dataclass
+class Records:
+    """Records are all that a day is judged by. `errors` are tracebacks, and whatever has ended the day early."""
+
+    requests: list[Request] = field(default_factory=list)
+    periods: list[Period] = field(default_factory=list)
+    moves: list[Move] = field(default_factory=list)
+    statuses: list[Status] = field(default_factory=list)
+    resources: list[Resources] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
+
+    def to_json(self) -> str:
+        return json.dumps(vars(self))
+
+    @classmethod
+    def from_json(cls, text: str) -> "Records":
+        stored = json.loads(text)
+        rows = {"requests": Request, "periods": Period, "moves": Move, "statuses": Status, "resources": Resources}
+        return cls(**stored | {name: [kind(*row) for row in stored[name]] for name, kind in rows.items()})

@@ -1,0 +1,139 @@
+"""Judges the records of a day, with pure functions."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from statistics import median
+from typing import NamedTuple
+
+from e2e.day.records import GALE, LOCAL, PEERS, Period, Records, Request, Resources, Status
+
+REQUEST_INTERVAL_S = 0.2
+MARGIN_S = 1.0
+STATUS_LAG_S = 10.0  # With default checks, the status can be this far behind the clients.
+LONG_STRETCH_S = 60.0
+LOG_LINES_PER_MINUTE = 2
+GROWTH = {"megabytes": 10, "descriptors": 10, "flows": 100}
+
+
+class Cell(NamedTuple):
+    """A Cell is what one kind of client has seen of one product during one period."""
+
+    broken: int = 0  # open connections that were reset or hung; one that breaks again after reopening counts once
+    outage_s: float = 0.0  # the longest time from the start of a new request until it or a later one was answered
+    failed: int = 0  # new requests without an answer
+    stall_s: float = 0.0  # the longest wait for an answer on an open connection that survived
+
+
+def outages(requests: Iterable[Request]) -> Iterator[tuple[float, float]]:
+    """Yield the start of each new request, and when it or a later one was answered, or else the client gave up."""
+    served_s = next_start_s = float("inf")
+    for request in sorted((one for one in requests if not one.connection), key=lambda one: -one.start_s):
+        was_last = next_start_s > request.end_s + MARGIN_S
+        if was_last or not request.error:
+            served_s = min(served_s, request.end_s)
+        next_start_s = request.start_s
+        yield request.start_s, served_s
+
+
+def measure(requests: Sequence[Request]) -> Cell:
+    return Cell(
+        len({one.connection for one in requests if one.connection and one.error}),
+        max((end_s - start_s for start_s, end_s in outages(requests)), default=0.0),
+        sum(bool(one.error) for one in requests if not one.connection),
+        max((one.end_s - one.start_s for one in requests if one.connection and not one.error), default=0.0),
+    )
+
+
+def requests_by_kind(records: Records, product: str, period: Period) -> dict[str, list[Request]]:
+    found = defaultdict(list)
+    for request in records.requests:
+        if period.has(request.start_s) and request.product == product:
+            found[request.kind].append(request)
+    return found
+
+
+def cells(records: Records, period: Period) -> dict[str, tuple[Cell, Cell]]:
+    """Return gale's cell and that of the peers for each kind of client that was active."""
+    gale, peers = (requests_by_kind(records, product, period) for product in (GALE, PEERS))
+    return {kind: (measure(gale[kind]), measure(peers[kind])) for kind in sorted({*gale, *peers})}
+
+
+def compare(kind: str, gale: Cell, peers: Cell, *, is_quiet: bool = False) -> Iterator[str]:
+    """Yield each way in which gale is worse than the peers, or than it promises."""
+    # The peers lose every connection when the address moves, so a mere comparison would allow gale anything then.
+    if gale.broken > (peers.broken if kind == LOCAL and not is_quiet else 0):
+        yield f"{gale.broken} connections broke, and {peers.broken} with the peers"
+    if gale.outage_s > peers.outage_s + MARGIN_S:
+        yield f"the outage lasted {gale.outage_s:.1f} s, and {peers.outage_s:.1f} s with the peers"
+    elif gale.failed and (is_quiet or (not peers.failed and gale.failed * REQUEST_INTERVAL_S > MARGIN_S)):
+        yield f"{gale.failed} new requests failed, and {peers.failed} with the peers"
+    # TCP doubles its waiting time, so an open connection can stall for twice as long as the outage.
+    elif gale.stall_s > 2 * (max(peers.stall_s, peers.outage_s) + MARGIN_S):
+        yield f"an open connection stalled for {gale.stall_s:.1f} s, and {peers.stall_s:.1f} s with the peers"
+
+
+def disagreements(statuses: Sequence[Status], requests: dict[str, list[Request]]) -> Iterator[str]:
+    """Yield where the status has denied an outage, or has reported one that no client had."""
+    calm_s = [status.at_s for status in statuses if not status.problems]
+    for kind, own in requests.items():
+        long = [(start_s, end_s) for start_s, end_s in outages(own) if end_s - start_s > STATUS_LAG_S]
+        if any(start_s + STATUS_LAG_S < at_s < end_s - MARGIN_S for start_s, end_s in long for at_s in calm_s):
+            yield f"{kind}: the status had no problem, although nothing had been served for {STATUS_LAG_S:.0f} s"
+    failures = [request for own in requests.values() for request in own if request.error]
+    for status in statuses:
+        is_confirmed = (one.start_s - MARGIN_S < status.at_s < one.end_s + STATUS_LAG_S for one in failures)
+        if status.impact == "not_served" and not any(is_confirmed):
+            yield f"{status.machine} reported an outage while all clients were served: {status.problems[0]}"
+            return
+
+
+def unrest(records: Records, period: Period) -> Iterator[str]:
+    """Yield what gale has done or reported in a period without an event."""
+    if moves := sum(move.product == GALE and period.has(move.at_s) for move in records.moves):
+        yield f"the address moved {moves} times"
+    statuses = [status for status in records.statuses if period.has(status.at_s)]
+    if not statuses:
+        yield "no gale-lb answered for its status"
+    if problems := [problem for status in statuses for problem in status.problems]:
+        yield f"the status had a problem: {problems[0]}"
+
+
+def judge_period(records: Records, period: Period) -> Iterator[str]:
+    for kind, (gale, peers) in cells(records, period).items():
+        yield from (f"{kind}: {text}" for text in compare(kind, gale, peers, is_quiet=period.is_quiet))
+    statuses = [status for status in records.statuses if period.has(status.at_s)]
+    yield from disagreements(statuses, requests_by_kind(records, GALE, period))
+    if period.is_quiet:
+        yield from unrest(records, period)
+
+
+def levels(records: Records) -> dict[Period, dict[str, float]]:
+    """Return the resources in each long quiet period, each from the load balancer that has used more of it."""
+    found = {}
+    for period in records.periods:
+        machines = defaultdict[str, list[Resources]](list)
+        for sample in records.resources:
+            if period.has(sample.at_s):
+                machines[sample.machine].append(sample)
+        if period.is_quiet and machines and period.end_s - period.start_s >= LONG_STRETCH_S:
+            series = machines.values()
+            found[period] = {name: max(median(getattr(one, name) for one in own) for own in series) for name in GROWTH}
+            found[period]["log lines"] = max(own[-1].log_lines - own[0].log_lines for own in series)
+    return found
+
+
+def growth(measured: dict[Period, dict[str, float]]) -> Iterator[str]:
+    """Compare the end of the day, when the daemons are oldest, with its first half."""
+    rows = list(measured.values())
+    for name, allowed in GROWTH.items() if len(rows) >= 4 else ():
+        if rows[-1][name] > (early := max(row[name] for row in rows[: len(rows) // 2])) + allowed:
+            yield f"gale-lb grew from {early:.0f} to {rows[-1][name]:.0f} {name}"
+    for period, row in measured.items():
+        if row["log lines"] > LOG_LINES_PER_MINUTE * (period.end_s - period.start_s) / 60:
+            yield f"{period.title}: gale-lb logged {row['log lines']} lines"
+
+
+def judge(records: Records) -> list[str]:
+    """Return everything that was wrong."""
+    wrong = [f"{period.title}: {text}" for period in records.periods for text in judge_period(records, period)]
+    return [*wrong, *growth(levels(records)), *records.errors]

@@ -1,0 +1,127 @@
+"""Puts a site together with its product, servers and clients, and watches who holds the address."""
+
+import json
+import re
+import shutil
+import threading
+import time
+from collections.abc import Callable, Container
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+
+from e2e.day.clients import Clients, kinds
+from e2e.day.products import Gale, Peers
+from e2e.day.records import GALE, Move, Records, Resources, Status
+from e2e.day.servers import Servers
+from e2e.day.site import ADDRESS, BALANCERS, GATEWAYS, Site
+from gale_lab import netns
+from tests.support.evidence import LogFolder
+from tests.support.helpers import process_usage
+from tests.support.labs import lab_prefix
+
+
+class Side(ExitStack):
+    """A Side is one product's half of the comparison. On exit, it copies its logs to `folder` and removes its site."""
+
+    def __init__(self, name: str, records: Records, folder: Path) -> None:
+        super().__init__()
+        self.name, self._records, self._folder = name, records, folder
+        self.site = Site(lab_prefix(f"day-{name}"))
+        self.clients: dict[str, Clients] = {}
+        self.holder = ""
+
+    def set_up(self, release: Path | None) -> None:
+        """Start everything but the clients. gale-lb runs the code in the folder `release` until it is upgraded."""
+        self.site.down()
+        self.callback(self.site.down)
+        self.site.build()
+        self.callback(self._keep_logs)
+        self.servers = Servers(self.site, self)
+        for name in BALANCERS:
+            self.site.hosts[name].release = release
+        self.product = Gale(self.site) if self.name == GALE else Peers(self.site)
+        self.product.set_up()
+        self.product.await_ready()
+        for name in BALANCERS:
+            self.servers.start_local_proxy(name)
+        self._kinds = kinds(self.site, self.servers)
+        self.callback(self._stop_clients)
+        self._watch()
+
+    def start_clients(self, except_for: Container[str] = ()) -> None:
+        for kind in self._kinds:
+            if kind.name not in self.clients and kind.name not in except_for:
+                self.clients[kind.name] = Clients(self.site, self.name, kind, self._records)
+
+    def _stop_clients(self, gateway: str = "") -> None:
+        for name, clients in list(self.clients.items()):
+            if gateway in ("", GATEWAYS.get(clients.kind.machine)):
+                self.clients.pop(name).stop()
+
+    def shut_down(self, name: str) -> None:
+        self._stop_clients(name)
+        self.product.stop(name)
+        self.site.hosts[name].kill_everything()
+        self.site.power_off(name)
+
+    def power_off(self, name: str) -> None:
+        """Cut a load balancer's power. No product can serve the clients that depend on it, so they stop as well."""
+        self._stop_clients(name)
+        self.site.power_off(name)
+
+    def boot(self, name: str) -> None:
+        self.product.clear_kernel(name)
+        self.site.power_on(name)
+        self.servers.start_unbound(name)
+        self.product.start(name)
+        self.product.await_ready()
+        self.servers.start_local_proxy(name)
+        self.start_clients()
+
+    def _keep_logs(self) -> None:
+        logs = self.site.store.directory / "logs"
+        shutil.copytree(logs, self._folder / self.name, dirs_exist_ok=True)
+        self._records.errors += LogFolder(logs).new_tracebacks()
+
+    def _watch(self) -> None:
+        macs = {self.site.hosts[name].shell("ip -brief link show public").split()[2]: name for name in BALANCERS}
+        self._repeat(0.1, partial(self._record_holder, macs))
+        for name in BALANCERS if self.name == GALE else ():
+            self._repeat(1, partial(self._record_status, name))
+            self._repeat(10, partial(self._record_resources, name))
+
+    def _repeat(self, interval_s: float, work: Callable[[], None]) -> None:
+        """Call `work` in the namespace of the client on the LAN, until the end of the day."""
+        is_over = threading.Event()
+
+        def repeat() -> None:
+            while not is_over.wait(interval_s):
+                work()
+
+        thread = threading.Thread(target=repeat, daemon=True)
+        netns.inside(self.site.hosts["client"].namespace, thread.start)
+        self.callback(thread.join)
+        self.callback(is_over.set)
+
+    def _record_holder(self, macs: dict[str, str]) -> None:
+        for row in map(str.split, Path("/proc/thread-self/net/arp").read_text().splitlines()):
+            if row[0] == ADDRESS and macs.get(row[3], self.holder) != self.holder:
+                self.holder = macs[row[3]]
+                self._records.moves.append(Move(self.name, time.time(), self.holder))
+
+    def _record_status(self, name: str) -> None:
+        code, text = self.product.get(name, "/page.json")
+        if code == 200:
+            page = json.loads(text)
+            problems = [problem["text"] for problem in page["problems"]]
+            self._records.statuses.append(Status(name, time.time(), page["impact"], problems))
+
+    def _record_resources(self, name: str) -> None:
+        host, (code, text) = self.site.hosts[name], self.product.get(name, "/metrics")
+        if code == 200:
+            flows = round(sum(map(float, re.findall(r"(?m)^gale_service_open_connections\S* (\S+)", text))))
+            with suppress(FileNotFoundError, ProcessLookupError):  # An event may just have stopped it.
+                used, lines = process_usage(host.daemon_pid), host.log.read_text().count("\n")
+                sample = Resources(name, time.time(), used.resident / 1e6, used.descriptors, flows, lines)
+                self._records.resources.append(sample)

@@ -1,0 +1,206 @@
+"""Builds the machines and networks of a small site, and switches machines off or pauses them.
+
+    office, laptop ── router ──┬── lb-0 (with a container) ──┬── node-0, node-1 (nginx)
+                      client ──┴── lb-1 (the VPN server) ────┴── node-2 (the only server of everything else)
+
+Each product gets a site of its own, with the same addresses.
+"""
+
+import shutil
+import signal
+import subprocess
+from collections.abc import Sequence
+
+from gale.core.wireguard.peers import PeerChanges, WireGuardPeer
+from gale.linux.netlink.wireguard import GoDevice
+from gale.net.wireguard_keys import new_private_key, public_key
+from gale_lab import network, processes
+from gale_lab.cluster import Lab
+from gale_lab.faults import Faults
+from gale_lab.options import LabOptions
+from gale_lab.store import LabRecord
+from gale_lab.topology import Instance, InstanceRole, Link, Segment, Topology
+from gale_lab.wireguard import PORT as VPN_PORT
+from tests.support import disks
+from tests.support.machines import Machine
+from tests.support.waiting import STARTS_WITHIN_S, until
+
+ADDRESS, SOURCE = "10.77.1.50", "10.77.2.51"
+CONTAINER_HOST, VPN_SERVER = BALANCERS = ("lb-0", "lb-1")
+WEB_SERVERS, DATA_SERVER = ("node-0", "node-1"), "node-2"
+GATEWAYS = {"container": CONTAINER_HOST, "laptop": VPN_SERVER}
+"""These clients have no network while that load balancer is off."""
+
+# Like OpenWrt, the router answers a TCP segment that it cannot translate with a reset.
+FIREWALL = """
+table ip firewall {
+    chain input {
+        type filter hook input priority 0
+        ct state established,related accept
+        icmp type echo-request limit rate 1/second accept
+        icmp type echo-request drop
+    }
+    chain forward {
+        type filter hook forward priority 0; policy drop
+        ct state established,related accept
+        iifname far ct state new limit rate 50/second burst 100 packets accept
+    }
+}
+"""
+
+
+class SiteTopology(Topology):
+    """A SiteTopology adds the router and the clients that are not on the LAN."""
+
+    @property
+    def others(self) -> tuple[Instance, ...]:
+        sides = (Link(side, side, 1) for side in (Segment.PUBLIC, Segment.FAR))
+        return (
+            self._instance("router", InstanceRole.ROUTER, *sides),
+            self._instance("office", InstanceRole.CLIENT, Link(Segment.FAR, Segment.FAR, 200)),
+            self._instance("laptop", InstanceRole.CLIENT, Link(Segment.FAR, Segment.FAR, 201)),
+            self._instance("container", InstanceRole.CLIENT),
+        )
+
+
+class Host(Machine):
+    """A Host also has its own name and /var/log, so that servers can run with their packages' configuration files."""
+
+    def __init__(self, site: "Site", name: str) -> None:
+        self.namespace = site.topology.instance(name).namespace
+        super().__init__(site, name, site.store.directory / "machines")
+        (self.root / "var/log").mkdir()
+
+    def command(self, words: Sequence[str]) -> list[str]:
+        places = ("var/lib", "var/log", "etc", "run")  # /run is last, because it hides the lab's directory.
+        mounts = "".join(f"mount -n --bind {self.root / place} /{place} && " for place in places)
+        script = f'hostname {self.name} && {mounts}exec "$@"'
+        return processes.namespace_command(self.namespace, ["unshare", "-mu", "sh", "-c", script, "sh", *words])
+
+    def shell(self, script: str, text: str = "") -> str:
+        """Run a script in this machine's network, with `text` as its input."""
+        return processes.run_command(processes.namespace_command(self.namespace, ["sh", "-ec", script]), text)
+
+    def spawn(self, label: str, *words: str) -> processes.Process:
+        """Start a server. It gets gale-lb's priority, since a real one would not share a processor with gale-lb."""
+        process = processes.spawn(self.namespace, self.command(words), self._lab.store.log(f"{self.name}-{label}"))
+        processes.raise_priority(process.pid)
+        return process
+
+    def write(self, path: str, text: str) -> None:
+        (self.root / path).parent.mkdir(parents=True, exist_ok=True)
+        (self.root / path).write_text(text)
+
+    def await_port(self, port: int) -> None:
+        missing = f"nothing listens on port {port} of {self.name}"
+        until(lambda: None if self.shell(f"ss -Hlntu sport = {port}") else missing, 10, 0.1)
+
+    def add_nat(self, hook: str, rule: str) -> None:
+        self.shell("nft -f -", f"table ip site {{ chain {hook} {{ type nat hook {hook} priority 0; {rule}; }}; }}\n")
+
+    def kill_everything(self) -> None:
+        self.kill()
+        while left := processes.in_namespaces([self.namespace]):
+            processes.kill(left)
+
+    @property
+    def daemon_pid(self) -> int:
+        assert self._daemon
+        return self._daemon.pid
+
+
+class Site(Lab):
+    """A Site is a lab whose machines run no program at first."""
+
+    @property
+    def topology(self) -> Topology:
+        return SiteTopology(self.prefix, len(BALANCERS), len(WEB_SERVERS) + 1)
+
+    def build(self) -> None:
+        self.store.create(LabRecord(LabOptions()))
+        network.build(self.topology, self.store.owned.make)
+        self.faults = Faults(self)
+        self.hosts = hosts = {instance.name: Host(self, instance.name) for instance in self.topology.instances}
+        hosts["router"].shell("nft -f -", FIREWALL)
+        hosts["router"].add_nat("postrouting", "oifname public masquerade")
+        hosts["office"].shell("ip route add default via 10.77.4.1")
+        hosts["laptop"].shell(f"ip route add {self.topology.instance(VPN_SERVER).public} via 10.77.4.1")
+        for name in BALANCERS:
+            hosts[name].shell("ip route add default via 10.77.1.1; sysctl -q net.ipv4.ip_forward=1")
+            disks.move_to_ext4(hosts[name].root / "var/lib", self.store.disk(name))
+        hosts[VPN_SERVER].add_nat("postrouting", "ip saddr 10.8.0.0/24 oifname public masquerade")
+        self._connect_container()
+        self._connect_vpn()
+
+    def down(self) -> bool:
+        self.thaw_disks()  # A process that waits for a frozen disk cannot be killed.
+        return super().down()
+
+    def _connect_container(self) -> None:
+        """Give the container the bridge and the masquerading of Docker's default network."""
+        host, container = self.hosts[CONTAINER_HOST], self.hosts["container"]
+        host.shell(f"""
+            ip link add docker0 up type bridge; ip address add 172.17.0.1/16 dev docker0
+            ip link add veth0 up master docker0 type veth peer eth0 netns {container.namespace}""")
+        host.add_nat("postrouting", "ip saddr 172.17.0.0/16 oifname != docker0 masquerade")
+        container.shell("ip address add 172.17.0.2/16 dev eth0; ip link set eth0 up")
+        container.shell("ip route add default via 172.17.0.1")
+
+    def _connect_vpn(self) -> None:
+        server, laptop = self.hosts[VPN_SERVER], self.hosts["laptop"]
+        server_key, laptop_key = new_private_key(), new_private_key()
+        endpoint = f"{self.topology.instance(VPN_SERVER).public}:{VPN_PORT}"
+        _tunnel(server, "10.8.0.1", server_key, WireGuardPeer(public_key(laptop_key), frozenset({"10.8.0.2/32"})))
+        laptop.kill_everything()
+        everything = frozenset({"0.0.0.0/0"})
+        _tunnel(laptop, "10.8.0.2", laptop_key, WireGuardPeer(public_key(server_key), everything, endpoint))
+        laptop.shell("ip route add default dev wg0")
+
+    def power_off(self, name: str) -> None:
+        self.faults.isolate(name)
+        self.hosts[name].kill_everything()
+
+    def power_on(self, name: str) -> None:
+        """Connect a machine again, without its former sockets, neighbours and tracked connections."""
+        host = self.hosts[name]
+        host.shell("ss --kill --tcp --numeric; ip neighbour flush all; conntrack --flush")
+        shutil.rmtree(host.root / "run")
+        (host.root / "run").mkdir()
+        self.faults.repair()
+        if name == VPN_SERVER:
+            self._connect_vpn()
+
+    def pause(self, names: Sequence[str]) -> None:
+        """Stop the programs and the traffic of these machines. Unlike in a real snapshot, their clocks go on."""
+        self._paused = processes.in_namespaces(self.hosts[name].namespace for name in names)
+        for process in self._paused:
+            processes.send(process, signal.SIGSTOP)
+        for name in names:
+            self.faults.isolate(name)
+
+    def resume(self) -> None:
+        self.faults.repair()
+        for process in self._paused:
+            processes.send(process, signal.SIGCONT)
+
+    def freeze_disks(self) -> None:
+        for disk in self._disks():
+            processes.run_command(["fsfreeze", "--freeze", disk])
+
+    def thaw_disks(self) -> None:
+        for disk in self._disks():
+            subprocess.run(["fsfreeze", "--unfreeze", disk], check=False, capture_output=True)
+
+    def _disks(self) -> list[str]:
+        """Return the site's own mount points. Given any other folder, fsfreeze would freeze the real disk."""
+        return [str(folder) for folder in self.store.directory.glob("machines/*/var/lib") if folder.is_mount()]
+
+
+def _tunnel(host: Host, address: str, key: str, peer: WireGuardPeer) -> None:
+    until(lambda: host.shell("ip -brief link show type tun") or None, STARTS_WITHIN_S, 0.05)
+    host.spawn("wireguard", "wireguard-go", "--foreground", "wg0")
+    device = GoDevice(host.root / "run/wireguard/wg0.sock")
+    until(lambda: None if device.answers() else f"wireguard-go on {host.name}", STARTS_WITHIN_S, 0.05)
+    device.set_key(key, VPN_PORT)
+    device.change(PeerChanges(written=(peer,)))
+    host.shell(f"ip address add {address}/24 dev wg0; ip link set wg0 up")
