@@ -11,7 +11,8 @@ class Step(NamedTuple):
     seconds: float = 10.0
 
 
-MAINTENANCE = "download reboot reboot"  # The address moves away and back, while the download's connection is idle.
+MAINTENANCE = "wake download reboot reboot"
+"""The address moves away and back, while connections are idle that have been used since they were replicated."""
 SHORT_DAY = (MAINTENANCE, "deployment", "reload", "server_snapshot", "stalled_disks", "death")
 WITHOUT_RESTARTS = (
     *("deployment", "reload", "stalled_disks", "busy_neighbour", "dead_switch_port"),

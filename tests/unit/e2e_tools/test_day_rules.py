@@ -1,0 +1,101 @@
+"""Tests the rules and the schedule of the day at a small site (e2e/day)."""
+
+import pytest
+
+from e2e.day import report, rules
+from e2e.day.events import EVENTS
+from e2e.day.records import GALE, LOCAL, PEERS, Move, Period, Records, Request, Resources, Status
+from e2e.day.rules import Cell
+from e2e.day.schedule import plan
+
+CALM = Status("lb-0", 15, "none", [])
+
+
+def requests(pattern: str, product: str = GALE) -> list[Request]:
+    """Return a new request for each second. "." is answered at once, "x" fails, and a space stands for none."""
+    marks = ((at_s, mark) for at_s, mark in enumerate(pattern) if mark != " ")
+    return [Request(product, "web", "", at_s, at_s, "refused" * (mark == "x")) for at_s, mark in marks]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "outage_s"), [("....", 0), (".xxx.x.", 3), ("..    ..", 0), (".xx     .", 1), ("xxxxx", 4)]
+)
+def test_an_outage_lasts_while_a_client_tries_in_vain(pattern: str, outage_s: float) -> None:
+    assert rules.measure(requests(pattern)) == Cell(outage_s=outage_s, failed=pattern.count("x"))
+
+
+def test_one_slow_request_is_no_outage_while_later_ones_are_answered() -> None:
+    assert rules.measure([Request(GALE, "web", "", 0.5, 3.5), *requests("....")]).outage_s == 0.5
+
+
+def test_an_open_connection_either_breaks_or_stalls() -> None:
+    seen = [("ssh 0", 0, 30, "timed out"), ("ssh 0", 31, 31, "reset"), ("ssh 1", 0, 4, "")]
+    assert rules.measure([Request(GALE, "data", *one) for one in seen]) == Cell(broken=1, stall_s=4)
+
+
+@pytest.mark.parametrize(
+    ("kind", "gale", "peers", "is_wrong"),
+    [
+        ("web", Cell(outage_s=4), Cell(outage_s=3), False),
+        ("web", Cell(outage_s=4.1), Cell(outage_s=3), True),
+        ("web", Cell(broken=1), Cell(broken=20), True),
+        (LOCAL, Cell(broken=2), Cell(broken=2), False),
+        (LOCAL, Cell(broken=2), Cell(), True),
+        ("web", Cell(failed=1), Cell(), False),
+        ("web", Cell(failed=6), Cell(), True),
+        ("web", Cell(outage_s=7, stall_s=13), Cell(outage_s=7), False),
+        ("web", Cell(stall_s=3), Cell(), True),
+    ],
+)
+def test_cells_are_compared(kind: str, gale: Cell, peers: Cell, is_wrong: bool) -> None:
+    assert any(rules.compare(kind, gale, peers)) == is_wrong
+
+
+@pytest.mark.parametrize(
+    ("pattern", "impact", "is_wrong"),
+    [
+        ("x" * 20, "none", True),
+        ("." * 10 + "x" * 10, "none", False),
+        ("x" * 20, "not_served", False),
+        ("x" + "." * 19, "not_served", True),
+    ],
+)
+def test_the_status_must_agree_with_the_clients(pattern: str, impact: str, is_wrong: bool) -> None:
+    status = CALM if impact == "none" else CALM._replace(impact=impact, problems=["web has no member"])
+    assert any(rules.disagreements([status], {"web": requests(pattern)})) == is_wrong
+
+
+@pytest.mark.parametrize(
+    "seen",
+    [
+        {"moves": [Move(GALE, 5, "lb-1")]},
+        {"statuses": [CALM._replace(problems=["lb-1 is slow"])]},
+        {"statuses": []},
+        {"requests": requests(".x.")},
+    ],
+)
+@pytest.mark.parametrize("is_quiet", [True, False])
+def test_nothing_may_happen_without_an_event(seen: dict[str, list], is_quiet: bool) -> None:
+    records = Records(**{"periods": [Period("noon", 0, 20, is_quiet)], "statuses": [CALM], **seen})
+    assert len(rules.judge(records)) == is_quiet
+
+
+@pytest.mark.parametrize("leak", ["", "megabytes", "descriptors", "flows", "log_lines"])
+def test_resources_must_stay_level(leak: str) -> None:
+    periods = [Period("noon", start_s, start_s + 100, True) for start_s in range(0, 400, 100)]
+    samples = [Resources("lb-0", at_s, 90, 40, 500, 70) for at_s in range(0, 400, 10)]
+    samples += [one._replace(machine="lb-1", **{leak: 500 + one.at_s}) for one in samples if leak]
+    assert any(rules.growth(rules.levels(Records(periods=periods, resources=samples)))) == bool(leak)
+
+
+def test_stored_records_give_a_table_with_the_worse_cell_marked() -> None:
+    stored = Records(requests(".xxx.") + requests(".x...", PEERS), [Period("reload", 0, 5)]).to_json()
+    records = Records.from_json(stored)
+    text = report.summary(records, rules.judge(records))
+    assert "| ! 3.0 / 1.0 |" in text
+    assert "WRONG reload: web: the outage lasted 3.0 s" in text
+
+
+def test_a_long_day_has_every_event_in_an_order_that_depends_on_the_seed() -> None:
+    assert {step.event for step in plan(10, 1)} == set(EVENTS)
+    assert plan(60, 1) == plan(60, 1) != plan(60, 2)
