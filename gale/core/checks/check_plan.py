@@ -4,6 +4,7 @@ A new configuration is planned as a whole. After a commit that only changes node
 Otherwise each node that joins would cost time in proportion to the size of the cluster.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from math import inf
@@ -53,6 +54,7 @@ class CheckPlan:
     subjects: dict[CheckTarget, list[Subject]] = field(default_factory=dict)  # that depend on each target
     delisted: set[str] = field(default_factory=set)
     lacking_command: set[str] = field(default_factory=set)
+    intervals_ms: Counter[int] = field(default_factory=Counter)  # how many checks have each; 0 is the default
     _slow_keys: dict[str, dict[str, float]] = field(default_factory=dict)
 
     def update(self, changes: Mapping[str, CheckedNode | None]) -> set[CheckTarget]:
@@ -62,6 +64,7 @@ class CheckPlan:
             if previous := self.nodes.pop(name, None):
                 for key, target in previous.targets():
                     self.subjects[target].remove((name, key))
+                    self.intervals_ms[target.check.interval_ms] -= not target.is_data_path
                     released.add(target)
                 self.delisted.discard(name)
                 self.lacking_command.discard(name)
@@ -77,6 +80,7 @@ class CheckPlan:
         self.nodes[name] = node
         for key, target in node.targets():
             self.subjects.setdefault(target, []).append((name, key))
+            self.intervals_ms[target.check.interval_ms] += not target.is_data_path
         if node.delisted:
             self.delisted.add(name)
         if node.lacks_command:

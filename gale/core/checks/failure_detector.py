@@ -60,7 +60,7 @@ class FailureDetector:
         self._nodes: Mapping[str, Node] | None = None  # the nodes of the last tick
         self._batched: dict[str, None] = {}  # joining nodes whose report waits for others
         self._batch_until_ms = 0
-        self.contact_ms: int | None = None  # the last sign of life from any node
+        self.has_agents = False  # Some gale-node reports to this load balancer, according to the log.
         self._ticked_ms: int | None = None
         self.unhealthy: set[str] = set()  # nodes that said goodbye, or that they do not serve
         self.probes_are_late = False  # This load balancer cannot keep up with its own checks.
@@ -76,24 +76,18 @@ class FailureDetector:
         """Count a heartbeat. Return False if it is ignored because more nodes are known than a cluster can have.
 
         `probed` marks the result of this load balancer's own check, whose tally has counted consecutive passes already.
-        `assumed` marks a check that failed and counts as passed. It does not prove that any node can be reached.
+        `assumed` marks a check that failed and counts as passed.
         """
         previous = self._seen.pop(info.id, None)
         if previous is None and len(self._seen) >= MAX_NODES:
             return False  # There is capacity again when silent nodes are forgotten.
         self._seen[info.id] = _Seen(now_ms, info, serving, "" if serving else reason, probed, assumed)
         self._changed[info.id] = None
-        if not assumed:
-            self.note_contact(now_ms)
         if serving:
             self.unhealthy.discard(info.id)
         else:
             self.unhealthy.add(info.id)
         return True
-
-    def note_contact(self, now_ms: int) -> None:
-        """Note that some node has responded, which shows that this load balancer's own link works."""
-        self.contact_ms = now_ms
 
     def check_failed(self, name: str, reason: str, now_ms: int, final: bool) -> None:
         """Note that this load balancer's own check of a node has failed, which counts as silence.
@@ -160,6 +154,7 @@ class FailureDetector:
             return
         self._nodes = state.nodes
         counts = {name: node.checks.get(self._me, -1) for name, node in state.nodes.items()}
+        self.has_agents = any(self._me in node.checks and not node.info.agentless for node in state.nodes.values())
         self._missed = frozenset(name for name, count in counts.items() if count == 0)
         for name, count in counts.items():
             if count > 0 and name not in self._seen:
@@ -195,8 +190,6 @@ class FailureDetector:
         """Extend all deadlines by the time for which this process was suspended and could receive nothing."""
         for seen in self._seen.values():
             seen.seen_ms += pause_ms
-        if self.contact_ms is not None:
-            self.contact_ms += pause_ms
 
     def _update_timeout(self, state: ClusterState, now_ms: int) -> None:
         """Apply the committed `checks_timeout`.
@@ -370,17 +363,6 @@ class FailureDetector:
     def seen_addresses(self) -> frozenset[str]:
         """Return the addresses of the nodes that this load balancer has seen itself."""
         return frozenset(seen.info.address for seen in self._seen.values() if seen.info)
-
-    def has_contact(self, now_ms: int) -> bool:
-        """Return whether any node was seen within half the timeout. Nodes send a heartbeat every third of it.
-
-        If so, a silent node is at fault itself, and not this load balancer's network.
-        """
-        return self.contact_ms is not None and 2 * (now_ms - self.contact_ms) < self._timeout_ms
-
-    def has_lost_contact(self, now_ms: int) -> bool:
-        """Return whether nodes were seen once, and all of them have been silent for the whole timeout."""
-        return self.contact_ms is not None and now_ms - self.contact_ms >= self._timeout_ms
 
     def timeout_has_passed(self, since_ms: int, now_ms: int) -> bool:
         return now_ms - since_ms >= self._timeout_ms

@@ -3,17 +3,25 @@
 That is so if no server answers it at all, or if an error on this machine keeps its probes from running. It cannot know
 whether all servers have really died, so it still votes, and adds its doubt to each report. core/electorate.py then
 prefers the votes of load balancers that have no doubt.
+
+This is the only place that decides whether any server is reached. It goes by the most frequent checks or heartbeats.
+The old answer to a slower check proves nothing, so a few such servers get control probes while all others are silent.
 """
 
 from collections.abc import Iterable
+from dataclasses import replace
 from math import inf
 
-from gale.core.checks.tally import CheckTarget, ProbeOutcome
+from gale.core.checks.check_plan import CheckPlan
+from gale.core.checks.data_paths import tcp_check
+from gale.core.checks.tally import CHECKS_IN_TIMEOUT, CheckTarget, ProbeOutcome
 from gale.core.commands import CANNOT_PROBE, REACHES_NO_SERVER
 from gale.core.conditions import Condition
 
 LOCAL_ERROR = Condition("local checks", log_changes=False)
 SERVER_REACH = Condition("server reach")
+CONTROLS_MAX = 4
+OVERDUE, OUTDATED = 1.2, 1.5  # An answer is that after so many intervals of the most frequent check.
 RECOVERY_TIMEOUTS = 3
 """After a repair, the servers pass their checks one by one. They get so many times `checks_timeout` for that."""
 
@@ -26,21 +34,28 @@ class SelfDoubt:
         self.reason = ""  # REACHES_NO_SERVER, CANNOT_PROBE or nothing
         self.is_cut_off = False  # No server has answered for so long that all of them should have failed by now.
         self.unanswered = set[CheckTarget]()  # The last probe of these checks got no answer.
-        self._answered: dict[CheckTarget, bool] = {}  # These got one. False stands for a refusal or an error.
+        self._answered: dict[
+            CheckTarget, int
+        ] = {}  # These got one at this time, if only a refusal. The newest is last.
+        self.contact_ms: int | None = None  # the last heartbeat or passed check
+        self.has_lost_contact = False  # That was `checks_timeout` ago, and no server answers.
+        self.pace_ms = 0  # the interval of the most frequent checks or heartbeats, but at least the default one
+        self._has_agents = False
         self._heartbeat_ms = -inf
         self._silent_since_ms: int | None = None
         self._recovers_until_ms = self._errs_until_ms = 0
 
     def note_heartbeat(self, now_ms: int) -> None:
-        self._heartbeat_ms = now_ms
+        self._heartbeat_ms = self.contact_ms = now_ms
 
-    def record(self, target: CheckTarget, outcome: ProbeOutcome) -> None:
+    def record(self, target: CheckTarget, outcome: ProbeOutcome, now_ms: int) -> None:
         self.forget([target])
         if outcome.problem and not outcome.has_run:
             self.local_errors[target] = outcome.problem
         elif outcome.has_run and not target.is_data_path:
             if outcome.was_answered or not outcome.problem:
-                self._answered[target] = not outcome.problem
+                self._answered[target] = now_ms + 2 * (now_ms - outcome.started_ms)  # A slow server gets more time.
+                self.contact_ms = self.contact_ms if outcome.problem else now_ms
             else:
                 self.unanswered.add(target)
 
@@ -50,31 +65,46 @@ class SelfDoubt:
             self._answered.pop(target, None)
             self.unanswered.discard(target)
 
-    def update(
-        self,
-        *,
-        has_servers: bool,
-        has_contact: bool,
-        some_fail: bool,
-        lacks_command: bool,
-        timeout_ms: int,
-        now_ms: int,
-    ) -> None:
-        """Update `reason`.
+    def _hears_server(self, intervals: float, targets: Iterable[CheckTarget], now_ms: int) -> bool:
+        """Return whether an agent or one of these targets has answered lately. Age matters only if some are silent."""
+        since_ms = now_ms - intervals * self.pace_ms
+        oldest_ms = since_ms if self.unanswered or self._has_agents else -inf
+        return self._heartbeat_ms > since_ms or any(self._answered[target] > oldest_ms for target in targets)
 
-        `has_contact` says that some check has passed recently, and `some_fail` that it votes against some server.
-        """
+    def is_slow(self, target: CheckTarget) -> bool:
+        return target.check.interval_ms > self.pace_ms
+
+    def controls(self, plan: CheckPlan, now_ms: int) -> set[CheckTarget]:
+        """Return the probes that have to run at the default pace. They count neither for nor against a server."""
+        frequent = (
+            target for target in reversed(self._answered) if target in plan.subjects and not self.is_slow(target)
+        )
+        if not (self.unanswered or self._has_agents) or self._hears_server(OVERDUE, frequent, now_ms):
+            return set()
+        slow = sorted(
+            filter(self.is_slow, plan.subjects), key=lambda target: (target in self.unanswered, target.address)
+        )
+        return {_control_of(target) for target in slow[:CONTROLS_MAX]}
+
+    def update(
+        self, plan: CheckPlan, *, has_servers: bool, has_agents: bool, some_fail: bool, timeout_ms: int, now_ms: int
+    ) -> None:
+        """Update `reason`. `some_fail` says that this load balancer votes against some server."""
+        self._has_agents = has_agents
+        self.pace_ms = max(timeout_ms // CHECKS_IN_TIMEOUT, 0 if has_agents else min(+plan.intervals_ms, default=0))
         has_errors = any(not target.is_data_path for target in self.local_errors)
-        if has_errors or lacks_command:
+        if has_errors or plan.lacking_command:
             self._errs_until_ms = now_ms + timeout_ms  # An error that comes and goes must not fill the log.
-        gets_answers = bool(self._answered) if has_contact else not all(self._answered.values())
-        hears_server = gets_answers or 2 * (now_ms - self._heartbeat_ms) < timeout_ms
+        hears_server = self._hears_server(OUTDATED, reversed(self._answered), now_ms)
         if hears_server or not has_servers or (has_errors and not self.unanswered):
             self._silent_since_ms = None
         elif self._silent_since_ms is None:
             self._silent_since_ms = now_ms
         since_ms = self._silent_since_ms
-        self.is_cut_off = since_ms is not None and now_ms - since_ms >= timeout_ms
+        silent_ms = 0 if since_ms is None else now_ms - since_ms
+        self.is_cut_off = silent_ms >= timeout_ms
+        is_contact_old = self.contact_ms is not None and now_ms - self.contact_ms >= timeout_ms
+        self.has_lost_contact = is_contact_old and 2 * silent_ms >= timeout_ms
         if since_ms is not None and some_fail:
             self._recovers_until_ms = now_ms + RECOVERY_TIMEOUTS * timeout_ms
         elif not some_fail:
@@ -97,3 +127,8 @@ class SelfDoubt:
         error = min(self.local_errors.values(), default="")
         message = "some checks cannot run on this machine, and count neither for nor against a server"
         return LOCAL_ERROR.because(message if error else "", error)
+
+
+def _control_of(target: CheckTarget) -> CheckTarget:
+    port = target.check.probed_port
+    return CheckTarget(target.address, tcp_check(port) if port else replace(target.check, interval_ms=0, timeout_ms=0))

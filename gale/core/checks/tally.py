@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from math import inf
 from typing import NamedTuple
 
 from gale.core.on_failure import MACHINE as MACHINE
@@ -62,6 +63,7 @@ class CheckTally:
     """A CheckTally is the recent history of one target, and the verdict that follows from it."""
 
     passed_ms: int = 0  # the time of the last good result, or else of the first probe
+    changed_ms: float = -inf  # when its probes last began to fail, or to pass again
     initial: int = INITIAL_PROBES  # how many of the initial probes are left
     grace_ms: int = 0  # the least time without a good result before it is down
     verdict: str = ""  # UP, DRAIN or DOWN, or empty while there is none yet
@@ -106,6 +108,8 @@ class CheckTally:
     def count(self, problem: str, drain: bool, policy: HealthPolicy, now_ms: int) -> None:
         """Add one result, and update the verdict."""
         self.reason = problem or self.reason
+        if bool(problem and not drain) != bool(self.failed):
+            self.changed_ms = now_ms
         if problem and not drain:
             self._count_failure(policy, now_ms)
         else:

@@ -134,10 +134,10 @@ class HealthTracker:
         self._leads = leads
         self.detector.tick(state, now_ms, rest_ms)
         self.doubt.update(
+            self.plan,
             has_servers=any(node.checks for node in state.nodes.values()),
-            has_contact=self.detector.has_contact(now_ms),
+            has_agents=self.detector.has_agents,
             some_fail=self.detector.has_missed_nodes or bool(self._members_out),
-            lacks_command=bool(self.plan.lacking_command),
             timeout_ms=policy.checks_timeout_ms,
             now_ms=now_ms,
         )
@@ -289,14 +289,12 @@ class HealthTracker:
     def record_result(self, state: ClusterState, target: CheckTarget, outcome: ProbeOutcome, now_ms: int) -> float:
         """Count the result of a scheduled probe. Return the seconds until the target is to be probed again."""
         pause_s = self.tallies.count(target, outcome, self._policy, now_ms)
-        self.doubt.record(target, outcome)
+        self.doubt.record(target, outcome, now_ms)
         if not outcome.has_run:
             self._skip_check(target, outcome.problem, now_ms)
         elif target.is_data_path:
             self.blocked_paths.record(target, passed=not outcome.problem)
         else:
-            if not outcome.problem:
-                self.detector.note_contact(now_ms)
             for name, key in self.plan.subjects.get(target, ()):
                 if target in self.plan.nodes[name].checks[key][-TRIGGERING_CHECKS:]:
                     self.evaluate(state, (name, key), now_ms)
@@ -323,6 +321,7 @@ class HealthTracker:
         previously_kept = self._fail_open.kept
         controls = self.blocked_paths.review(self.plan, self.tallies, state.shared.floating_sources)
         controls |= self._fail_open.review(state, self._policy.fail_open, self._failing, self.tallies, now_ms)
+        controls |= self.doubt.controls(self.plan, now_ms)
         self._stop_probing({target for target in self._control_targets - controls if target not in self.plan.subjects})
         self._control_targets = controls
         return FollowUp(dict.fromkeys(self.tallies.add(controls), False), list(previously_kept | self._fail_open.kept))
@@ -462,6 +461,8 @@ class HealthTracker:
             return
         self._fail_open.agent_reasons.pop(info.id, None)
         self.detector.record(info, True, now_ms, probed=True, assumed=assumed)
+        if not (assumed or any(self.doubt.is_slow(target) for _, target in node.targets())):
+            self.doubt.contact_ms = now_ms  # Where checks are rare or missing, the last verdict has to do.
         if known and known.phase is Phase.JOINING:
             self.report_is_urgent = True
 

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from gale.core.evidence.address_check import AddressChecks
 from gale.core.evidence.server_reach import ServerCount
 from gale.core.evidence.witnesses import PublicWitnesses
-from gale.core.floating.reach import PROBE_ROUND_MS, ROUNDS, Measurements, Reach, Witness
+from gale.core.floating.reach import PROBE_ROUND_MS, ROUNDS, Measurements, Reach, Span, Witness
 from gale.core.state import ClusterState
 
 OUTDATED_MS = 3 * PROBE_ROUND_MS  # After a pause this long, the measurements begin anew.
@@ -33,7 +33,7 @@ class OwnReach:
         """Add a round's measurements. One that better evidence contradicts counts as unknown."""
         self._forget_outdated(now_ms)
         self._measured_ms = now_ms
-        public, reached = self.witnesses.record(answers), servers.reached
+        public = self.witnesses.record(answers)
         serves_clients = self.addresses.note_clients(handshakes, now_ms)
         if serves_clients or public:
             self.reaches_public = True
@@ -44,14 +44,14 @@ class OwnReach:
         if serves_clients and not public:
             public, self.witnesses.silent_rounds = None, 0
         # Handshakes say nothing about servers, because gale itself completes those of spliced connections.
-        if not reached and self.addresses.source_works:
-            reached = None
+        if servers.any_server == Span(0, 0) and self.addresses.source_works:
+            servers = ServerCount(None, None)
         # The window must outlast the skew between load balancers, so that the death of a server moves no address.
         # Missing only some servers is less urgent than missing all, and has to last longer.
-        rounds = max(ROUNDS, servers.skew_ms // PROBE_ROUND_MS + 3)
+        some_rounds, any_rounds = (max(ROUNDS, skew_ms // PROBE_ROUND_MS + 3) for skew_ms in servers.skews_ms)
         self._public.add(public)
-        self._any_server.add(reached and 1, rounds)
-        self._servers.add(reached if servers.is_complete else None, rounds + 2)
+        self._any_server.add(servers.any_server, any_rounds)
+        self._servers.add(servers.reached, some_rounds + 2)
         self._peers.add(has_contact)
 
     def _forget_outdated(self, now_ms: int) -> None:

@@ -31,18 +31,19 @@ class Measurements:
     """Measurements keeps one value for each of the last rounds."""
 
     def __init__(self) -> None:
-        self._values = deque[int]()
+        self._values = deque[Span]()
         self.span = Span()
 
-    def add(self, value: int | None, rounds: int = ROUNDS) -> None:
+    def add(self, value: Span | int | None, rounds: int = ROUNDS) -> None:
         """Add a round's value, or None if it could not be measured. There is a span after `rounds` values in a row."""
         if value is None:
             self._values.clear()
         else:
-            self._values.append(value)
+            self._values.append(value if isinstance(value, Span) else Span(value, value))
         while len(self._values) > rounds:
             self._values.popleft()
-        self.span = Span(min(self._values), max(self._values)) if len(self._values) == rounds else Span()
+        spans = self._values if len(self._values) == rounds else [Span()]
+        self.span = Span(min(span.least for span in spans), max(span.most for span in spans))
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,13 +4,13 @@ from tests.sim.outages.excused import differences, stored_excuses
 from tests.sim.outages.faults import all_cases
 from tests.sim.outages.histories import all_histories
 from tests.sim.outages.rules import Outcome
-from tests.sim.outages.undecidable import DOUBTS, HISTORY_DOUBTS, doubts_about
+from tests.sim.outages.undecidable import DOUBTS, doubts_about
 
 CASES = {str(case): case for case in (*all_cases(), *all_histories())}
 
 
 def test_every_entry_has_a_doubt_and_every_doubt_is_needed_for_each_of_its_rules():
-    unneeded = {(doubt.applies.__name__, rule) for doubt in (*DOUBTS, *HISTORY_DOUBTS) for rule in doubt.excuses}
+    unneeded = {(doubt.applies.__name__, rule) for doubt in DOUBTS for rule in doubt.excuses}
     for name, rules in stored_excuses().items():
         for rule in rules:
             reasons = [doubt.applies.__name__ for doubt in doubts_about(CASES[name]) if rule in doubt.excuses]

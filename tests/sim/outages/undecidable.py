@@ -1,7 +1,7 @@
 """Lists the combinations in which the load balancers cannot know enough to keep every rule, each with its reason.
 
-All of them need two faults, except for one slow check in the histories. A doubt excuses only the rules that it names,
-and only in the cases that excused.txt lists. The status must still report the doubt.
+All of them need two faults. A doubt excuses only the rules that it names, and only in the cases that excused.txt lists.
+The status must still report the doubt.
 """
 
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from tests.sim.outages.histories import History
 
 class Doubt(NamedTuple):
     excuses: tuple[str, ...]
-    applies: Callable[[Case, Paths], bool] | Callable[[History], bool]  # Its docstring is the reason.
+    applies: Callable[[Case, Paths], bool]  # Its docstring is the reason.
 
 
 def _running(case: Case, paths: Paths) -> list[str]:
@@ -103,18 +103,9 @@ DOUBTS = (
 )
 
 
-def slow_check(history: History) -> bool:
-    """One slow check delays the finding that a holder reaches no server, and so the move. gale could do better here."""
-    kinds = {step.arguments[0].kind for step in history.steps if step.method == "inject"}
-    return history.setup.slow_check and bool(kinds & {Kind.PRIVATE_LINK, Kind.NO_SERVERS})
-
-
-HISTORY_DOUBTS = (Doubt(("recovery",), slow_check),)
-
-
 def doubts_about(case: Case | History) -> list[Doubt]:
     if isinstance(case, History):
-        return [doubt for doubt in HISTORY_DOUBTS if doubt.applies(case)]
+        return []
     paths = Paths(case.faults)
     can_serve = any(map(paths.usable_servers, ROLES[: case.size]))
     return [doubt for doubt in DOUBTS if can_serve and len(case.faults) > 1 and doubt.applies(case, paths)]

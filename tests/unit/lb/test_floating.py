@@ -242,11 +242,11 @@ async def test_taking_over_without_a_quorum_can_be_disabled() -> None:
 async def test_routed_addresses_are_not_taken_over_while_the_private_link_is_silent() -> None:
     box = await Box().begin()
     box.start(SharedConfig(floating=(replace(ONE, routed=True), replace(TWO, routed=True))))
-    detector = box.controller.health.detector
-    detector.note_contact(box.clock.now_ms - 1)
+    doubt = box.controller.health.doubt
+    doubt.note_heartbeat(box.clock.now_ms - 1)
     await alone_for(box, 3 * SILENT_MS)
     assert answers(box) == set()
-    detector.note_contact(box.clock.now_ms)
+    doubt.note_heartbeat(box.clock.now_ms)
     await alone_for(box, 2 * ASK_MS)
     assert answers(box) == {0, 1}
 

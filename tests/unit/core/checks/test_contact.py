@@ -2,7 +2,8 @@
 
 import pytest
 
-from gale.core.checks.failure_detector import FailureDetector
+from gale.core.checks.check_plan import CheckPlan
+from gale.core.checks.self_doubt import SelfDoubt
 from gale.core.commands import Ban, Drain, Missed, Report
 from gale.core.readiness import cut_off_condition
 from gale.core.state import ClusterState
@@ -69,9 +70,14 @@ def test_a_load_balancer_that_nodes_do_not_report_to_forwards_all_the_same() -> 
 
 
 def test_contact_can_be_lost_only_after_a_node_was_seen() -> None:
-    detector, state = FailureDetector(ME), routing()
-    detector.tick(state, 0)
-    assert not detector.has_lost_contact(10 * TIMEOUT_MS)
-    detector.record(NODES[0], serving=True, now_ms=1_000)
-    assert not detector.has_lost_contact(1_000 + TIMEOUT_MS - 1)
-    assert detector.has_lost_contact(1_000 + TIMEOUT_MS)
+    def is_lost_at(now_ms: int) -> bool:
+        doubt.update(
+            CheckPlan(), has_servers=True, has_agents=True, some_fail=False, timeout_ms=TIMEOUT_MS, now_ms=now_ms
+        )
+        return doubt.has_lost_contact
+
+    doubt, heard_ms = SelfDoubt(), 10 * TIMEOUT_MS
+    assert not any(map(is_lost_at, (0, heard_ms)))
+    doubt.note_heartbeat(heard_ms)
+    assert not any(is_lost_at(heard_ms + after_ms) for after_ms in (0, TIMEOUT_MS // 2, TIMEOUT_MS - 1))
+    assert is_lost_at(heard_ms + TIMEOUT_MS)
