@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from gale.core.evidence.traffic import Traffic
 from gale.core.shared_config import FloatingAddress
 from gale.dataplane import packets
 from gale.dataplane.floating.public_network import PublicNetwork
@@ -139,7 +140,7 @@ def test_a_reply_counts_only_for_its_own_probe(machine: Machine) -> None:
     assert asyncio.run(probe_all()) == [False, False, True, True]
 
 
-def test_a_filtered_address_fails_and_the_next_request_is_a_broadcast(machine: Machine) -> None:
+def test_a_filtered_address_fails_and_causes_no_broadcast(machine: Machine) -> None:
     net = machine.net
     assert machine.probe(CLIENT)
     net.ip(net.client, "route", "add", "blackhole", FLOATING)
@@ -148,7 +149,7 @@ def test_a_filtered_address_fails_and_the_next_request_is_a_broadcast(machine: M
         results += machine.probe(CLIENT), machine.probe(CLIENT)
     net.ip(net.client, "route", "del", "blackhole", FLOATING)
     assert results == [True, False, True, True]
-    assert [mac == packets.BROADCAST for mac in destinations] == [True, False]
+    assert [mac == packets.BROADCAST for mac in destinations] == [False, False]
 
 
 def test_a_floating_source_needs_a_lease_from_start_to_end(machine: Machine) -> None:
@@ -230,6 +231,54 @@ def test_syns_and_datagrams_do_not_count(machine: Machine) -> None:
     with pytest.raises((ConnectionRefusedError, TimeoutError)):
         net.connect(WEB, SILENCE_S, FLOATING)
     assert machine.public.served_clients() == before
+
+
+@contextmanager
+def sampling(machine: Machine) -> Iterator[dict[str, bool]]:
+    """Collect the addresses that serve clients. The result is filled at the end."""
+    interface, found = machine.manager.settings.public_interface, {}
+    machine.public.sample(interface, [FLOATING, FLOATING6])
+    yield found
+    found |= Traffic().serving(machine.public.sample(interface, []), {NODE, NODE6})
+
+
+@pytest.mark.parametrize(("address", "node", "client"), [(FLOATING, NODE, CLIENT), (FLOATING6, NODE6, CLIENT6)])
+@pytest.mark.parametrize("is_local", [False, True], ids=["service", "local program"])
+def test_only_answered_traffic_is_evidence(
+    machine: Machine, address: str, node: str, client: str, is_local: bool
+) -> None:
+    net = machine.net
+    for prefix in ("0.0.0.0/0", "::/0"):
+        net.ip(net.node, "route", "replace", prefix, "dev", "eth0")
+    host, bound = (net.balancer, address) if is_local else (net.node, node)
+    web, web_there, dns, dns_there = (999,) * 4 if is_local else (WEB, WEB_ON_NODES, DNS, DNS_ON_NODES)
+    with net.datagrams(host, bound, dns_there) as server, net.datagrams(net.client, client) as asking:
+        with sampling(machine) as unanswered:
+            asking.sendto(b"?", (address, 998))
+            asking.sendto(b"?", (address, dns))
+            question = server.recvfrom(1)
+            with pytest.raises((ConnectionRefusedError, TimeoutError)):
+                net.connect(998, SILENCE_S, address)
+        with sampling(machine) as answered:
+            server.sendto(*question)
+            asking.recv(1)
+    with (
+        sampling(machine) as connected,
+        replace(net, node=host).listen(web_there, address=bound) as listening,
+        net.connect(web, address=address) as connection,
+        listening.accept()[0] as accepted,
+    ):
+        for _ in range(2):
+            accepted.send(b"hello")
+            connection.recv(5)
+    assert (unanswered, answered, connected) == ({}, {address: False}, {address: True})
+
+
+def test_silence_counts_only_against_an_address_in_a_subnet_of_the_link(machine: Machine, monkeypatch) -> None:
+    assert machine.probe(ABSENT6, FLOATING6, timeout_s=SILENCE_S) is False
+    (link,) = machine.manager.public_side.links.links_to(ABSENT6)
+    monkeypatch.setattr(machine.manager.public_side.links, "links_to", lambda _: [replace(link, addresses=())])
+    assert machine.probe(ABSENT6, FLOATING6, timeout_s=SILENCE_S) is None
 
 
 @pytest.mark.release

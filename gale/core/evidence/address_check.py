@@ -4,20 +4,22 @@ The holder probes a neighbour from each public address, and a server from each s
 it tries several, and sends each a control probe from the machine's own address. An address fails only if controls are
 answered while it is not. If both go unanswered, the fault lies with the link or with those who were asked.
 
-A client that completes a handshake outweighs the probes of a public address. Those are then ignored until one passes,
-or until clients stay away for much longer than they ever have. A handshake says nothing about the source, because gale
-itself completes those of spliced connections.
+A router also gets pings, which reveal IP filters and wrong routes. But it may limit or ignore them, so lost pings are
+only reported. Each is followed at once by a control, which a rate limit would drop too.
+
+An address that serves clients does not fail. Once TCP has shown that, the probes of a public address are ignored until
+one passes. A handshake says nothing about the source, because gale itself completes those of spliced connections.
 """
 
-from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from math import inf
 from typing import NamedTuple
 
 from gale.core.checks.data_paths import OwnSources, nat_sources, tcp_check
 from gale.core.checks.tally import CheckTarget
 from gale.core.evidence.witnesses import in_turn
-from gale.core.floating.reach import PROBE_ROUND_MS, ROUNDS, Failure, Reach, Witness
+from gale.core.floating.reach import ROUNDS, Failure, Reach, Witness
 from gale.core.host_port import host_of
 from gale.core.services.service import ip_version
 from gale.core.state import ClusterState, Phase
@@ -25,7 +27,7 @@ from gale.core.state import ClusterState, Phase
 RETRY_MS = 300_000
 """If an address works nowhere, a load balancer gets another attempt this long after its last failure."""
 CLIENT_EVIDENCE_MS = 15_000
-UNUSUAL_PAUSE = 4  # A pause between clients is suspicious if it is so many times longer than any before.
+LOST_PINGS = 8  # So many in a row are reported, which is more than the usual burst of a rate limit.
 CHECKS_PER_ROUND = 8  # With more addresses than that, those that work take turns.
 SERVERS_MAX = 64  # A search considers so many servers.
 
@@ -55,7 +57,12 @@ class SideCheck:
     ignoring: Target | None = None  # It answered only the control.
     failures: int = 0  # the rounds in a row in which that happened
     is_disproved: bool = False  # A client was served while the probes failed, so they are ignored.
-    has_clients: bool = False  # The pause since the last client is shorter than CLIENT_EVIDENCE_MS.
+    is_unanswered: bool = False  # The last ARP requests or SYNs got no answer.
+    lost_pings: int = 0  # So many times in a row, the router `pinged` has answered only the control.
+    pinged: Witness | None = None
+    served_ms: float = -inf  # when TCP last showed that the public address works
+    traffic_ms: float = -inf  # when clients last got answers while the probes failed
+    rounds: int = 0
     turn: int = 0  # This counts the searches, so that each one tries other targets.
     skipped: int = 0  # the rounds in a row in which its probes could not run
     probed_ms: int = 0
@@ -63,12 +70,22 @@ class SideCheck:
     @property
     def fails(self) -> bool:
         """Return whether the address has failed. The first round of a failure has no control, and is not counted."""
-        return self.failures >= ROUNDS - 1 and not self.is_disproved
+        has_traffic = self.probed_ms - self.traffic_ms < CLIENT_EVIDENCE_MS
+        return self.failures >= ROUNDS - 1 and not (self.is_disproved or has_traffic)
+
+    @property
+    def is_ignored(self) -> bool:
+        return self.failures >= ROUNDS or self.lost_pings >= LOST_PINGS
+
+    @property
+    def needs_traffic(self) -> bool:
+        needs_proof = self.lost_pings > 1 and self.probed_ms - self.served_ms > CLIENT_EVIDENCE_MS / 3
+        return needs_proof or (self.is_unanswered and not self.answering)
 
     @property
     def is_suspect(self) -> bool:
         """Return whether its probes fail and no recent client speaks for it, even if that is too little for a move."""
-        return self.fails or (self.failures >= ROUNDS and not self.has_clients)
+        return self.fails or (self.is_ignored and self.probed_ms - self.served_ms >= CLIENT_EVIDENCE_MS)
 
     def to_probe(self, choices: Sequence[Target]) -> list[Target]:
         """Return this round's targets. They need control probes unless one is `answering`."""
@@ -78,8 +95,20 @@ class SideCheck:
         self.turn += 1
         return list(dict.fromkeys((*again, *in_turn(choices, self.turn))))
 
-    def record(self, results: Mapping[Target, Results], now_ms: int) -> None:
+    def to_ping(self, target: Target) -> list[Witness]:
+        """Return this round's ping, if one is due. They are rare, because others need the router's allowance too."""
+        is_due = self.rounds % ROUNDS == 0 or self.is_unanswered or self.lost_pings
+        self.pinged = target if isinstance(target, Witness) and target.is_router else None
+        return [self.pinged._replace(by_ping=True)] if self.pinged and is_due else []
+
+    def record(self, results: dict[Target, Results], now_ms: int) -> None:
         """Take a round's results. A few rounds in which the probes did not run change nothing."""
+        self.rounds += 1
+        ping = results.pop(self.pinged._replace(by_ping=True), None) if self.pinged else None
+        self.is_unanswered = {result.floating for result in results.values()} - {None} == {False}
+        self.lost_pings = self.lost_pings + 1 if ping == Results(floating=False, control=True) else 0
+        if self.pinged and ping and ping.floating:
+            results[self.pinged] = ping
         ran = {
             target: result
             for target, result in results.items()
@@ -88,31 +117,12 @@ class SideCheck:
         self.skipped = self.skipped + 1 if results and not ran else 0
         if 0 < self.skipped < ROUNDS:
             return
-        self.probed_ms = now_ms
+        self.probed_ms, was_answered = now_ms, self.answering
         self.answering = next((target for target, result in ran.items() if result.floating), None)
         ignoring = (target for target, result in ran.items() if result.control and not self.answering)
         self.ignoring = next(ignoring, None)
-        self.failures = self.failures + 1 if self.ignoring else 0
+        self.failures = self.failures + 1 if self.ignoring and not was_answered else 0
         self.is_disproved &= not self.answering
-
-
-@dataclass(slots=True)
-class _Arrivals:
-    """_Arrivals measures the pauses between the clients of one address, in rounds during which it is held here."""
-
-    pause: int = 0
-    had_client: bool = False
-    longest: int = 0  # It is 0 until there has been a second client.
-
-    def add_round(self, has_client: bool) -> None:
-        self.pause += 1
-        if has_client:
-            self.longest = max(self.longest, self.pause) if self.had_client else 0
-            self.had_client, self.pause = True, 0
-
-    @property
-    def have_stopped(self) -> bool:
-        return self.pause > UNUSUAL_PAUSE * self.longest > 0
 
 
 class _Remembered(NamedTuple):
@@ -134,8 +144,6 @@ class AddressChecks:
         self._failed: dict[str, _Remembered] = {}
         self._failing_elsewhere = set[tuple[str, str, bool]]()  # an address, its holder, and `Failure.of_source`
         self._handshakes: Mapping[tuple[str, int], int] | None = None
-        self._served_ms: dict[str, int] = {}
-        self._arrivals = defaultdict[Side, _Arrivals](_Arrivals)
 
     def due(self, state: ClusterState, held: Collection[str]) -> list[Side]:
         """Follow the addresses that are held here, and return the sides to probe in this round."""
@@ -148,25 +156,28 @@ class AddressChecks:
             else SideCheck(is_disproved=self._disproved.get(side, False))
             for side in _sides(state, held)
         }
-        self._served_ms = {name: at_ms for name, at_ms in self._served_ms.items() if name in kept}
 
         def urgency(side: Side) -> tuple[bool, int]:
             return not 0 < self.sides[side].failures < ROUNDS, self.sides[side].probed_ms
 
         return sorted(self.sides, key=urgency)[:CHECKS_PER_ROUND]
 
-    def note_clients(self, handshakes: Mapping[tuple[str, int], int], now_ms: int) -> bool:
-        """Take the counters of each address and IP version, and return whether a client has been served since."""
+    def note_clients(
+        self, state: ClusterState, handshakes: Mapping[tuple[str, int], int], traffic: Mapping[str, bool], now_ms: int
+    ) -> bool:
+        """Take the counters of handshakes and the result of traffic.py. Return whether TCP shows a served client."""
         before, self._handshakes = self._handshakes, handshakes
         served = {key for key, count in handshakes.items() if before is not None and count != before.get(key, 0)}
-        self._served_ms.update((name, now_ms) for name, _ in served)
+        owners = state.shared.floating_by_address
+        keys = {ip: (owners[ip].name, ip_version(ip)) for ip in traffic.keys() & owners.keys()}
+        served.update(key for ip, key in keys.items() if traffic[ip])
         for side, check in self.sides.items():
-            if not side.is_source:
-                arrivals = self._arrivals[side]
-                arrivals.add_round((side.name, ip_version(side.ip)) in served)
-                check.is_disproved |= check.failures > 1 and not arrivals.pause
-                check.is_disproved &= not arrivals.have_stopped
-                check.has_clients = arrivals.pause * PROBE_ROUND_MS < CLIENT_EVIDENCE_MS
+            key = side.name, ip_version(side.ip)
+            if check.failures > 1 and key in keys.values():
+                check.traffic_ms = now_ms
+            if key in served and not side.is_source:
+                check.served_ms = now_ms
+                check.is_disproved |= check.failures > 1
         return bool(served)
 
     def review(self, state: ClusterState, peers: Mapping[str, Reach], now_ms: int) -> None:
@@ -176,7 +187,7 @@ class AddressChecks:
             if check.fails:
                 first_ms = known.first_ms if known and now_ms - known.last_ms < RETRY_MS else now_ms
                 self._failed[side.name] = _Remembered(side, self._assignments[side.name], first_ms, now_ms)
-            elif known and known.side == side and (check.answering or check.is_disproved):
+            elif known and known.side == side and (check.answering or check.is_disproved or check.is_ignored):
                 del self._failed[side.name]
         # If the address has failed alike on another holder and recovers there, the cause was not this machine.
         before, self._failing_elsewhere = self._failing_elsewhere, set()
@@ -206,9 +217,10 @@ class AddressChecks:
         """Return what shows that clients can reach an address that is held here, or nothing."""
         public = {side.ip for side in self.sides if side.name == name and not side.is_source}
         checks = [check for side, check in self.sides.items() if side.ip in public]
-        if name in self._served_ms and now_ms - self._served_ms[name] < CLIENT_EVIDENCE_MS:
+        if any(now_ms - check.served_ms < CLIENT_EVIDENCE_MS for check in checks):
             return "" if any(check.fails for check in checks) else "clients connect"
-        return next((f"{check.answering.address} answers its probes" for check in checks if check.answering), "")
+        answering = (check.answering for check in checks if check.answering and not check.lost_pings)
+        return next((f"{target.address} answers its probes" for target in answering), "")
 
 
 def _sides(state: ClusterState, names: Collection[str]) -> Iterator[Side]:

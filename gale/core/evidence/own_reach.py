@@ -5,7 +5,15 @@ from collections.abc import Mapping
 from gale.core.evidence.address_check import AddressChecks
 from gale.core.evidence.server_reach import ServerCount
 from gale.core.evidence.witnesses import PublicWitnesses
-from gale.core.floating.reach import PROBE_ROUND_MS, ROUNDS, Measurements, Reach, Span, Witness
+from gale.core.floating.reach import (
+    PROBE_ROUND_MS,
+    ROUNDS,
+    SERVES_CLIENTS,
+    Measurements,
+    Reach,
+    Span,
+    Witness,
+)
 from gale.core.state import ClusterState
 
 OUTDATED_MS = 3 * PROBE_ROUND_MS  # After a pause this long, the measurements begin anew.
@@ -21,11 +29,13 @@ class OwnReach:
         self.addresses = AddressChecks()
         self._public, self._any_server, self._servers, self._peers = (Measurements() for _ in range(4))
         self._measured_ms = 0
+        self._spared_rounds = 0  # For so long, clients' traffic outweighs the silence of the witnesses.
 
     def end_round(
         self,
         answers: Mapping[Witness, bool | None],
-        handshakes: Mapping[tuple[str, int], int],
+        serves_clients: bool,
+        sends_answers: bool,
         servers: ServerCount,
         has_contact: bool | None,
         now_ms: int,
@@ -34,7 +44,9 @@ class OwnReach:
         self._forget_outdated(now_ms)
         self._measured_ms = now_ms
         public = self.witnesses.record(answers)
-        serves_clients = self.addresses.note_clients(handshakes, now_ms)
+        self._spared_rounds = ROUNDS - 1 if serves_clients or sends_answers else max(0, self._spared_rounds - 1)
+        if not (serves_clients or has_contact):  # UDP answers may be lost on their way out, as the beacons are.
+            self._spared_rounds = 0
         if serves_clients or public:
             self.reaches_public = True
         elif not (self.witnesses.last_answering or any(witness.is_router for witness in answers)):
@@ -63,9 +75,12 @@ class OwnReach:
     def report(self, state: ClusterState, takes_over: bool, now_ms: int) -> Reach:
         self._forget_outdated(now_ms)
         witness = self.witnesses.answering or Witness("")
+        public = self._public.span
+        if self._spared_rounds and public.most < self.witnesses.expected:
+            public = Span(public.least, SERVES_CLIENTS)
         return Reach(
             load_balancer=self._me,
-            public=self._public.span,
+            public=public,
             any_server=self._any_server.span,
             servers=self._servers.span,
             peers=self._peers.span,

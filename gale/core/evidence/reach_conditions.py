@@ -7,7 +7,7 @@ from gale.core.checks.self_doubt import SERVER_REACH
 from gale.core.conditions import Condition, Severity
 from gale.core.evidence.address_check import Side, SideCheck
 from gale.core.floating.ranking import Shortfalls
-from gale.core.floating.reach import NOBODY, ROUTER, Reach, Witness
+from gale.core.floating.reach import NOBODY, ROUTER, SERVES_CLIENTS, Reach, Witness
 from gale.core.listing import join_some
 from gale.core.state import ClusterState
 from gale.core.versions import RANKING_SINCE
@@ -37,9 +37,10 @@ def link_condition(
             "it gives up its floating addresses to any that can serve them; check its switch port and VLAN",
         )
     doubt = "gale cannot tell whose fault that is"
-    if known and known[0].is_router and own.public.most < ROUTER:
+    is_spared = own.public.most == SERVES_CLIENTS
+    if known and known[0].is_router and (own.public.most < ROUTER or is_spared):
         return PUBLIC_LINK.because(f"{subject} gets no answer from the router {known[0].address}", doubt)
-    if known and own.public.most == NOBODY:
+    if known and (own.public.most == NOBODY or is_spared):
         return PUBLIC_LINK.because(
             f"{subject} gets no answer from any neighbour that has used a floating address", doubt
         )
@@ -101,7 +102,7 @@ def address_conditions(
         failing = [
             side for side, check in sides.items() if check.is_suspect and side.is_source == (kind is SOURCE_ADDRESS)
         ]
-        target = sides[failing[0]].ignoring if failing else None
+        target = sides[failing[0]].ignoring or sides[failing[0]].pinged if failing else None
         ips = join_some([side.ip for side in failing], NAMED_MAX)
         if target is None:
             yield kind
@@ -115,7 +116,7 @@ def address_conditions(
             if any(failure and failure.of_source for failure in failures):
                 cause = "it has failed on another load balancer too, so the network or the servers' firewalls block it"
             yield kind.because(f"servers answer this machine's own address, but not the floating source {ips}", cause)
-    ignored = sorted({side.ip for side, check in sides.items() if check.is_disproved and check.failures})
+    ignored = sorted({side.ip for side, check in sides.items() if check.is_ignored and not check.is_suspect})
     message = f"probes from {join_some(ignored, NAMED_MAX)} get no answer, although some clients are served"
     yield PROBES_IGNORED.because(
         message if ignored else "", "gale cannot tell whether the address works for all of them"

@@ -1,14 +1,14 @@
 """Chooses whom to probe on the public network, and measures who answers this machine's own address there.
 
-Routers are the best witnesses, because most clients are behind them. They get pings, which also pass through routes and
-IP filters, and ARP requests if they ignore pings. Where no router is known or answers, the neighbours that have asked
-for a floating address take their place. Those get only ARP requests, or neighbour solicitations for IPv6.
+Routers are the best witnesses, because most clients are behind them. Where no router is known or answers, the
+neighbours that have asked for a floating address take their place. All get ARP requests, or neighbour solicitations for
+IPv6. Pings would not do, because many routers limit them.
 """
 
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import TypeVar
 
-from gale.core.floating.reach import NEIGHBOUR, NOBODY, ROUNDS, ROUTER, Reach, Witness
+from gale.core.floating.reach import NEIGHBOUR, NOBODY, ROUTER, Reach, Witness
 from gale.core.services.service import ip_version
 
 T = TypeVar("T")
@@ -50,28 +50,26 @@ class PublicWitnesses:
         last = [self.last_answering] if self.last_answering else []
         gateways = (*routers, *(witness.address for witness in shared if witness.is_router))
         addresses = [router for router in gateways if router not in load_balancers]
-        self.known = [Witness(router, True, by_ping) for by_ping in (True, False) for router in addresses]
+        self.known = [Witness(router, True) for router in addresses]
         others = (*last, *shared, *map(Witness, askers))
         self.known += (Witness(other.address) for other in others if other.address not in addresses)
         self.known = [witness for witness in dict.fromkeys(self.known) if witness.address not in load_balancers]
         if self.answering in self.known and (self.answering.is_router or not addresses):
-            # A router that has missed a ping gets another one now and then.
-            tries_ping = self.answering.is_router and self._turn % ROUNDS == 0
-            return [self.answering, *([self.answering._replace(by_ping=True)] if tries_ping else [])]
+            return [self.answering]
         searched = [witness for witness in self.known if witness.is_router or self.answering not in self.known]
         first = [witness for witness in self.known if any(witness.address == one.address for one in (*last, *shared))]
         return list(dict.fromkeys((*first, *in_turn(searched, self._turn))))
 
-    def for_address(self, ip: str) -> list[Witness]:
-        """Return the witnesses for a floating IP address. A router that answers pings is judged only by those.
+    @property
+    def expected(self) -> int:
+        """Return what a working link would measure."""
+        return max((ROUTER if witness.is_router else NEIGHBOUR for witness in self.known), default=NOBODY)
 
-        It may well answer ARP for an address that it filters, or routes to another machine.
-        """
+    def for_address(self, ip: str) -> list[Witness]:
+        """Return the witnesses for a floating IP address."""
         fitting = [witness for witness in self.known if ip_version(witness.address) == ip_version(ip)]
         best = self.answering or Witness("")
-        alike = [
-            witness for witness in fitting if (witness.is_router, witness.by_ping) == (best.is_router, best.by_ping)
-        ]
+        alike = [witness for witness in fitting if witness.is_router == best.is_router]
         return sorted(alike or fitting, key=lambda witness: witness != best)
 
     def record(self, results: Mapping[Witness, bool | None]) -> int | None:

@@ -15,8 +15,8 @@ PROBE_ROUND_MS = 1_000
 ROUNDS = 4
 """A finding must last for so many rounds before it moves an address."""
 UNLIMITED = 0xFFFF_FFFF
-NOBODY, NEIGHBOUR, ROUTER = range(3)
-"""These are the measurements of the public link: who answers there."""
+NOBODY, NEIGHBOUR, ROUTER, SERVES_CLIENTS = range(4)
+"""These are the measurements of the public link: who answers there. The last is a `most` in spite of silence."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,10 +15,12 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Protocol
 
+from gale.core.evidence.traffic import Sent
 from gale.dataplane import packets
 from gale.dataplane.address import version
 from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.floating.evidence import Evidence
+from gale.dataplane.floating.traffic_tap import read_sample, start_sampling
 from gale.dataplane.next_hops.public_links import PublicLink, PublicLinks
 from gale.errors import DataplaneError, HostError
 
@@ -65,14 +67,15 @@ class PublicNetwork:
     def __init__(self, manager: Programs) -> None:
         self._manager = manager
         self._socket: socket.socket | None = None  # It is bound to no interface, and so outlives them.
+        self._tap: socket.socket | None = None
         self._routers: Sequence[str] = ()
         # This has the interface on which each neighbour last replied, and its MAC address unless it has failed since.
         self._neighbours: dict[str, tuple[str, bytes]] = {}
         self._load_balancers = set[str]()
 
     def close(self) -> None:
-        if self._socket:
-            self._socket.close()
+        for opened in filter(None, (self._socket, self._tap)):
+            opened.close()
 
     def routers(self) -> Sequence[str]:
         """Return a few gateways of routes through the public interface or its VLANs, those of default routes first."""
@@ -106,6 +109,18 @@ class PublicNetwork:
         side = self._manager.public_side
         return side.evidence.served_clients() if side else {}
 
+    def sample(self, interface: str, sources: Sequence[str]) -> list[Sent]:
+        """Return some packets that were sent since the last call, and sample those of `sources` until the next one."""
+        sample = list(read_sample(self._tap)) if self._tap else []
+        if sources:
+            with suppress(OSError):
+                self._tap = self._tap or socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, 0)
+                start_sampling(self._tap, interface, sources)
+        elif self._tap:  # An open tap costs time for every packet.
+            self._tap.close()
+            self._tap = None
+        return sample
+
     async def probe(self, neighbour: str, source: str, by_ping: bool, timeout_s: float) -> bool | None:
         """Send a neighbour a ping, or else an ARP request or neighbour solicitation. Return whether it has replied.
 
@@ -114,7 +129,8 @@ class PublicNetwork:
 
         - This machine has no lease for `source`, or it has no address of its own to send a ping from.
         - The ARP budget has no room. By default it has room for four probes a second. A ping needs it only while the
-          neighbour's MAC address is unknown, as it is after each failure.
+          neighbour's MAC address is unknown.
+        - A request from outside the link's subnets got no reply. Many routers ignore those.
         - The programs were replaced, the interface is not Ethernet, or there was a local error.
         """
         side = self._manager.public_side
@@ -145,7 +161,10 @@ class PublicNetwork:
                 if probe.side.evidence.is_load_balancer(found) and len(self._load_balancers) < _NEIGHBOURS_MAX:
                     self._load_balancers.add(probe.neighbour)
                 return True
-        self._remember(probe.neighbour, known_link, b"")
+        if not (by_ping or probe.source):
+            self._remember(probe.neighbour, known_link, b"")
+        elif not (by_ping or any(link.address_beside(probe.source) for link in links)):
+            raise _NotRunError
         return False
 
     def _remember(self, neighbour: str, interface: str, mac: bytes) -> None:

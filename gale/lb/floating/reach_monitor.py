@@ -13,6 +13,7 @@ from gale.core.evidence import reach_conditions
 from gale.core.evidence.address_check import Results, Side, Target, servers_to_probe
 from gale.core.evidence.own_reach import OwnReach
 from gale.core.evidence.server_reach import count_servers
+from gale.core.evidence.traffic import Traffic
 from gale.core.floating.link_check import ROUND_MS
 from gale.core.floating.local_program import Program
 from gale.core.floating.reach import PROBE_ROUND_MS, Reach, Witness
@@ -51,6 +52,7 @@ class ReachMonitor(Feature):
         self._interface = interface
         self._probe_server = probe_server
         self._own = OwnReach(controller.address)
+        self._traffic = Traffic()
         self._exchange = ReachExchange(controller, open_socket)
         self._partner = PartnerWatch(controller, self._exchange, self._probe_last_witness)
         floating.look_for_partner = self._partner.look
@@ -84,7 +86,7 @@ class ReachMonitor(Feature):
             witnesses = own.witnesses.to_probe(network.routers(), network.askers(), peers, network.load_balancers())
         sides = own.addresses.due(state, (self._floating.leases().keys() & state.floating.keys()) - {*self.arriving})
         probes: dict[tuple[Target, str], asyncio.Task[bool | None]] = {}
-        targets, errors = {}, list[str]()
+        targets, pings, errors = {}, list[Witness](), list[str]()
         async with asyncio.TaskGroup() as group:
             wanted: list[tuple[Target, str]] = [(witness, "") for witness in witnesses]
             for side in sides:
@@ -92,6 +94,11 @@ class ReachMonitor(Feature):
                 targets[side] = check.to_probe(self._choices(side))
                 sources = [side.ip] if check.answering else [side.ip, ""]
                 wanted += ((target, source) for target in targets[side] for source in sources)
+                for ping in check.to_ping(targets[side][0]) if targets[side] else ():
+                    wanted.append((ping, side.ip))
+                    targets[side].append(ping)
+                    pings.append(ping)
+            wanted += ((ping, "") for ping in pings)  # An earlier control could use up a router's allowance.
             for target, source in dict.fromkeys(wanted):
                 probes[target, source] = group.create_task(self._probe(target, source, errors))
         results = {key: probe.result() for key, probe in probes.items()}
@@ -102,9 +109,25 @@ class ReachMonitor(Feature):
             )
         answers = {witness: results[witness, ""] for witness in witnesses}
         servers = count_servers(self._controller.health, self._state, now_ms)
-        own.end_round(answers, network.served_clients(), servers, self._exchange.has_contact, now_ms)
+        best = {answers[witness] for witness in answers if witness.is_router} or {*answers.values()}
+        traffic = self._sample_traffic(is_link_silent=best - {None} == {False})
+        serves_clients = own.addresses.note_clients(state, network.served_clients(), traffic, now_ms)
+        own.end_round(answers, serves_clients, bool(traffic), servers, self._exchange.has_contact, now_ms)
         self._floating.reaches.reaches_public = own.reaches_public
         own.addresses.review(self._state, self._exchange.peers(), now_ms)
+
+    def _sample_traffic(self, is_link_silent: bool) -> dict[str, bool]:
+        """Look for the clients of the addresses whose probes get no answer."""
+        names = {
+            side.name for side, check in self._own.addresses.sides.items() if is_link_silent or check.needs_traffic
+        }
+        owners = self._state.shared.floating_by_address if names else {}
+        sample = self._network.sample(self._interface(), [ip for ip, owner in owners.items() if owner.name in names])
+        if not names:
+            self._traffic = Traffic()
+            return {}
+        servers = {node.info.address_for(version) for node in self._state.nodes.values() for version in (4, 6)}
+        return self._traffic.serving(sample, servers)
 
     def _choices(self, side: Side) -> Sequence[Target]:
         """Return all that can be probed from one side of an address."""
@@ -130,7 +153,12 @@ class ReachMonitor(Feature):
 
     async def _probe_last_witness(self, timeout_s: float) -> bool | None:
         witness = self._own.witnesses.last_answering
-        return await self._network.probe(witness.address, "", witness.by_ping, timeout_s) if witness else None
+        if witness is None:
+            return None
+        has_replied = await self._network.probe(witness.address, "", False, timeout_s)
+        if has_replied is None:  # The ARP budget is spent. A ping may pass, but its loss proves nothing.
+            return await self._network.probe(witness.address, "", True, timeout_s) or None
+        return has_replied
 
     def _report(self) -> None:
         """Exchange reports with the others, and update the ranking's facts and the conditions."""
@@ -140,6 +168,7 @@ class ReachMonitor(Feature):
             if not known.by_name:
                 return
             self._own, self._local_error = OwnReach(controller.address), ""  # This ends all conditions.
+            self._sample_traffic(is_link_silent=False)
         else:
             self._reports.start()
             self._reports.request(until_multiple_s(ROUND_MS / 1_000, now_ms / 1_000))

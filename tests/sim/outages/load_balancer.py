@@ -15,6 +15,7 @@ from gale.core.checks.data_paths import OwnSources
 from gale.core.checks.tally import CheckTarget
 from gale.core.commands import Announce
 from gale.core.dns.tracking import Reply
+from gale.core.evidence.traffic import Sent
 from gale.core.handshake import Hello
 from gale.core.plan import Write
 from gale.core.services.check import Check
@@ -123,6 +124,8 @@ class PublicSide:
         self._lb = lb
         self._beacons: list[bytes] = []
         self.handshakes = 0
+        self.sent: list[Sent] = []
+        self._is_sampling = False
 
     def routers(self) -> Sequence[str]:
         return [ROUTER] if self._lb.site.has_route else []
@@ -139,11 +142,16 @@ class PublicSide:
     def served_clients(self) -> Mapping[tuple[str, int], int]:
         return {(ADDRESS, 4): self.handshakes}
 
+    def sample(self, interface: str, sources: Sequence[str]) -> list[Sent]:
+        sample, self.sent = self.sent if self._is_sampling else [], []
+        self._is_sampling = ADDRESS in sources
+        return sample
+
     async def probe(self, neighbour: str, source: str, by_ping: bool, timeout_s: float) -> bool | None:
         lb, site, paths = self._lb, self._lb.site, self._lb.site.paths
         if paths.has(lb.role, Kind.LOCAL_ERROR) or (source and not lb.kernel.answers):
             return None
-        works = paths.router(lb.role) and (site.answers_pings or not by_ping)
+        works = paths.router(lb.role) and (not by_ping or (site.answers_pings and site.admits_ping(source or lb.ip)))
         if source:
             works = works and paths.may_use_address(lb.role) and not paths.has(lb.role, Kind.ROUTER_IGNORES)
             works = works and (not by_ping or site.neighbour_entries.get(ROUTER) is lb)

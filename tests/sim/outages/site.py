@@ -58,6 +58,8 @@ class Site:
         self.network = Network(self.world, rng, 0.001, 1e9)
         self.log = None if real_raft or isinstance(case, Setup) else IdealLog()
         self.has_route, self.answers_pings = rng.random() < 0.7, rng.random() < 0.7
+        self.admits_ping: Callable[[str], bool] = lambda source: True  # This is the router's firewall.
+        self.has_new_clients = True
         self.splices = random.Random(f"{seed} {case} splices").random() < 0.5  # gale then answers handshakes itself.
         self.neighbour_entries: dict[str, LoadBalancer] = {}  # where the router and the servers send floating addresses
         self.holders: list[tuple[float, str]] = []  # when the address arrived where
@@ -274,7 +276,7 @@ class Site:
         self.outside.call_later(TIMEOUT_S / 3, self._send_heartbeats, server)
 
     def _connect_client(self) -> None:
-        if self.forwarder() if self.splices else self.usable_servers():
+        if self.has_new_clients and (self.forwarder() if self.splices else self.usable_servers()):
             self.forwarder().public.handshakes += 1
         self.outside.call_later(BUSY_S if self.case.busy else RARE_S, self._connect_client)
 

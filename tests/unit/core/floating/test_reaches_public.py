@@ -14,5 +14,5 @@ def test_only_a_router_or_a_neighbour_that_has_answered_before_must_answer(is_ro
     own, neighbours = OwnReach("10.0.0.1:9090"), ["203.0.113.1"]
     for second, answer in enumerate(rounds):
         witnesses = own.witnesses.to_probe(neighbours if is_router else [], neighbours, [])
-        own.end_round(dict.fromkeys(witnesses, answer), {}, ServerCount(None, None), None, 1_000 * second)
+        own.end_round(dict.fromkeys(witnesses, answer), False, False, ServerCount(None, None), None, 1_000 * second)
     assert own.reaches_public is wanted
