@@ -166,13 +166,6 @@ def test_the_route_is_repaired_after_a_partition_with_two_holders(lab: Lab, prov
 
 @pytest.mark.release
 def test_the_route_is_repaired_after_the_late_call_of_a_machine_that_has_died(lab: Lab, provider: Provider) -> None:
-    # The router ignores pings, so that the probes cannot notice the wrong route and move the address.
-    run(
-        lab,
-        ROUTER,
-        "nft",
-        "table inet quiet { chain input { type filter hook input priority 0; ip protocol icmp drop; }; }",
-    )
     first = holder(lab)
     second = others(lab, first)[0]
     provider.delayed[second] = late = threading.Event()

@@ -78,9 +78,10 @@ def untested_standby(case: Case, paths: Paths) -> bool:
 def false_evidence(case: Case, paths: Paths) -> bool:
     """The address fails its probes everywhere, and no client comes in time to show where it works.
 
-    It returns to its first holder, even from a standby on which it did work.
+    It returns to its first holder, even from a standby on which it did work. If clients have disproved the probes
+    before the filter came, it stays, because their absence looks like a quiet night.
     """
-    return paths.has(HOLDER, Kind.ROUTER_IGNORES) and paths.has(HOLDER, Kind.ADDRESS_FILTERED) and not case.busy
+    return paths.has(HOLDER, Kind.ROUTER_IGNORES) and paths.has(HOLDER, Kind.ADDRESS_FILTERED)
 
 
 def no_evidence_for_program(case: Case, paths: Paths) -> bool:
