@@ -172,7 +172,7 @@ static __always_inline void accept_segment(const struct arrived_segment *segment
 }
 
 /*
- * Return true if a probe may have the node's own numbers. Only such a probe passes a firewall or NAT that tracks
+ * Return true if a probe may have the node's own numbers. Only such a probe passes every firewall or NAT that tracks
  * windows, but a wrong client could repeat the numbers. So they must lie close to ones that the client has not chosen.
  */
 static __always_inline bool may_show_numbers(const struct arrived_segment *segment, const struct reply_flow *reply,
@@ -210,7 +210,7 @@ enum verdict check_node_segment(struct call call) {
     bool is_empty = !segment->size && meta->fragment == UNFRAGMENTED;
 
     if (meta->tcp_flags & TCP_RST && !is_synack && is_empty)
-        return UNDECIDED;
+        return is_guess(segment->seq) && needs_proof(reply.path, reply.word) ? WRONG_CONNECTION : UNDECIDED;
     /* The node still has an older connection at this port. The client answers a bare ACK with the RST that ends it. */
     if (!is_synack && !(reply.word & (ANSWERED | ESTABLISHED)))
         return is_empty ? UNDECIDED : WRONG_CONNECTION;
@@ -228,7 +228,8 @@ enum verdict check_node_segment(struct call call) {
     /* Two ends of different connections would answer each other's ACKs for ever. */
     if (is_synack || (is_empty && !(meta->tcp_flags & TCP_FIN) && is_claimed(reply.word, known)))
         return WRONG_CONNECTION;
-    work->own = (struct own_segment){.seq = bpf_ntohl(reply.path->isn) - 1, .flags = TCP_ACK};
+    work->own =
+        (struct own_segment){.seq = guess_before(known->next), .ack = guess_before(known->awaited), .flags = TCP_ACK};
     if (may_show_numbers(segment, &reply, known)) {
         work->own.seq = segment->seq - 1;
         work->own.ack = segment->ack;

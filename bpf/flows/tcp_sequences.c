@@ -14,11 +14,24 @@
  * - A client's FIN counts if it lies at most 64 MiB ahead of what the node has acknowledged.
  *
  * The numbers are out of date after a failover, until the node sends again (tcp_proof.c). Until then any RST ends the
- * flow, and the node can revive it.
+ * flow, and the node can revive it. The exception is a RST that answers a probe with guessed numbers. It may come from
+ * a NAT machine that has refused the probe (gale/dataplane/flows/probe_numbers.py).
  */
 
 #define RESET_WINDOW (1 << 16)
 #define FIN_WINDOW (1 << 26) /* A FIN follows all the data that is still in flight. */
+#define GUESS_STEP (1U << 28)
+#define GUESS_MARK 0x6a1e
+
+/* Return a number that lies 256 to 512 MiB before this one, and that is marked as a guess. */
+static __always_inline __u32 guess_before(__u32 number) {
+    return (number / GUESS_STEP - 1) * GUESS_STEP + GUESS_MARK;
+}
+
+/* Return 1 if a number has that mark, and otherwise 0. This has no branch, which saves the verifier steps. */
+static __always_inline __u64 is_guess(__u32 number) {
+    return WITH_FLOATING ? is_less((number ^ GUESS_MARK) % GUESS_STEP, 1) : 0;
+}
 
 /* Return the entry of `sequences` that belongs to a return path. */
 static __always_inline struct sequences *sequences_of(const struct return_path *path) {
@@ -89,7 +102,7 @@ static __always_inline __u64 closing_flags_from_client(const struct tcphdr *tcp,
     const struct sequences *tcp_state = usable_sequences(sequences_of(path), word);
 
     if (!tcp_state)
-        return (tcp->rst ? ENDED : 0) | (tcp->fin ? CLIENT_FIN : 0);
+        return (tcp->rst & ~is_guess(bpf_ntohl(tcp->seq))) * ENDED | (tcp->fin ? CLIENT_FIN : 0);
 
     __u32 ahead = bpf_ntohl(tcp->seq) - tcp_state->awaited;
 
@@ -102,13 +115,12 @@ static __always_inline __u64 closing_flags_from_client(const struct tcphdr *tcp,
 
 /*
  * Return true if a node's RST fits its connection. A node that aborts a connection acknowledges what it has received,
- * and one that has lost the connection takes its sequence number from the client's ACK. In answer to gale-lb's probes,
- * that is the node's first one.
+ * and one that has lost the connection takes its sequence number from the client's ACK.
  */
-static __always_inline bool is_plausible_reset(const struct tcphdr *tcp, const struct return_path *path,
-                                               const struct sequences *tcp_state, __u64 word) {
+static __always_inline bool is_plausible_reset(const struct tcphdr *tcp, const struct sequences *tcp_state,
+                                               __u64 word) {
     tcp_state = usable_sequences(tcp_state, word);
-    return !tcp_state || (WITH_FLOATING && tcp->seq == path->isn) || is_near(bpf_ntohl(tcp->seq), tcp_state->next) ||
+    return !tcp_state || is_near(bpf_ntohl(tcp->seq), tcp_state->next) ||
            (tcp->ack && is_near(bpf_ntohl(tcp->ack_seq), tcp_state->awaited));
 }
 

@@ -30,12 +30,15 @@
 
 /*
  * Turn the segment into a probe. A node replies to it with the number that it expects, or with a reset if it does not
- * have the connection. The probe's `ack - seq` is fixed, so that a client cannot use it to guess SYN cookies.
+ * have the connection. The probe's `ack - seq` has one of two values, so that a client cannot use it to guess SYN
+ * cookies. The one is chosen that puts `seq` in the past, because a NAT in front of the node would reset the other.
  */
 static __always_inline enum step turn_into_probe(struct tcphdr *tcp) {
     __be32 acknowledged = tcp->syn ? 0 : tcp->ack_seq;
+    __u32 sequence = bpf_ntohl(acknowledged) - OUT_OF_WINDOW;
 
-    renumber(tcp, bpf_ntohl(acknowledged) - OUT_OF_WINDOW, acknowledged, TCP_ACK);
+    sequence ^= ~(sequence - bpf_ntohl(tcp->seq)) & 1U << 31;
+    renumber(tcp, sequence, acknowledged, TCP_ACK);
     return STRIP_PAYLOAD;
 }
 
@@ -232,6 +235,8 @@ enum step proxy_guard(struct call call) {
         return guard_syn(tcp, meta, path, word, handshake, header_size);
     if (meta->tcp_flags & TCP_RST)
         return STRIP_PAYLOAD;
+    if (word & is_guess(bpf_ntohl(tcp->ack_seq)) * UNPROVEN) /* The node's reset would be ignored (tcp_proof.c). */
+        return decided(PROXY_REFUSED);
     if (may_revive(word)) /* The node has probably lost the connection, so a client could try cookies at leisure. */
         return turn_into_probe(tcp);
     if (word & ESTABLISHED)

@@ -52,8 +52,9 @@ def build(question: PacketQuery, macs: bytes = bytes(12)) -> bytes:
 
 
 def segment(ports: tuple[int, int], sequence: int, acknowledged: int, flags: int, options: bytes = b"") -> bytes:
-    """Build a TCP header without data. `frame` fills in the checksum."""
-    return TCP.pack(*ports, sequence, acknowledged, (TCP.size + len(options)) // 4 << 4, flags, 0xFFFF, 0, 0) + options
+    """Build a TCP header without data. `frame` fills in the checksum. The numbers wrap around."""
+    numbers = sequence % (1 << 32), acknowledged % (1 << 32)
+    return TCP.pack(*ports, *numbers, (TCP.size + len(options)) // 4 << 4, flags, 0xFFFF, 0, 0) + options
 
 
 def frame(head: bytes, source: bytes, destination: bytes, protocol: int, payload: bytes) -> bytes:

@@ -29,11 +29,10 @@ def program(bpf: None) -> Program:
     return load(SETTINGS)
 
 
-def entry(returns: BpfMap, client: str, tags: int = 0, vlan: tuple[int, ...] = (), isn: int = FIRST) -> Any:
+def entry(returns: BpfMap, client: str, tags: int = 0, vlan: tuple[int, ...] = ()) -> Any:
     path = returns.Leaf()
     path.client.bytes[:] = packed(client)
     path.client_port = socket.htons(PORT)
-    path.isn = socket.htonl(isn)
     path.macs[:] = bytes.fromhex((CLIENT_MAC + OWN_MAC).replace(":", ""))
     path.tags = tags
     for index, control in enumerate(vlan):
@@ -41,8 +40,8 @@ def entry(returns: BpfMap, client: str, tags: int = 0, vlan: tuple[int, ...] = (
     return path
 
 
-def segment(sequence: int = FIRST - 1) -> Packet:
-    return TCP(sport=SERVICE_PORT, dport=PORT, flags="A", seq=sequence, ack=0, window=0xFFFF)
+def segment() -> Packet:
+    return TCP(sport=SERVICE_PORT, dport=PORT, flags="A", seq=FIRST - 1, ack=0, window=0xFFFF)
 
 
 ETHERNET = Ether(dst=CLIENT_MAC, src=OWN_MAC)
@@ -71,14 +70,8 @@ def test_the_stale_ack_is_built_from_the_return_entry(
     program: Program, fields: dict[str, Any], service: str, frame: Packet
 ) -> None:
     returns = program.maps["returns"]
-    sent = stale_acks(entry(returns, **fields), Destination(packed(service), SERVICE_PORT))
+    sent = stale_acks(entry(returns, **fields), Destination(packed(service), SERVICE_PORT), (FIRST - 1, 0))
     assert sent == (bytes(frame),)
-
-
-def test_two_acks_are_sent_if_the_initial_sequence_number_is_unknown(program: Program) -> None:
-    """No receive window can contain both sequence numbers."""
-    sent = stale_acks(entry(program.maps["returns"], CLIENT, isn=0), Destination(packed(SERVICE), SERVICE_PORT))
-    assert sent == tuple(bytes(ETHERNET / FOUR / segment(number)) for number in (0xFFFFFFFF, 0x7FFFFFFF))
 
 
 def test_flows_of_listeners_that_are_gone_are_removed_and_no_others(program: Program) -> None:

@@ -120,7 +120,7 @@ def test_a_vlan_tag_reaches_the_client_and_the_standby(rig: Rig, is_stripped: bo
     pending.clear()
     rig.deliver(*rig.messages())
     ((_, cookie),) = pending.entries()
-    assert stale_acks(cookie.path, Destination(bytes(16), 80))[0][:16] == marked[:16]
+    assert stale_acks(cookie.path, Destination(bytes(16), 80), (0, 0))[0][:16] == marked[:16]
 
 
 def test_the_cookies_of_a_flood_leave_from_xdp(rig: Rig) -> None:

@@ -194,7 +194,8 @@ def test_after_a_nodes_reset_a_client_can_only_probe(flow: Flow) -> None:
     flow.node("R", 0)
     for seq in (FIRST, 1 << 20, 1 << 31):
         probe = Ether(flow.client(seq=seq, ack=numbers["ack"], payload=b"data").packet)[TCP]
-        assert ((probe.ack - probe.seq) % NUMBERS, bytes(probe.payload)) == (1 << 30, b"")
+        assert ((probe.ack - probe.seq) % (NUMBERS // 2), bytes(probe.payload)) == (1 << 30, b"")
+        assert 0 < (seq - probe.seq) % NUMBERS <= NUMBERS // 2, "connection tracking refuses a number in the future"
     flow.node("A", FIRST)
     assert flow.client(payload=b"data").packet.endswith(b"data"), "the node has shown that it has the connection"
 

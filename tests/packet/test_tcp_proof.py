@@ -1,12 +1,15 @@
 """Test that a node's TCP data reaches only the client of its connection, whatever replication has lost."""
 
 import random
+from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 
 import pytest
 from scapy.layers.inet import TCP
 from scapy.layers.l2 import Ether
 
+from gale.dataplane.flows.probe_numbers import Numbers
 from tests.packet.balancer import Outcome
 from tests.packet.floating import TCP4, TCP6, SyncingBalancer, adopt, move, source_of
 from tests.packet.packets import CLIENT, FrameBuilder
@@ -113,7 +116,17 @@ def test_a_former_client_gains_nothing_by_repeating_the_numbers_of_its_probes(fl
     replace(foreign, up=0).client_sends(holder)
     assert_withheld(foreign.node_sends(holder))
     foreign.later(-5_000, -5_000).client_sends(holder)
-    assert Ether(foreign.node_sends(holder).packet)[TCP].ack == 0, "a close guess does not reveal the numbers"
+    probe, own = Ether(foreign.node_sends(holder).packet)[TCP], Numbers(foreign.down - 5_000, foreign.up - 5_000)
+    assert (probe.seq, probe.ack) == own.guess(), "a close guess does not reveal the numbers"
+
+
+@pytest.mark.parametrize("sends", [Connection.client_sends, partial(Connection.node_sends, payload=b"")])
+def test_any_reset_ends_a_copy_unless_it_answers_a_guess(floating_pair: Pair, sends: Callable[..., Outcome]) -> None:
+    connection, holder = inherited(floating_pair), floating_pair[1]
+    guessed = Connection(TCP4, CLIENT, *Numbers(connection.up, connection.down).guess())
+    for numbers, ends in ((guessed, False), (guessed.later(1, 1), True)):
+        sends(numbers, holder, "R")
+        assert ("ended" in holder.returns.entries()[0].flags) == ends
 
 
 @pytest.mark.parametrize(("up", "down"), [(0, 0), (0, -1), (0, 1 << 31), (5_000_000, 0)])

@@ -4,10 +4,9 @@ A client that sends something gets a reset from bpf/entry/reset.c or from the ke
 an old acknowledgement first. TCP replies to it with an acknowledgement of its own (RFC 9293, 3.10.7.4), which then gets
 the reset.
 
-A flow may have been opened by another load balancer and replicated here (sharing.py). Until its node has sent something
-through this machine, its return path has no sequence number, so the client gets two acknowledgements with different
-numbers. The replicated route to the client may be missing or outdated, so they are also sent by the kernel's own
-routes.
+A flow may have been opened by another load balancer and replicated here (sharing.py). Its numbers may then be outdated,
+so the last repetition adds guesses (probe_numbers.py). Its route to the client may be missing or outdated too, so the
+frames are also sent by the kernel's own routes.
 """
 
 import errno
@@ -22,6 +21,7 @@ from typing import Any
 
 from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
+from gale.dataplane.flows.probe_numbers import Numbers
 from gale.dataplane.hairpin.pair import VethPair
 from gale.dataplane.links import hairpin_mac
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, TYPE_QINQ, TYPE_VLAN, frame, segment
@@ -35,7 +35,6 @@ _TAGS, _OUTER_8021AD = 3, 4  # These are bits in the field `tags` of a return pa
 _REPLICATED_ROUTE = (
     8  # This value of `tags` marks a route that came from another load balancer (bpf/nat/client_routes.c).
 )
-_SEQUENCES = 1 << 32
 _MACS, _ETHERNET = 12, 14  # These are the bytes of both MAC addresses, and of the whole Ethernet header.
 _MAPPED = bytes(10) + b"\xff\xff"
 CANNOT_RESET = Condition("client resets", severity=Severity.NOTICE, event="clients cannot be reset")
@@ -57,27 +56,27 @@ class ClientResets:
 
     def __init__(self, interface: Callable[[], str]) -> None:
         self._interface = interface
-        self._new: list[tuple[Any, Destination]] = []
-        # Each item has the time, the number of the repetition, the return path and the destination.
-        self._queue = deque[tuple[float, int, Any, Destination]]()
+        self._new: list[tuple[Any, Destination, Numbers]] = []
+        # Each item has the time, the number of the repetition, the return path, the destination and the numbers.
+        self._queue = deque[tuple[float, int, Any, Destination, Numbers]]()
         self._repetitions = Job(self._repeat, pause_s=0)
         self._out: socket.socket | None = None
         self._conditions = ConditionTracker()
 
-    def add(self, path: Any, to: Destination) -> None:
+    def add(self, path: Any, to: Destination, numbers: Numbers) -> None:
         """Reset the client of this return path at the next `flush`."""
-        self._new.append((path, to))
+        self._new.append((path, to, numbers))
 
-    def add_later(self, path: Any, to: Destination) -> None:
+    def add_later(self, path: Any, to: Destination, numbers: Numbers) -> None:
         """Send this client only the repetitions. This is for a flow that another load balancer should reset."""
         if len(self._queue) < REPEATED_MAX:
-            self._queue.append((time.monotonic() + REPEAT_S, 1, path, to))
+            self._queue.append((time.monotonic() + REPEAT_S, 1, path, to, numbers))
 
     def flush(self) -> WaitingSteps[None]:
         """Send the first acknowledgement to the clients that were added."""
         new, self._new = self._new, []
-        for path, to in new:
-            yield from self._send_all(path, to, 0)
+        for path, to, numbers in new:
+            yield from self._send_all(path, to, numbers, 0)
         if self._queue:
             self._repetitions.request()
             self._repetitions.start()
@@ -99,21 +98,20 @@ class ClientResets:
                 if wait_s > 0:
                     yield wait_s
                     continue
-                _, repetition, path, to = self._queue.popleft()
-                yield from self._send_all(path, to, repetition)
+                _, repetition, path, to, numbers = self._queue.popleft()
+                yield from self._send_all(path, to, numbers, repetition)
                 yield None
         finally:
             self._queue.clear()
             self._close_socket()
 
-    def _send_all(self, path: Any, to: Destination, repetition: int) -> WaitingSteps[None]:
+    def _send_all(self, path: Any, to: Destination, numbers: Numbers, repetition: int) -> WaitingSteps[None]:
         """Send one client its frames. A failure is logged, and must not keep other flows from ending."""
         if repetition < REPEATS and len(self._queue) < REPEATED_MAX:
-            self._queue.append((time.monotonic() + REPEAT_S, repetition + 1, path, to))
+            self._queue.append((time.monotonic() + REPEAT_S, repetition + 1, path, to, numbers))
         try:
-            # A stateful firewall drops an acknowledgement of bytes that were never sent. The repetitions therefore
-            # alternate between two numbers, of which one is old.
-            for acknowledgement in stale_acks(path, to, acknowledged=repetition % 2 * _SEQUENCES // 2):
+            guesses = numbers.all_guesses() if repetition == REPEATS else []
+            for acknowledgement in stale_acks(path, to, numbers.keepalive(), *guesses):
                 yield from self._send_with_retries(acknowledgement)
             self._conditions.clear(CANNOT_RESET)
         except OSError as error:
@@ -143,8 +141,8 @@ class ClientResets:
             send_by_route(packet[_ETHERNET:], interface)
 
 
-def stale_acks(path: Any, to: Destination, acknowledged: int = 0) -> tuple[bytes, ...]:
-    """Build the frames with old acknowledgements for the client of this return path, a `struct return_path`."""
+def stale_acks(path: Any, to: Destination, *numbers: tuple[int, int], flags: int = ACK) -> tuple[bytes, ...]:
+    """Build frames with these sequence and acknowledgement numbers for the client of a `struct return_path`."""
     frame_head = bytes(path.macs)
     for index in range(path.tags & _TAGS):
         kind = TYPE_QINQ if not index and path.tags & _OUTER_8021AD else TYPE_VLAN
@@ -155,19 +153,10 @@ def stale_acks(path: Any, to: Destination, acknowledged: int = 0) -> tuple[bytes
     ports = to.port, socket.ntohs(path.client_port)
     is_replicated = path.tags & ~(_TAGS | _OUTER_8021AD) == _REPLICATED_ROUTE
     return tuple(
-        frame(head, service, client, PROTOCOL_TCP, segment(ports, sequence, acknowledged, ACK))
+        frame(head, service, client, PROTOCOL_TCP, segment(ports, sequence, acknowledged, flags))
         for head in ((frame_head, bytes(_MACS)) if is_replicated else (frame_head,))
-        for sequence in old_sequences(path)
+        for sequence, acknowledged in numbers
     )
-
-
-def old_sequences(path: Any) -> tuple[int, ...]:
-    """Return the sequence number before the node's first one.
-
-    If that is unknown, return two numbers that are so far apart that no window contains both.
-    """
-    sequence = (socket.ntohl(path.isn) - 1) % _SEQUENCES
-    return (sequence,) if path.isn else (sequence, (sequence + _SEQUENCES // 2) % _SEQUENCES)
 
 
 def send_by_route(packet: bytes, interface: str) -> None:

@@ -31,9 +31,9 @@ from gale.dataplane.flows.client_resets import ClientResets, Destination
 from gale.dataplane.flows.entry_state import SPLICED, flags, flags_of, generation_of
 from gale.dataplane.flows.idle import IdleSearch, tcp_timeouts_s
 from gale.dataplane.flows.live_tables import KILLED_AT_ONCE, FlowTables
+from gale.dataplane.flows.probe_numbers import Numbers, numbers_of
 from gale.dataplane.flows.segment_socket import Server
 from gale.dataplane.flows.server_resets import ServerResets
-from gale.dataplane.flows.splices import as_client_sees
 from gale.dataplane.flows.table import FlowFilter, TableSlice, flow_filter, matching_flows, state_of, table_slices
 from gale.dataplane.listeners import Directory
 from gale.dataplane.maps import NodeIncarnation
@@ -275,19 +275,28 @@ class FlowEnder:
     ) -> WaitingSteps[None]:
         """End these flows of a slice. `requests` has the operator's request for those that one has chosen."""
         indexes, now = list(endings), jiffies.now()
-        is_own, splices = cache(tables.is_own), tables.program.maps["splices"]
+        is_own, maps = cache(tables.is_own), tables.program.maps
         for first in range(0, len(indexes), KILLED_AT_ONCE):
             reasons = {index: endings[index].reason for index in indexes[first : first + KILLED_AT_ONCE]}
-            entries = {index: as_client_sees(part.entry(index), part.first + index, splices) for index in reasons}
+            entries = {index: part.entry(index) for index in reasons}
+            numbers = {index: numbers_of(entry, part.first + index, maps) for index, entry in entries.items()}
             for index in tables.kill(part, reasons):
-                own = self._finish(entries[index], endings[index], is_own, now, scan)
+                own = self._finish(entries[index], numbers[index], endings[index], is_own, now, scan)
                 if own and index in requests:
                     requests[index].count += 1
                     self.killed += 1
             yield from self.clients.flush()
             yield None
 
-    def _finish(self, entry: Any, ending: EndCause, is_own: Callable[[int, int], bool], now: int, scan: _Scan) -> bool:
+    def _finish(
+        self,
+        entry: Any,
+        numbers: tuple[Numbers, Numbers],
+        ending: EndCause,
+        is_own: Callable[[int, int], bool],
+        now: int,
+        scan: _Scan,
+    ) -> bool:
         """Reset and record a flow whose entries are removed. Return whether it was this load balancer's own."""
         tables, classifier = self._tables, self._classifier
         listener = tables.maps.directory.entries.get(entry.listener)
@@ -301,12 +310,13 @@ class FlowEnder:
         if ending.reason is Reason.IDLE_TIMEOUT and tables.share_kill and listener.floating and node.address:
             tables.share_kill(entry, node.address)
         if is_connected:
+            of_client, of_node = numbers
             address = node.address6 if ":" in listener.address else node.address
             if address and (source := tables.source(listener, source_number)):
                 ports = socket.ntohs(entry.source_port), socket.ntohs(entry.node_port)
-                self.servers.add(Server(address, source), *ports)
+                self.servers.add(Server(address, source), *ports, of_node)
             add = self.clients.add if own else self.clients.add_later
-            add(entry, Destination(packed(listener.address), listener.port))
+            add(entry, Destination(packed(listener.address), listener.port), of_client)
         if own and (is_connected or state != "ended"):
             record = EndedFlow(
                 time_ms=time.time_ns() // 1_000_000,

@@ -8,9 +8,15 @@ A connection may have closed just before the takeover, or one of its FINs may ha
 would then count as open for two hours. A young connection has only a half-open copy, which expires unless a packet
 establishes it (bpf/failover/replication.h).
 
-So both ends of each silent flow get an outdated acknowledgement. An end that has the connection answers with its
-current numbers, and one that has not answers with a reset (RFC 9293, 3.10.7.4). The packet path forwards the answers as
-usual, and they establish the flow or end it. If only one end has the connection, the other one's reset closes it.
+So each silent flow is probed with an outdated acknowledgement. An end that has the connection answers with its current
+numbers, and one that has not answers with a reset (RFC 9293, 3.10.7.4). The packet path forwards an answer as usual, so
+it tests the other end too. A copy's numbers may be outdated, and a reset that answers a guess proves nothing
+(probe_numbers.py). An established copy therefore gets these probes, until it is proven:
+
+1. The node gets a guess. That is enough for nearly all flows.
+2. The client gets a guess too.
+3. The client gets a SYN/ACK, which Linux's connection tracking lets pass whatever its numbers are. TCP answers it like
+   the other probes, and this time a reset ends the flow.
 
 If both ends are in TIME-WAIT, they answer as if the connection were open, and each probe starts that state again. So
 the flows are probed once more after they have been left alone for longer than it lasts.
@@ -31,11 +37,10 @@ from gale.dataplane.address import packed, unpacked
 from gale.dataplane.flows.client_resets import ClientResets, Destination, stale_acks
 from gale.dataplane.flows.entry_state import flags, flags_of, same_version
 from gale.dataplane.flows.live_tables import GRACE_NS, FlowTables
+from gale.dataplane.flows.probe_numbers import numbers_of
 from gale.dataplane.flows.segment_socket import SegmentSocket, Server
-from gale.dataplane.flows.server_resets import probes
-from gale.dataplane.flows.splices import as_client_sees
 from gale.dataplane.flows.table import TableSlice, idle_seconds, state_of, table_slices
-from gale.dataplane.packets import ACK, PROTOCOL_TCP, segment
+from gale.dataplane.packets import ACK, PROTOCOL_TCP, SYN, segment
 from gale.linux.bpf import jiffies
 from gale.runner import Job, WaitingSteps
 
@@ -50,8 +55,8 @@ FIRST_ROUNDS_S = 1.5 * PAUSE_MAX_S
 CLOSED_WITHIN_S = FIRST_ROUNDS_S + TIME_WAIT_S + PAUSE_MAX_S
 """A flow whose ends both answer from TIME-WAIT has had its last probe this long after its address has arrived."""
 _STAMP = 0xFFFFFFFF
-_SEQUENCES = 1 << 32
-_SAFELY_PAST = 1 << 28  # A copy's numbers are never off by this much.
+_MAYBE_IN_FLIGHT = 65_000
+"""A keepalive for a node leaves this many bytes unacknowledged. Connection tracking and RESET_WINDOW allow no more."""
 
 
 class Patience(NamedTuple):
@@ -103,13 +108,15 @@ class InheritedFlows:
             if entry.floating and entry.protocol == "tcp"
         }
         is_own, is_routed = cache(tables.is_own), "sources" in tables.program.maps
-        is_new = cache(lambda *flow: arrived_s and tables.held_s(*flow) <= time.monotonic() - arrived_s + 1)
-        is_settled = time.monotonic() - self._last_arrival_s >= SETTLED_S
+        held_since_s = cache(lambda *flow: -tables.held_s(*flow) + time.monotonic())
+        is_new = cache(lambda *flow: arrived_s and held_since_s(*flow) >= arrived_s - 1)
+        since_s = time.monotonic() - self._last_arrival_s
+        is_settled = since_s >= SETTLED_S
         # A flow that is silent from now on gets a probe. The rounds in between would only repeat that for idle ones.
         starts_anew = is_settled or self._pause_s == FIRST_PAUSE_S
         if is_settled:
             self._arrived_s = None
-        patience = patience_after(time.monotonic() - self._last_arrival_s, is_routed)
+        patience = patience_after(since_s, is_routed)
         with ExitStack() as stack:
             node_socket = cache(lambda server: stack.enter_context(closing(SegmentSocket(server))))
             for part in table_slices(tables.program.maps["returns"]):
@@ -124,7 +131,7 @@ class InheritedFlows:
                     elif not is_routed:
                         continue
                     if self._is_in_doubt(word, watched.get(part.first + index), flow[0], patience):
-                        self._probe(part.entry(index), part.first + index, node_socket, is_settled)
+                        self._probe(part.entry(index), part.first + index, node_socket, since_s, held_since_s(*flow))
                         yield None
                 yield None
         self._watched = watched
@@ -176,40 +183,44 @@ class InheritedFlows:
             return idle_s >= patience.unsettled_s
         return may_repeat and idle_s >= patience.open_s
 
-    def _probe(self, path: Any, index: int, node_socket: Callable[[Server], SegmentSocket], is_settled: bool) -> None:
-        """Send both ends of a flow their probes. If that fails, the next round tries again."""
+    def _probe(
+        self, path: Any, index: int, node_socket: Callable[[Server], SegmentSocket], since_s: float, held_since_s: float
+    ) -> None:
+        """Probe a flow in the round that began `since_s` after an arrival. If that fails, the next one tries again."""
         tables = self._tables
         listener, node = tables.maps.directory.entries.get(path.listener), tables.maps.node(path.number)
         if listener is None or node is None:
             return
-        bits, flag, first_byte = flags_of(path.word), flags(), socket.ntohl(path.isn)
-        # The answer of an end without the connection is a reset with the number that its probe acknowledges. Any reset
-        # ends an unproven flow, whose `awaited` may also count bytes that the node has not received.
-        is_uncertain = bits & flag["unproven"] and bits & (flag["established"] | flag["claimed"])
-        known = tables.program.maps["sequences"][index]
-        awaited = 0 if is_uncertain else known.awaited
-        path = as_client_sees(path, index, tables.program.maps["splices"])
-        with suppress(OSError):
-            for frame in stale_acks(path, Destination(packed(listener.address), listener.port), awaited):
-                self._clients().send(frame)
-        if not is_settled and not bits & flag["established"]:
+        bits, flag, is_routed = flags_of(path.word), flags(), "sources" in tables.program.maps
+        of_client, of_node = numbers_of(path, index, tables.program.maps)
+        was_active_here = idle_seconds(path.word, jiffies.now()) < time.monotonic() - held_since_s
+        is_proven = was_active_here and of_client.sends and not bits & flag["unproven"]
+
+        def ask_client(numbers: tuple[int, int], tcp_flags: int = ACK) -> None:
+            to = Destination(packed(listener.address), listener.port)
+            with suppress(OSError):
+                for frame in stale_acks(path, to, numbers, flags=tcp_flags):
+                    self._clients().send(frame)
+
+        def ask_node(numbers: tuple[int, int]) -> None:
+            address = unpacked(node.address6 if ":" in listener.address else node.address)
+            server = Server(address, tables.source(listener, getattr(path, "source", 0)))
+            ports = socket.ntohs(path.source_port), socket.ntohs(path.node_port)
+            with suppress(OSError):
+                node_socket(server).send(segment(ports, *numbers, ACK))
+
+        # A half-open copy is so young that it still has the numbers of its handshake.
+        if is_proven or (of_client.sends and not bits & (flag["established"] | flag["claimed"])):
+            ask_client(of_client.keepalive())
+        elif since_s >= (FIRST_ROUNDS_S if bits & flag["claimed"] else SETTLED_S):
+            sequence, acknowledged = of_client.guess()
+            ask_client((sequence, acknowledged + 1), SYN | ACK)  # This removes the mark of a guess.
+        elif since_s >= (SETTLED_S if bits & flag["claimed"] else FIRST_PAUSE_S):
+            ask_client(of_client.guess())
+        if since_s < SETTLED_S and not bits & flag["established"]:
             return  # A node that still waits for the end of the handshake could answer with a reset.
-        address = unpacked(node.address6 if ":" in listener.address else node.address)
-        server = Server(address, tables.source(listener, getattr(path, "source", 0)))
-        ports = socket.ntohs(path.source_port) << 16 | socket.ntohs(path.node_port)
-        with suppress(OSError):
-            for probe in node_probes(ports, first_byte, known.awaited, known.next):
-                node_socket(server).send(probe)
-
-
-def node_probes(ports: int, first_byte: int, awaited: int, next_byte: int) -> list[bytes]:
-    """Build the probes for a node, whose numbers are roughly known unless they are 0.
-
-    If possible, that is a single probe with both numbers in the past. Behind NAT, as in Docker or Kubernetes, one with
-    a number in the future is not translated. The node's host then resets it, although the connection is open.
-    """
-    if not awaited or not next_byte:
-        return probes([ports], first_byte)
-    is_past = (next_byte - first_byte) % _SEQUENCES < _SEQUENCES // 2 - _SAFELY_PAST
-    acknowledged = first_byte if is_past else (next_byte - _SAFELY_PAST) % _SEQUENCES
-    return [segment((ports >> 16, ports & 0xFFFF), (awaited - _SAFELY_PAST) % _SEQUENCES, acknowledged, ACK)]
+        if not is_proven:
+            ask_node(of_node.guess())
+        elif bits & (flag["client_fin"] | flag["node_fin"]) or (is_routed and bits & flag["established"]):
+            # The client's reset may pass another load balancer, or its firewall may have forgotten the connection.
+            ask_node((of_node.receives - 1, of_node.sends - _MAYBE_IN_FLIGHT))

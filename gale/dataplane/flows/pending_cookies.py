@@ -4,6 +4,7 @@ Their ACK may have been lost, for example with the former holder (bpf/failover/c
 keepalive with the same ACK, which opens its connection here, or is reset if the cookie has expired.
 """
 
+import socket
 from collections import Counter
 from contextlib import suppress
 from functools import cache
@@ -54,5 +55,6 @@ class PendingCookies:
 
     def _send_keepalive(self, cookie: Any) -> None:
         listener = self._tables.maps.directory.entries[cookie.path.listener]
-        for frame in stale_acks(cookie.path, Destination(packed(listener.address), listener.port), cookie.first):
+        numbers = socket.ntohl(cookie.path.isn) - 1, cookie.first
+        for frame in stale_acks(cookie.path, Destination(packed(listener.address), listener.port), numbers):
             self._clients.send(frame)

@@ -1,6 +1,6 @@
 """Resets the server's end of TCP connections whose flows have been removed.
 
-gale does not track sequence numbers, so it cannot send a valid reset by itself. It sends the server a probe instead: an
+A reset needs the exact sequence number, and gale's may be outdated. So it sends the server a probe instead: an
 acknowledgement that lies outside of the window. The server replies with the right numbers (RFC 9293, 3.10.7.4). No flow
 claims that reply, so this machine's kernel answers it with a reset. The server then replies to the next probe with a
 reset of its own, which confirms that the connection is gone. A probe does no harm to a new connection with the same
@@ -10,7 +10,6 @@ A server that is unreachable gets probes until it replies, or until its connecti
 """
 
 import asyncio
-import itertools
 import random
 import socket
 import struct
@@ -22,6 +21,7 @@ from dataclasses import dataclass, field
 import structlog
 
 from gale.dataplane.flows.entry_state import idle_timeouts_s
+from gale.dataplane.flows.probe_numbers import Numbers
 from gale.dataplane.flows.segment_socket import SegmentSocket, Server
 from gale.dataplane.packets import ACK, segment
 from gale.log import LogRateLimiter
@@ -29,7 +29,7 @@ from gale.runner import in_slices
 
 log = structlog.get_logger()
 
-CONNECTIONS_MAX = 500_000  # At most this many connections wait for their reset. They take about 50 MB.
+CONNECTIONS_MAX = 500_000  # At most this many connections wait for their reset. They take about 100 MB.
 SERVERS_AT_ONCE = 64  # Each server that is being probed needs a socket.
 BATCH = 16  # This many connections get their probes before gale waits for a reply.
 TRIES = 4  # A connection is given up after this many rounds in which its server has replied.
@@ -39,7 +39,6 @@ SLOW_AFTER_S, SLOW_REPEAT_S = 600.0, 15.0  # After the first of these times, rou
 SILENT_ROUNDS = 3  # After this many rounds without a reply, the log says that the server does not answer.
 
 _RST = 0x04
-_HALF = 1 << 31
 _UNUSED_PORT = 1
 """A server replies to a probe from this port with a reset. That shows that it is reachable, even if all its other
 replies belong to new flows by now and go to their clients.
@@ -52,6 +51,7 @@ class _Backlog:
     """A _Backlog holds the connections of one server that are not confirmed to be gone."""
 
     tries: dict[int, int] = field(default_factory=dict)  # source port << 16 | server's port -> answered rounds
+    keepalives: dict[int, bytes] = field(default_factory=dict)  # by the same keys
     added_s: float = 0.0
     due_s: float = 0.0
     silent: int = 0  # rounds without an answer, in a row
@@ -77,7 +77,7 @@ class ServerResets:
         """Count the connections that wait for a server that does not answer."""
         return sum(len(backlog.tries) for backlog in self._backlogs.values() if backlog.silent)
 
-    def add(self, server: Server, source_port: int, port: int) -> None:
+    def add(self, server: Server, source_port: int, port: int, numbers: Numbers) -> None:
         """Have this connection reset soon. This needs a running event loop."""
         if self._count >= CONNECTIONS_MAX:
             self._warn("too many connections wait for their reset: further ones are not reset on their server", server)
@@ -86,6 +86,7 @@ class ServerResets:
         key = source_port << 16 | port
         self._count += key not in backlog.tries
         backlog.tries[key] = 0
+        backlog.keepalives[key] = segment((source_port, port), *numbers.keepalive(), ACK)
         backlog.added_s = time.monotonic()
         backlog.due_s = 0.0
         if self._task is None or self._task.done():
@@ -155,7 +156,8 @@ class ServerResets:
                     batch = [key for key in keys[first : first + BATCH] if key in backlog.tries]
                     if not batch:
                         continue
-                    for probe in probes([*batch, _UNUSED_PORT << 16 | batch[0] & 0xFFFF]):
+                    keepalives = [backlog.keepalives[key] for key in batch]
+                    for probe in keepalives + _guesses([*batch, _UNUSED_PORT << 16 | batch[0] & 0xFFFF]):
                         sender.send(probe)
                     answered = await self._await_reply(sender.replies, backlog)
                     for key in batch:  # They go to the end, so that the next round begins with others.
@@ -164,6 +166,7 @@ class ServerResets:
                         if tries + answered < TRIES:
                             backlog.tries[key] = tries + answered
                         else:
+                            del backlog.keepalives[key]
                             self._count -= 1
                     if not answered:
                         return False
@@ -197,8 +200,9 @@ class ServerResets:
         key = source_port << 16 | port
         if key not in backlog.tries:
             return bool(source_port == _UNUSED_PORT)
-        if flags & _RST:
-            del backlog.tries[key]
+        # A NAT in front of the server resets wrong guesses, even if the server has ignored the round's other probes.
+        if flags & _RST and backlog.tries[key]:
+            del backlog.tries[key], backlog.keepalives[key]
             self._count -= 1
         return True
 
@@ -209,14 +213,7 @@ class ServerResets:
             log.warning(text, server=server.address, source=server.source, connections=len(backlog.tries), **why)
 
 
-def probes(keys: list[int], acknowledged: int | None = None) -> list[bytes]:
-    """Build the TCP segments that probe these connections.
-
-    Each connection gets four, whose sequence and acknowledgement numbers are half of their range apart. In one of them
-    both numbers lie in the past, and a stateful firewall on the server lets that one pass as a late duplicate. With
-    `acknowledged`, two of them have that number.
-    """
-    sequence = random.getrandbits(31)
-    acknowledged = random.getrandbits(31) if acknowledged is None else acknowledged % _HALF
-    numbers = list(itertools.product((sequence, sequence + _HALF), (acknowledged, acknowledged + _HALF)))
+def _guesses(keys: list[int]) -> list[bytes]:
+    """Build the TCP segments that probe these connections if their numbers are outdated."""
+    numbers = Numbers(random.getrandbits(32), random.getrandbits(32)).all_guesses()
     return [segment((key >> 16, key & 0xFFFF), *pair, ACK) for pair in numbers for key in keys]

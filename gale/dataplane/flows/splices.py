@@ -4,9 +4,7 @@ The client and the node of such a flow count the node's bytes from different num
 difference, at the index of the flow's return path.
 """
 
-import socket
 from collections.abc import Mapping
-from typing import Any
 
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, SPLICED, flags
 from gale.linux.bpf.bpf_map import BpfMap
@@ -30,11 +28,11 @@ def has_spliced_flows(returns: BpfMap) -> bool:
     return any(word & mask == wanted for part in slices if max(part) & SPLICED for word in part)
 
 
-def as_client_sees(path: Any, index: int, splices: BpfMap) -> Any:
-    """Return a copy of the return path at this index, after changing its `isn` to the one that its client has seen."""
-    if path.word & SPLICED and index < splices.max_entries and (splice := splices[index]).state != NOT_SPLICED:
-        path.isn = socket.htonl(splice.cookie)
-    return path
+def as_client_sees(next_byte: int, word: int, index: int, splices: BpfMap) -> int:
+    """Translate the number of a node's next byte for the client of the return path with this state word and index."""
+    if word & SPLICED and index < splices.max_entries and (splice := splices[index]).state != NOT_SPLICED:
+        return int(next_byte - splice.seq_delta if splice.state == SPLICE_OPEN else splice.cookie)
+    return next_byte
 
 
 class SpliceCopier:

@@ -6,7 +6,6 @@ this module sends it a keepalive, which it answers with an ACK.
 """
 
 import random
-import socket
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
@@ -50,10 +49,9 @@ class StalledOpenings:
             # Another holder cannot use an ACK that lies behind the client's first bytes, which it repeats anyway.
             if hello.have and not self._tables.is_own(hello.listener, getattr(path, "source", 0)):
                 continue
-            path.isn = socket.htonl(opening.cookie)
             to, acknowledged = Destination(packed(listener.address), listener.port), hello.first + opening.acked
             with suppress(OSError):  # The interface is busy or down. The next round tries again.
-                for keepalive in stale_acks(path, to, acknowledged % (1 << 32)):
+                for keepalive in stale_acks(path, to, (opening.cookie - 1, acknowledged)):
                     self._clients.send(keepalive)
                 prompted += 1
         return prompted

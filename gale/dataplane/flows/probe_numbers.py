@@ -1,0 +1,50 @@
+"""Chooses the sequence numbers of the TCP segments with which gale-lb makes one end of a connection answer.
+
+Connection tracking calls a segment invalid if one of its numbers lies in the future. Before Linux 6.1, it also does so
+if a number is more than a window old. A firewall drops such a segment. NAT does not translate it, so the NAT machine
+answers with a reset, although the connection is open. That reset has the number that the segment has acknowledged.
+
+So a probe has either the flow's current numbers, or a guess whose reset the packet path recognises and ignores.
+"""
+
+import socket
+from collections.abc import Mapping
+from itertools import product
+from typing import Any, NamedTuple
+
+from gale.dataplane.flows.splices import as_client_sees
+from gale.linux.bpf.bpf_map import BpfMap
+
+_HALF = 1 << 31
+_GUESS_STEP, _GUESS_MARK = 1 << 28, 0x6A1E  # bpf/flows/tcp_sequences.c has the same two.
+
+
+class Numbers(NamedTuple):
+    """Numbers has the next byte that one end of a connection receives, and the next one that it sends."""
+
+    receives: int
+    sends: int
+
+    def keepalive(self) -> tuple[int, int]:
+        """Return the sequence and acknowledgement numbers of a keepalive for this end."""
+        return self.receives - 1, self.sends
+
+    def guess(self) -> tuple[int, int]:
+        """Return two marked numbers that lie in the past, unless the connection has moved on by more than 1.5 GiB."""
+        return _guess_before(self.receives), _guess_before(self.sends)
+
+    def all_guesses(self) -> list[tuple[int, int]]:
+        """Return four guesses, one of which lies in the past however far the connection has moved on."""
+        return list(product(*((number, number + _HALF) for number in self.guess())))
+
+
+def numbers_of(path: Any, index: int, maps: Mapping[str, BpfMap]) -> tuple[Numbers, Numbers]:
+    """Return the last known numbers of the client and of the node, for the return path at this index."""
+    known = maps["sequences"][index]
+    next_byte = known.next or socket.ntohl(path.isn)
+    client = Numbers(as_client_sees(next_byte, path.word, index, maps["splices"]), known.awaited)
+    return client, Numbers(known.awaited, next_byte)
+
+
+def _guess_before(number: int) -> int:
+    return (number // _GUESS_STEP - 1) * _GUESS_STEP + _GUESS_MARK
