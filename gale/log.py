@@ -12,13 +12,59 @@ Warnings and errors of libraries are logged in the same format.
 import logging
 import os
 import sys
+import threading
 import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import TextIO, cast
 
 import structlog
 
 from gale.manual import with_manual_paths
 
 LINES_MAX = 10  # This is the limit per second for each kind of line that unauthenticated peers can cause.
+WAITING_MAX = 5_000  # So many lines wait while standard error is blocked. Further ones are dropped, and counted.
+
+
+class _Stderr:
+    """_Stderr writes lines to standard error, through `thread` if there is one."""
+
+    def __init__(self) -> None:
+        self.thread: ThreadPoolExecutor | None = None
+        self._room = threading.Semaphore(WAITING_MAX)
+        self._dropped = 0
+
+    def write(self, line: str) -> None:
+        if not (thread := self.thread) or threading.current_thread().name.startswith("log_"):
+            sys.stderr.write(line)
+        elif self._room.acquire(blocking=False):
+            thread.submit(self._write_waiting, line)
+        else:
+            self._dropped += 1
+
+    def _write_waiting(self, line: str) -> None:
+        self._room.release()
+        if dropped := self._dropped:
+            self._dropped -= dropped
+            structlog.get_logger().warning("log lines were dropped while the log could not be written", lines=dropped)
+        sys.stderr.write(line)
+
+    def flush(self) -> None:
+        """Do nothing, because standard error is flushed after each line."""
+
+
+_stderr = _Stderr()
+
+
+@contextmanager
+def logging_in_background() -> Iterator[None]:
+    """Let a thread write the lines, because a file or journald may wait for a disk. All are written at the end."""
+    with ThreadPoolExecutor(1, "log") as _stderr.thread:
+        try:
+            yield
+        finally:
+            _stderr.thread = None
 
 
 def configure(level: str = "info", form: str = "text") -> None:
@@ -33,10 +79,10 @@ def configure(level: str = "info", form: str = "text") -> None:
     structlog.configure(
         processors=[*shared, structlog.processors.format_exc_info, renderer],
         wrapper_class=structlog.make_filtering_bound_logger(level),
-        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
+        logger_factory=structlog.WriteLoggerFactory(cast(TextIO, _stderr)),
         cache_logger_on_first_use=True,
     )
-    handler = logging.StreamHandler(sys.stderr)
+    handler = logging.StreamHandler(_stderr)
     handler.addFilter(_is_not_a_broken_connection)
     handler.addFilter(_LibraryRateLimit())
     library_processors: list[structlog.typing.Processor] = [*shared, structlog.processors.format_exc_info]

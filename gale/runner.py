@@ -14,6 +14,7 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, cast
@@ -28,6 +29,7 @@ EXPECTED_ERRORS = GaleError, OSError
 """These errors have a text for operators, and may pass by themselves. Any other error is a fault in the code."""
 
 T = TypeVar("T")
+_disk_threads = ThreadPoolExecutor(4, "disk")
 
 WaitingSteps = Generator[float | None, None, T]
 """These are `Steps` that may also yield a number of seconds, if the work cannot continue before they have passed."""
@@ -88,6 +90,11 @@ async def in_slices(items: Iterable[T], pause_s: float = 0.0) -> AsyncIterator[T
         if time.monotonic() >= end_s:
             await asyncio.sleep(pause_s)
             end_s = time.monotonic() + SLICE_S
+
+
+def on_disk(work: Callable[..., T], *arguments: object) -> asyncio.Future[T]:
+    """Start work that may wait for a disk. It has threads of its own, so a stall cannot use up the event loop's."""
+    return asyncio.get_running_loop().run_in_executor(_disk_threads, work, *arguments)
 
 
 class Job:

@@ -5,11 +5,20 @@ Several of them are copied into gRPC messages, and their fields have the same na
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
+from enum import IntEnum
 from ipaddress import IPv4Network, IPv6Network
 
 from gale.core.checks.failed_members import Reasons
 from gale.core.conditions import Condition, not_ready_reasons, problems_by_code, warning_texts
 from gale.core.lost_majority import LogStatus
+
+
+class Stall(IntEnum):
+    """A Stall says what is waiting for slow disks."""
+
+    NONE = 0
+    COMMITS = 1  # Each load balancer judges the servers alone. Leases need no disk, so the addresses stay.
+    ADDRESSES = 2  # An address needs another holder too, so all of them behave as they do without a quorum.
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +37,8 @@ class ConsensusStatus:
     differs: Mapping[str, str] = field(default_factory=dict)
     refused: int = 0  # This counts the connections to the Raft port that were refused since the start.
     disk: str = ""  # This says why the state directory cannot be written.
+    slow_disk: str = ""  # This says how long a recent write to it has taken, if that was too long.
+    stalled: bool = False  # Commits are waiting for slow disks, here or elsewhere.
     diverged: str = ""  # This says how its state differs from that of its peers.
     outdated: str = ""  # This repeats `disk` or `diverged` if other load balancers would serve clients better.
     replacements: int = 0  # This counts how often its state was replaced by the majority's since the start.
@@ -37,6 +48,10 @@ class ConsensusStatus:
     error: str = ""  # Its ticks have failed with this unexpected error within the last few seconds.
     # These are its own host name, and those of the peers that it has met since its start.
     host_names: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def can_commit(self) -> bool:
+        return self.quorum and not self.stalled
 
     @property
     def log(self) -> LogStatus:

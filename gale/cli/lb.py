@@ -74,7 +74,7 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     import uvloop
 
     with hidden("rich"):  # structlog would load it for a style of tracebacks that gale does not use.
-        from gale.log import configure
+        from gale.log import configure, logging_in_background
     from gale.config import load_lb
     from gale.lb.machine.findings import await_interfaces, validate_placement
     from gale.linux.bpf.capabilities import require_capabilities
@@ -115,7 +115,8 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     running = load_balancer.LoadBalancerDaemon(settings, lambda: validate_placement(load_lb(config)), manager)
     try:
         validate_placement(settings)
-        uvloop.run(running.run())
+        with logging_in_background():
+            uvloop.run(running.run())
     except NewAddressError:
         with hangup_deferred():
             os.execv(sys.executable, sys.orig_argv)

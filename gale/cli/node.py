@@ -49,7 +49,7 @@ def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: b
 
     from gale.cli.preflight import check_summary, exit_with_obstacles, node_obstacles, print_warnings
     from gale.config import load_node
-    from gale.log import configure
+    from gale.log import configure, logging_in_background
     from gale.net.identities import Role
     from gale.net.tls import credentials
     from gale.node import agent
@@ -80,7 +80,8 @@ def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: b
     with suppress(Exception):  # A failure to examine the machine is no reason to refuse the start.
         obstacles = list(node_obstacles(settings))
     try:
-        uvloop.run(node_agent.run(obstacles))
+        with logging_in_background():
+            uvloop.run(node_agent.run(obstacles))
     except HostError as error:
         if debug:
             raise

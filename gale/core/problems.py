@@ -265,6 +265,11 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         with_quorum="gale-ctl config undo takes the change back.",
         is_local=True,
     ),
+    "slow_disk": ProblemKind(
+        "A write to the state directory has taken over a second. Clients are served, but changes may have to wait.",
+        "Wait for a backup or snapshot to end, or check the machine's storage.",
+        "docs/TROUBLESHOOTING.md#the-disk-is-slow",
+    ),
     "source address": ProblemKind(
         "Servers answer the holder's own address, but none answers the floating source address.",
         "Let that machine's switch port or cloud interface use the source address, and let the servers accept it.",

@@ -34,7 +34,7 @@ from gale.core.steps import Steps, at_once
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.files import dated_name, write_durably
 from gale.lb.controller import Controller
-from gale.runner import run_steps
+from gale.runner import on_disk, run_steps
 
 START_WITHIN_S = 30.0
 
@@ -143,7 +143,7 @@ class StateBackups:
         """Save the state that a restore is about to replace, and return the file's path. Raises OSError."""
         origin, content = await self.save(state)
         path = self._directory / dated_name("before-restore", origin.time_ms)
-        await asyncio.to_thread(write_durably, path, content)
+        await on_disk(write_durably, path, content)
         return str(path)
 
     async def _propose(self, command: Restore, content: bytes) -> Outcome:

@@ -4,7 +4,6 @@ A new cluster knows only its lb.toml. If it took the floating addresses at once,
 other services, and admit those that were banned.
 """
 
-import asyncio
 import math
 import os
 from collections.abc import Iterable
@@ -21,7 +20,7 @@ from gale.files import read_bounded
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.lb.founding import START_BACKUP
-from gale.runner import Run
+from gale.runner import Run, on_disk
 
 RESTORING = Condition(
     "restoring", "it waits for the backup and the first health checks", severity=Severity.STATE, blocks_readiness=True
@@ -45,6 +44,7 @@ class FirstRestore(Feature):
         self._was_in_use: bool | None = None  # Changes after the first step do not keep the backup from being restored.
         self._restored_ms: int | None = None
         self.add_job(self._restore_if_due, every_ms=lambda _: RETRY_MS if any(self._conditions) else 0)
+        self._deleting = self.add_job(self._delete, None)
 
     def step(self, state: ClusterState) -> None:
         if not self._is_pending:
@@ -71,13 +71,16 @@ class FirstRestore(Feature):
     def _finish(self) -> None:
         self._controller.reconciler.held_back = False
         self._conditions.clear(NOT_RESTORED)
-        self._file.unlink(missing_ok=True)
+        self._deleting.request()
         self._is_pending = False
+
+    async def _delete(self) -> None:
+        await on_disk(lambda: self._file.unlink(missing_ok=True))
 
     async def _restore(self) -> None:
         """Try once to restore the file. A failure is reported."""
         try:
-            content = await asyncio.to_thread(read_bounded, self._file, FILE_MIB)
+            content = await on_disk(read_bounded, self._file, FILE_MIB)
             backup, audit = await self._backups.read(content), AuditInfo(why="the cluster starts from it")
             outcome = await self._backups.restore(backup, content, audit, force=True, dry_run=False)
             if isinstance(outcome, Rejected):

@@ -28,6 +28,7 @@ from gale.net.listener import Bounds, LimitedListener
 from gale.net.renewal import keep_renewed
 from gale.net.tls import Credentials, identity
 from gale.rpc.management.roster import add_load_balancer
+from gale.runner import on_disk
 from gale.types import JoinPoint
 
 log = structlog.get_logger()
@@ -74,7 +75,7 @@ class JoinPort(Feature):
         """Answer requests and renew the certificate, until this is cancelled."""
         self._operator = operator
         self._listener.open(self._serve)
-        await keep_renewed(lambda now: asyncio.to_thread(self._authority.renew_if_due, now), self._conditions)
+        await keep_renewed(lambda now: on_disk(self._authority.renew_if_due, now), self._conditions)
 
     def close(self) -> None:
         self._listener.close()

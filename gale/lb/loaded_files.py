@@ -1,6 +1,5 @@
 """Keeps the last loaded versions of lb.toml, so that gale-lb can find out what an edit has changed."""
 
-import asyncio
 from pathlib import Path
 
 import structlog
@@ -8,6 +7,7 @@ import structlog
 from gale.codec.changes import decode_loaded, encode_loaded
 from gale.core.changes.file_edits import FileVersion
 from gale.files import read_bounded, write_durably
+from gale.runner import on_disk
 
 log = structlog.get_logger()
 
@@ -47,6 +47,6 @@ class LoadedFiles:
         self.versions = versions = (file, *kept)
         if path := self._path:
             try:
-                await asyncio.to_thread(lambda: write_durably(path, encode_loaded(versions)))
+                await on_disk(lambda: write_durably(path, encode_loaded(versions)))
             except OSError as error:
                 log.warning("a copy of the loaded lb.toml cannot be written", file=str(path), reason=error.strerror)

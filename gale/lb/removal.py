@@ -16,7 +16,7 @@ from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.net.tls import Credentials
 from gale.rpc.client import Server, fetch_local_status
-from gale.runner import Run
+from gale.runner import Run, on_disk
 
 RECORD = "removed"
 """This file in the state directory has the identifier of the revoked key, and means nothing for any other key."""
@@ -44,13 +44,12 @@ class RemovalMonitor(Feature):
         if self._controller.conditions.text_of(REMOVED):
             return None
         if self._credentials.who.key in self._state.revoked:
-            self._report_removal()
-            return None
+            return self._record_removal()
         return None if self._controller.consensus.status().quorum else self._ask_others()
 
     async def _ask_others(self) -> None:
         if await _refused(self._controller, self._credentials, self._api_port):
-            self._report_removal()
+            await self._record_removal()
 
     def _report_removal(self) -> None:
         self._controller.conditions.report(
@@ -60,8 +59,11 @@ class RemovalMonitor(Feature):
                 "run gale-ctl cluster reset here; after that, gale-ctl cluster join can add it again",
             )
         )
+
+    async def _record_removal(self) -> None:
+        self._report_removal()
         with suppress(OSError):  # Without the record, the next start asks the others again.
-            write_durably(self._directory / RECORD, _record_of(self._credentials.who.key))
+            await on_disk(write_durably, self._directory / RECORD, _record_of(self._credentials.who.key))
 
 
 def is_recorded(directory: Path, key: str) -> bool:

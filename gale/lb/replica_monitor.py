@@ -7,8 +7,10 @@ from gale.core.conditions import Condition, Severity
 from gale.core.state import ClusterState
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
+from gale.runner import on_disk
 
 DISK_FAULT = Condition("disk")
+SLOW_DISK = Condition("slow_disk")
 RAFT_FAILS = Condition("raft")
 DIVERGED = Condition("diverged")
 TWO_LEADERS = Condition("two_leaders")
@@ -43,8 +45,8 @@ class ReplicaMonitor(Feature):
             # The new state may have the same generation as the old one, so the reconciler would not notice it.
             self._controller.reconciler.plan_again()
 
-    def _look_for_saved_states(self) -> None:
-        if kept := max(self._directory.glob("replaced-*.backup"), default=None):
+    async def _look_for_saved_states(self) -> None:
+        if kept := await on_disk(lambda: max(self._directory.glob("replaced-*.backup"), default=None)):
             message = (
                 f"its state differed from the cluster's and was replaced. {kept} has the former state: compare them"
                 " with gale-ctl restore --force --dry-run, and then move that file elsewhere"
@@ -60,6 +62,7 @@ class ReplicaMonitor(Feature):
         """
         status = self._consensus.status()
         yield DISK_FAULT.because(status.disk)
+        yield SLOW_DISK.because(status.slow_disk)
         yield RAFT_FAILS.because(
             status.error and "Raft fails, so this load balancer may follow no changes", status.error
         )

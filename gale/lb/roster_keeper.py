@@ -29,12 +29,12 @@ class RosterKeeper(Feature):
 
     name = "list of load balancers"
 
-    def __init__(self, controller: Controller, key: str, founded: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, controller: Controller, key: str, founded: Callable[[], object] = lambda: None) -> None:
         super().__init__(controller.clock)
         self._controller = controller
         self._consensus = controller.consensus
         self._me = RosterEntry(controller.address, key)
-        self._founded: Callable[[], None] | None = founded
+        self._founded: Callable[[], object] | None = founded
         self._proposer = Proposer(controller.consensus, lambda command, outcome: controller.wake())
         self.add_job(lambda: self._hand_over() if self._must_hand_over() else None, every_ms=0)
 

@@ -1,6 +1,7 @@
 """Provides the state that a load balancer acts on: the committed one, or without a quorum a private copy of it.
 
-The rules are in gale/core/private_state.py.
+The rules are in gale/core/private_state.py. The copy is also used while commits wait for slow disks. If nothing
+changes meanwhile, it then ends without a commit, which would only stall again.
 """
 
 import asyncio
@@ -56,6 +57,7 @@ class StateInForce(Feature):
         self._sent = list[Command]()  # what the log has got since then, without the times
         self._answered_ms = -inf  # when it last answered for a floating address
         self._waits_until_ms = -inf  # See REPORT_MS.
+        self._was_cut_off = False  # The private state has recorded a loss of the quorum, and not yet its return.
         self._is_new = True  # This process has proposed nothing here yet.
         self._served: Collection[str] = ()  # the floating addresses that need no further event
         self.add_job(self._follow_quorum, 0)
@@ -69,8 +71,13 @@ class StateInForce(Feature):
     @property
     def is_due(self) -> bool:
         """Return whether a private state is needed, and has yet to be made."""
-        if self.private or self._me not in self._consensus.state.load_balancers or self._consensus.status().quorum:
+        status = self._consensus.status()
+        if self.private or self._me not in self._consensus.state.load_balancers or status.can_commit:
             return False
+        return status.stalled or self._lacks_quorum
+
+    @property
+    def _lacks_quorum(self) -> bool:
         return self._quorum_ms is None or self._clock.monotonic_ms() - self._quorum_ms >= ELECTION_MS
 
     @property
@@ -115,7 +122,8 @@ class StateInForce(Feature):
             await self._file.write(report, base)
 
     def _follow_quorum(self) -> Run:
-        if self._consensus.status().quorum:
+        status = self._consensus.status()
+        if status.quorum or status.stalled:
             self._quorum_ms = self._clock.monotonic_ms()
             self._waits_until_ms = min(self._waits_until_ms, self._quorum_ms + REPORT_MS)
         else:
@@ -130,13 +138,21 @@ class StateInForce(Feature):
         self._served = [name for name, floating in committed.floating.items() if floating.holder == me]
         async with self._lock:
             self._set(await run_steps(private_copy(committed, self._stored or ReportVerdicts(0, me))), committed)
-        self._stored = None
+        self._stored = self._returned_ms = None
+        self._was_cut_off = False
+        await self._record_loss()
+
+    async def _record_loss(self) -> None:
+        if self._was_cut_off or not self._lacks_quorum:
+            return
+        me, committed, self._was_cut_off = self._me, self._consensus.state, True
         missing = ", ".join(sorted(set(committed.members) - self._consensus.status().connected)) or "a leader"
         how = "has started without" if self._quorum_ms is None else "cannot reach"
         await self._record(QUORUM, "present", "lost", f"{me} {how} {missing}, and judges the servers alone")
 
     async def _follow(self) -> None:
         """Include new commits, and record the floating addresses that were taken over."""
+        await self._record_loss()
         await self._rebase()
         served, self._served = self._served, {*self._served, *self.answers_for()}
         for name in sorted(self._served.difference(served)) if not self._consensus.status().quorum else ():
@@ -153,21 +169,26 @@ class StateInForce(Feature):
 
     def _hand_over_if_due(self) -> Run:
         is_wanted = self.private or (self._is_new and len(self._consensus.state.members) > 1)
-        return self._hand_over() if is_wanted and self._consensus.status().quorum else None
+        return self._hand_over() if is_wanted and self._consensus.status().can_commit else None
 
     async def _hand_over(self) -> None:
         """Catch up with the log, and report or discard the private state. The next step continues what is left."""
         with suppress(ConsensusError):
             if self._returned_ms is None:
                 # After a start, this also shows the others that this load balancer has not been judging servers.
-                await self._consensus.propose(Barrier(0))
+                if self._is_new or self._was_cut_off:
+                    await self._consensus.propose(Barrier(0))
                 if self._stored and not self._consensus.state.why_unsupported(VERDICTS_SINCE):
                     for part in entries(ReportVerdicts(0, self._me, events=self._stored.events)):
                         await self._consensus.propose(part)
                 self._returned_ms, self._is_new, self._stored = self._clock.monotonic_ms(), False, None
                 self._sent.clear()
                 self._saving.request()
-                await self._record(QUORUM, "lost", "present", f"{self._me} follows the cluster's decisions again")
+                if self._was_cut_off:
+                    self._was_cut_off = False
+                    await self._record(QUORUM, "lost", "present", f"{self._me} follows the cluster's decisions again")
+                elif self.private and self.private.last_event > self.base.last_event:
+                    await self._record(QUORUM, "stalled", "present", f"{self._me} judged the servers alone meanwhile")
             while self.private and (commands := await self._report_or_end()):
                 for command in commands:
                     await self._consensus.propose(command)
@@ -178,7 +199,7 @@ class StateInForce(Feature):
         await self._rebase()
         async with self._lock:
             private, committed, now_ms = self.private, self.base, self._clock.monotonic_ms()
-            if not private or self._returned_ms is None:
+            if not private or self._returned_ms is None or self._consensus.status().stalled:
                 return []
             quorum_for_ms = now_ms - self._returned_ms
             served = self.answers_for()  # A holder leaves its lease unused while it waits for another one's claim.

@@ -1,6 +1,5 @@
 """Keeps the verdicts that were reached without a quorum on the disk, so that a restart brings no older ones back."""
 
-import asyncio
 from pathlib import Path
 
 import structlog
@@ -9,6 +8,7 @@ from gale.codec.verdicts import decode_verdicts, encode_verdicts
 from gale.core.commands import ReportVerdicts
 from gale.core.state import ClusterState
 from gale.files import read_bounded, write_durably
+from gale.runner import on_disk
 
 log = structlog.get_logger()
 
@@ -29,6 +29,6 @@ class VerdictFile:
     async def write(self, report: ReportVerdicts | None, base: ClusterState) -> None:
         """Store a report, or delete the file. Raises OSError."""
         if report:
-            await asyncio.to_thread(lambda: write_durably(self._path, encode_verdicts(report, base)))
+            await on_disk(lambda: write_durably(self._path, encode_verdicts(report, base)))
         else:
-            await asyncio.to_thread(self._path.unlink, missing_ok=True)
+            await on_disk(lambda: self._path.unlink(missing_ok=True))

@@ -4,14 +4,18 @@ Written data is on the disk only after a sync. A whole file is replaced by writi
 so that after a crash either the old or the new file is there.
 """
 
+import asyncio
 import fcntl
 import os
 from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from pathlib import Path
 
 from gale.errors import HostError
 from gale.files import make_directory
+from gale.raft.write_queue import Work, WriteQueue
 
 LOCK = "lock"
 DIRECTORY = "."
@@ -25,13 +29,15 @@ class Disk:
     """A Disk is the locked state directory of one replica.
 
     Offsets and sizes are in bytes, and methods raise DiskError. The constructor raises HostError if the directory
-    cannot be used, or if another process has locked it.
+    cannot be used, or if another process has locked it. The methods block, so a running replica calls them through
+    `writes`.
     """
 
     failure = ""  # the last error that made the disk unhealthy
 
     def __init__(self, directory: Path) -> None:
         self.path = directory
+        self._thread = ThreadPoolExecutor(1, "raft-disk")
         self._files: dict[str, int] = {}
         self._failing: set[str] = set()
         # After a failed sync Linux reports the error once, and then treats the unwritten pages as clean. A second sync
@@ -51,6 +57,15 @@ class Disk:
             if isinstance(error.__cause__, BlockingIOError):
                 raise HostError(f"{directory}: in use by another process; is this load balancer running?") from error
             raise
+
+    @cached_property
+    def writes(self) -> WriteQueue:
+        return WriteQueue(self._in_thread)
+
+    def _in_thread(self, work: Work, ended: Work) -> Future[None]:
+        loop, future = asyncio.get_running_loop(), self._thread.submit(work)
+        future.add_done_callback(lambda _: loop.call_soon_threadsafe(ended))
+        return future
 
     @property
     def healthy(self) -> bool:
@@ -85,9 +100,9 @@ class Disk:
         with self._translating_errors(name, fatal=True):
             os.fdatasync(self._files[name])
 
-    def replace(self, name: str, content: bytes) -> None:
+    def replace(self, name: str, content: bytes, marks_unhealthy: bool = True) -> None:
         """Replace a file as a whole. It is on the disk when this returns."""
-        with self._translating_errors(name):
+        with self._translating_errors(name, marks_unhealthy=marks_unhealthy):
             try:
                 self.start_replacement(name)
                 self.append_to_replacement(name, content)
@@ -98,7 +113,6 @@ class Disk:
         self.commit_replacement(name)
 
     def start_replacement(self, name: str) -> None:
-        """Start a replacement that is written in pieces, so that no single call blocks the event loop for long."""
         self.abort_replacement(name)
         with self._translating_errors(name, marks_unhealthy=False):
             flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
@@ -130,12 +144,12 @@ class Disk:
                 self._temporary_path(name).unlink(missing_ok=True)
 
     def rename(self, name: str, other: str) -> None:
-        """Rename a file. The new name is on the disk when this returns."""
+        """Rename a file, if it exists. The new name is on the disk when this returns."""
+        if not self.exists(name):
+            return
         with self._translating_errors(name):
             os.rename(self.path / name, self.path / other)
-        descriptor = self._files.pop(name, None)
-        if descriptor is not None:
-            os.close(descriptor)
+        os.close(self._files.pop(name))
         self.sync_directory()
 
     def sync_directory(self) -> None:

@@ -1,13 +1,18 @@
 """Stores the Raft log on the disk: the entries in the file `journal`, and term, vote and commit index in `meta`.
 
-No message may be sent that a power cut could make untrue, and no entry may be applied that a power cut could undo. So
-`barrier` syncs all written entries before either happens. A failed write raises DiskError and leaves the journal as it
-was.
+No message may be sent that a power cut could make untrue, and no entry may be applied that a power cut could undo. In
+a running replica, the methods only queue their writes (write_queue.py), and every batch of writes ends with a
+`barrier`. The transport holds messages back until then, and a leader commits nothing beyond `durable`.
+
+At the start and at the end, the methods write at once. A failed write then raises DiskError and leaves the journal as
+it was.
 """
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import overload
 
 import pysyncobj.journal
@@ -49,6 +54,8 @@ class Journal(pysyncobj.journal.Journal):
         self._closed = False
         self._meta = self._stored = Meta()  # the values in memory, and those on the disk
         self._disk = disk
+        self.writes = disk.writes
+        self.durable = self._in_batch = (0, 0)  # the index and the term of the last entry on the disk, or on its way
         try:
             self._recover()
         except BaseException:
@@ -59,6 +66,26 @@ class Journal(pysyncobj.journal.Journal):
     def healthy(self) -> bool:
         """Return False after a failed write until one succeeds, and forever after a failed sync."""
         return self._disk.healthy
+
+    def write_in_background(self, written: Callable[[], None]) -> None:
+        """Queue all further writes, and call `written` after each batch. Raises DiskError."""
+
+        def before_batch() -> None:
+            with suppress(DiskError):  # After a failed sync, the batch fails too.
+                self.barrier()
+            self._in_batch = self._entries[-1][1:]
+
+        def after_batch() -> None:
+            self.durable = self.durable if self.writes.error else self._in_batch
+            written()
+
+        self.barrier()
+        self.writes.before_batch, self.writes.after_batch, self.writes.in_background = before_batch, after_batch, True
+
+    def raise_if_failing(self) -> None:
+        """Raise DiskError while no further write can reach the disk."""
+        self._disk.raise_if_sync_failed()
+        self.writes.raise_if_failing()
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         """Append an entry. The next `barrier` syncs it. Raises ValueError if it does not follow the last one."""
@@ -72,35 +99,35 @@ class Journal(pysyncobj.journal.Journal):
         self._offsets.append(offset)
 
     def barrier(self) -> None:
-        """Return when all entries, the term and the vote are on the disk. Raises DiskError."""
+        """Sync all entries, the term and the vote, before any later write. Raises DiskError."""
         self._disk.raise_if_sync_failed()
         self._store_vote_if_changed()
         if self._dirty:
-            self._disk.sync(JOURNAL)
+            self.writes.submit(partial(self._disk.sync, JOURNAL))
             self._mark_synced()
 
     def clear(self) -> None:
         self._rewrite([])
 
     def start_over(self, first: Entry) -> None:
-        """Replace all entries by this one. It is on the disk when this returns."""
+        """Replace all entries by this one."""
         self._rewrite([first])
         self._meta = replace(self._meta, commit=first[1])
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Delete the entries from this position (not index) on. It is on the disk when this returns."""
+        """Delete the entries from this position (not index) on."""
         if entryFrom >= len(self._entries):
             return
         # Sync at once. Otherwise deleted records could survive a crash behind newer ones, and look like damage.
         end = self._offsets[entryFrom]
-        self._disk.truncate(JOURNAL, end)
-        self._disk.sync(JOURNAL)
+        self.writes.submit(partial(self._disk.truncate, JOURNAL, end))
+        self.writes.submit(partial(self._disk.sync, JOURNAL))
         del self._entries[entryFrom:], self._offsets[entryFrom:]
         self._end = end
         self._mark_synced()
 
     def deleteEntriesTo(self, entryTo: int) -> None:
-        """Delete the entries before this position (not index). It is on the disk when this returns."""
+        """Delete the entries before this position (not index)."""
         if entryTo > 0:
             self._rewrite(self._entries[entryTo:])
 
@@ -149,28 +176,32 @@ class Journal(pysyncobj.journal.Journal):
         return self._meta.epoch
 
     def set_learner(self, learner: bool) -> None:
-        """Set whether this replica is a learner. The flag is on the disk when this returns."""
         self._meta = replace(self._meta, learner=learner)
         self._store_meta()
 
     def store_commit_index(self) -> None:
-        """Write the commit index now. It is on the disk when this returns."""
+        """Write the commit index now, after the entries that it covers."""
+        self.barrier()
         if self._meta != self._stored:
             self._store_meta()
 
     def onOneSecondTimer(self) -> None:
         """Store the commit index, and try a write if the last one failed. Errors show in `healthy`."""
-        failed = not self.healthy
-        with suppress(DiskError):
-            if failed:
-                self._append(sync_mark(self._salt, self._synced))
-            if failed or self._meta != self._stored:
-                self._store_meta()
+        if not self.healthy or self._meta != self._stored:
+            self.try_disk()
+
+    def try_disk(self) -> None:
+        """Write `meta`, unless other writes are showing already whether the disk works."""
+        if not self.writes.is_busy:
+            with suppress(DiskError):
+                if not self.healthy:
+                    self._append(sync_mark(self._salt, self._synced))
+                self._store_meta(optional=True)
 
     def _destroy(self) -> None:
         """Sync and close the files. A failure is ignored: nothing that it affects was acknowledged."""
         if not self._closed:
-            self._closed = True
+            self._closed, self.writes.in_background = True, False
             with suppress(DiskError):
                 self.barrier()
                 if self._meta != self._stored:
@@ -219,7 +250,7 @@ class Journal(pysyncobj.journal.Journal):
 
     def _append(self, content: bytes) -> None:
         """Write at the end. A failed write leaves part of a record, which the next write or the next start removes."""
-        self._disk.write(JOURNAL, self._end, content)
+        self.writes.submit(partial(self._disk.write, JOURNAL, self._end, content))
         self._end += len(content)
 
     def _mark_synced(self) -> None:
@@ -232,7 +263,7 @@ class Journal(pysyncobj.journal.Journal):
         """Replace the journal file by a new one with these entries and a new salt."""
         salt = os.urandom(SALT_BYTES)
         content, offsets = journal(salt, entries)
-        self._disk.replace(JOURNAL, content)
+        self.writes.submit(partial(self._disk.replace, JOURNAL, content))
         self._salt = salt
         self._entries = entries
         self._offsets = offsets
@@ -248,6 +279,6 @@ class Journal(pysyncobj.journal.Journal):
         if (self._meta.term, self._meta.vote) != (self._stored.term, self._stored.vote):
             self._store_meta()
 
-    def _store_meta(self) -> None:
-        self._disk.replace(META, encode_meta(self._meta))
+    def _store_meta(self, optional: bool = False) -> None:
+        self.writes.submit(partial(self._disk.replace, META, encode_meta(self._meta)), optional=optional, replaces=META)
         self._stored = self._meta

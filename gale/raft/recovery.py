@@ -4,6 +4,8 @@ The replaced state is first saved as a backup in the state directory, because it
 That is left out if a temporary recovery is known to have kept all of them.
 """
 
+from functools import partial
+
 import structlog
 
 import gale
@@ -17,13 +19,14 @@ from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.files import dated_name
 from gale.raft.append_entries import term_at
-from gale.raft.disk import Disk, DiskError
+from gale.raft.disk import Disk
 from gale.raft.replica import APPLY_S, Replica, ReplicaCodec
 from gale.runner import run_slice
 
 log = structlog.get_logger()
 
 DISK_QUIET_S = 3.0  # The disk counts as working after so long without an error. One small write may succeed in between.
+SLOW_S = 1.0  # A disk that takes this long for a write is reported.
 RETRY_S = 2.0
 REPLACEMENTS_MAX = 3  # since the start; a replica that keeps diverging has a fault that this does not repair
 
@@ -38,6 +41,7 @@ LOG_FAILS = Condition(
     cleared_event="the replicated log works again",
     log_changes=False,
 )
+SLOW_DISK = Condition("slow_disk", log_changes=False, cleared_event="the disk is no longer slow")
 
 
 class Recovery:
@@ -56,6 +60,8 @@ class Recovery:
         self.former: ClusterState | None = None  # the replaced state, which is served until the new one is complete
         self.replacements = 0
         self.disk = ""  # why it cannot write its disk
+        self.slow_disk = ""  # how slow its disk is
+        self._slowest_s = self._slow_until_s = 0.0
         self.diverged = ""  # how its state differs from that of its peers
         self.outdated = ""  # why clients are better served by the other load balancers
         self.two_leaders = ""  # who leads beside its own leader
@@ -127,14 +133,8 @@ class Recovery:
         self.former = self.former or state
 
     def _save(self, name: str, content: bytes) -> str:
-        """Write a file to the state directory, and return its path. Raises DiskError."""
-        try:
-            self._disk.start_replacement(name)
-            self._disk.append_to_replacement(name, content)
-            self._disk.commit_replacement(name)
-        except DiskError:
-            self._disk.abort_replacement(name)
-            raise
+        """Write a file to the state directory before anything else changes there, and return its path."""
+        self._disk.writes.submit(partial(self._disk.replace, name, content))
         return str(self._disk.path / name)
 
     def update_status(self) -> None:
@@ -181,3 +181,10 @@ class Recovery:
         self._log_fails = bool(error)
         reason = error or replica.snapshot_failure
         self.disk = f"its disk cannot be written: {reason}" if reason else ""
+        if (waiting_s := self._disk.writes.waiting_s) >= SLOW_S:
+            self._slowest_s, self._slow_until_s = max(self._slowest_s, waiting_s), replica.now_s + DISK_QUIET_S
+            self.slow_disk = f"its disk is slow: a write to {self._disk.path} has taken {self._slowest_s:.0f} s or more"
+            self._conditions.report(SLOW_DISK.because(self.slow_disk, longest_write_s=f"{self._slowest_s:.1f}"))
+        elif self.slow_disk and replica.now_s >= self._slow_until_s:
+            self.slow_disk, self._slowest_s = "", 0.0
+            self._conditions.clear(SLOW_DISK)

@@ -1,10 +1,11 @@
-"""Writes, sends and receives snapshots of the state in pieces, so that none of it blocks the event loop.
+"""Encodes, sends and receives snapshots of the state in pieces, so that none of it blocks the event loop.
 
 Snapshots replaces the library's serializer, and its camel-case methods are those that the library calls. A received
 snapshot replaces the current one only after it has been read and checked as a whole.
 """
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Protocol
 
 import structlog
@@ -63,7 +64,7 @@ class Snapshots:
         self._owner = owner
         self._content = b""
         self._id = 0
-        self._outgoing: Iterator[bytes] | None = None
+        self._outgoing: Iterator[bool] | None = None
         self._incoming: Reader | None = None
         self._pieces: list[bytes] = []  # of the snapshot that is being written or received
         self._sent: dict[object, int] = {}  # the bytes sent so far in each transmission to a peer
@@ -82,17 +83,15 @@ class Snapshots:
 
     def put_aside(self, name: str = DAMAGED) -> None:
         """Continue without a snapshot, and keep its file under another name for later analysis."""
-        self._disk.abort_replacement(SNAPSHOT)
-        if self._disk.exists(SNAPSHOT):
-            self._disk.rename(SNAPSHOT, name)
+        self._disk.writes.submit(partial(self._disk.rename, SNAPSHOT, name))
         self._outgoing = self._incoming = self.loaded = None
         self._pieces = []
         self._adopt()
 
     def install(self, pieces: list[bytes], loaded: tuple[ClusterState, Entry, Entry]) -> None:
-        """Replace the snapshot by one that was made here, and encodes `loaded`. Raises DiskError."""
+        """Replace the snapshot by one that encodes `loaded`. Raises DiskError."""
         self._outgoing = self._incoming = None
-        self._disk.replace(SNAPSHOT, b"".join(pieces))
+        self._disk.writes.submit(partial(self._disk.replace, SNAPSHOT, b"".join(pieces)))
         self._pieces, self.loaded = pieces, loaded
         self._adopt()
 
@@ -105,26 +104,42 @@ class Snapshots:
             self._incoming = None  # This drops an interrupted transmission. A live one is sent again.
             self._id = id
             self._pieces = []
-            self._outgoing = self._codec.encode_snapshot(self._owner.state, before_last, last)
+            self._outgoing = self._writing(self._codec.encode_snapshot(self._owner.state, before_last, last))
+
+    def _writing(self, pieces: Iterator[bytes]) -> Iterator[bool]:
+        """Yield after each piece, and then until the file is on the disk. The log goes on even if that fails."""
+        for piece in pieces:
+            self._pieces.append(piece)
+            yield True
+        content, results = b"".join(self._pieces), list[DiskError | None]()
+
+        def write() -> None:
+            try:
+                self._disk.replace(SNAPSHOT, content, marks_unhealthy=False)
+                results.append(None)
+            except DiskError as error:
+                results.append(error)
+
+        self._disk.writes.submit(write, optional=True)
+        while not results:
+            yield True
+        if results[0]:
+            raise results[0]
 
     @property
     def is_writing(self) -> bool:
         return self._outgoing is not None
 
     def checkSerializing(self) -> tuple[int, int | None]:
-        """Write the next piece. States are immutable, so all pieces belong to the state at the beginning."""
+        """Encode the next piece. States are immutable, so all pieces belong to the state at the beginning."""
         if self._outgoing is None:
             return SERIALIZER_STATE.NOT_SERIALIZING, None
         try:
-            piece = next(self._outgoing, None)
-            if piece is not None:
-                self._write(piece)
+            if next(self._outgoing, False):
                 return SERIALIZER_STATE.SERIALIZING, self._id
-            self._disk.commit_replacement(SNAPSHOT)
         except DiskError as error:
             self._conditions.report(NOT_WRITTEN.because(str(error)))  # The library tries again at every tick.
             self.failure = error.summary
-            self._disk.abort_replacement(SNAPSHOT)
             self._outgoing = None
             return SERIALIZER_STATE.FAILED, self._id
         self._outgoing = None
@@ -151,7 +166,7 @@ class Snapshots:
     # Called by the library when parts arrive.
 
     def setTransmissionData(self, data: Part | None) -> bool:
-        """Take one part. Return True when the snapshot is complete, on the disk and in `loaded`. Raises DiskError."""
+        """Take one part. Return True when the snapshot is complete and in `loaded`. Raises DiskError."""
         if data is None:
             return False
         content, first, last = data
@@ -165,7 +180,7 @@ class Snapshots:
         try:
             if content:
                 reader.feed(content)
-                self._write(content)
+                self._pieces.append(content)
             if not last:
                 self._incoming = reader
                 return False
@@ -175,16 +190,8 @@ class Snapshots:
             return False
         if loaded[2][1] <= self._owner.applied_index or not self._owner.accepts_snapshot(loaded[0]):
             return False
-        self._disk.commit_replacement(SNAPSHOT)
-        self.loaded = loaded
-        self._adopt()
+        self.install(self._pieces, loaded)
         return True
-
-    def _write(self, piece: bytes) -> None:
-        if not self._pieces:
-            self._disk.start_replacement(SNAPSHOT)
-        self._disk.append_to_replacement(SNAPSHOT, piece)
-        self._pieces.append(piece)
 
     def _adopt(self) -> None:
         """Use the new snapshot from now on. Transmissions of the previous one start again."""

@@ -289,7 +289,11 @@ class Voter(SyncObj):
             return self._is_listening
         if self._isLeader() or self._SyncObj__raftElectionDeadline >= library_s():
             return True
-        if self.journal.learner or not self.journal.healthy or self._is_joining or self._is_listening:
+        if self.journal.writes.done < self.journal.writes.submitted:
+            # Nothing could be sent now. The voters' disks may be as slow, so their answers get more time too.
+            self._postpone_election()
+            self._SyncObj__raftElectionDeadline += random.uniform(1, 3) * min(self.journal.writes.waiting_s, 2.0)
+        elif self.journal.learner or not self.journal.healthy or self._is_joining or self._is_listening:
             self._postpone_election()
         elif self._may_campaign or self._SyncObj__transferInProgress:  # type: ignore[attr-defined]
             self._may_campaign = False

@@ -108,7 +108,7 @@ class SeededDisk(Disk):
 
     def rename(self, name: str, other: str) -> None:
         with self._translating_errors(name):
-            for files in (self.cached, self.durable):
+            for files in (self.cached, self.durable) if self.exists(name) else ():
                 files[other] = files.pop(name)
 
     def sync_directory(self) -> None:

@@ -29,7 +29,7 @@ async def filled(cluster: Trio) -> str:
 
 async def compacted(cluster: Trio, address: str) -> None:
     cluster.running[address]._replica.forceLogCompaction()
-    await eventually((cluster.directory_of(address) / "snapshot").exists)
+    await eventually(lambda: cluster.running[address]._replica.journal[0][1] > 1)
 
 
 @pytest.mark.thorough("it waits for timeouts or several elections")

@@ -117,13 +117,13 @@ def test_a_disk_that_fills_up_during_a_transfer_keeps_the_previous_snapshot(stat
     sent = list(parts(written(SeededDisk(), state)))
     target.setTransmissionData(sent[0])
     disk.full = True
+    assert not any(target.setTransmissionData(part) for part in sent[1:-1])
     with pytest.raises(DiskError):
-        target.setTransmissionData(sent[1])
+        target.setTransmissionData(sent[-1])
     disk.full = False
-    assert not any(target.setTransmissionData(part) for part in sent[2:])
     assert disk.durable["snapshot"] == before
-    assert disk.healthy
     assert [target.setTransmissionData(part) for part in sent][-1]
+    assert disk.healthy
 
 
 def test_a_full_disk_costs_a_snapshot_and_nothing_else(state: ClusterState) -> None:
@@ -132,7 +132,9 @@ def test_a_full_disk_costs_a_snapshot_and_nothing_else(state: ClusterState) -> N
     snapshots.serialize((None, LAST, BEFORE_LAST, ()), 6)
     snapshots.checkSerializing()
     disk.full = True
-    assert snapshots.checkSerializing()[0] == SERIALIZER_STATE.FAILED
+    while (status := snapshots.checkSerializing()[0]) == SERIALIZER_STATE.SERIALIZING:
+        pass
+    assert status == SERIALIZER_STATE.FAILED
     assert disk.healthy
     assert "snapshot" not in disk.durable
     disk.full = False

@@ -450,7 +450,8 @@ class Cluster:
             return outcome
 
         def sent(transport: PeerTransport, node: Node, message: dict[str, Any]) -> bool:
-            if done := send(transport, node, message):
+            queued = len(transport._outbox)
+            if (done := send(transport, node, message)) and len(transport._outbox) > queued:
                 frame = transport._outbox[-1][1]
                 outbox[id(frame)] = (frame, node, message)
             return done

@@ -1,9 +1,11 @@
 """Simulates gale.raft.disk.Disk in memory, including what a crash leaves of unsynced data."""
 
+import asyncio
 import errno
 import os
 import random
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
 
@@ -68,7 +70,8 @@ class Drive:
     Unsynced data survives a kill. After a power cut, each unsynced sector is written, zeroed, garbled or missing, and
     only the first few unsynced creations and renames of files remain. These attributes inject faults:
 
-      slow_s   Until `slow_until_s`, a sync takes up to this long. The machine is blocked meanwhile.
+      slow_s   Until `slow_until_s`, a sync takes up to this long.
+      frozen   No write of a running replica begins.
       full     A write of new data fails after half of it.
       breaks   The next sync fails, and the kernel forgets the unsynced data.
     """
@@ -78,13 +81,18 @@ class Drive:
         self.slow_s = SYNC_S
         self.slow_until_s = 0.0
         self.longest_s = 0.0  # the longest that syncs may have blocked one turn so far, which is a few of the slowest
-        self.full = self.breaks = False
+        self.full = self.breaks = self.frozen = False
         self.dies_in: int | None = None  # The process dies after so many more system calls.
         self.names: dict[str, File] = {}
         self.spend: Callable[[float], None] = lambda seconds: None
         self.now_s: Callable[[], float] = lambda: 0.0
         self._durable: dict[str, File] = {}
         self._unsynced: list[tuple[str, str | None, File]] = []  # the old name, and the new name or None for an unlink
+
+    def draw_sync_s(self) -> float:
+        slow_s = self.slow_s if self.now_s() < self.slow_until_s else SYNC_S
+        self.longest_s = max(self.longest_s, 4 * slow_s)
+        return self.rng.uniform(slow_s / 4, slow_s)
 
     def file(self, name: str) -> File | None:
         return self.names.get(name)
@@ -158,6 +166,33 @@ class SimDisk(Disk):
         self._failing: set[str] = set()
         self._sync_failed = False
         self._gone = False
+        self._syncs_s: list[float] | None = None  # the durations of the syncs in the current batch
+
+    def _in_thread(self, work: Callable[[], None], ended: Callable[[], None]) -> Future[None]:
+        """Let a batch take effect after the time of one sync, and end after that of its further ones."""
+        loop, future = asyncio.get_running_loop(), Future[None]()
+
+        def run() -> None:
+            if self._drive.frozen:
+                loop.call_later(0.05, run)
+                return
+            self._syncs_s, failure = [], None
+            try:
+                work()
+            except DiskError as error:
+                failure = error
+            loop.call_later(sum(self._syncs_s[1:]), end, failure)
+            self._syncs_s = None
+
+        def end(failure: DiskError | None) -> None:
+            if failure:
+                future.set_exception(failure)
+            else:
+                future.set_result(None)
+            ended()
+
+        loop.call_later(self._drive.draw_sync_s(), run)
+        return future
 
     @property
     def sync_failed(self) -> bool:
@@ -220,6 +255,8 @@ class SimDisk(Disk):
                 self._drive.unlink(f"{name}.new")
 
     def rename(self, name: str, other: str) -> None:
+        if not self.exists(name):
+            return
         self._call()
         with self._translating_errors(name):
             self._drive.rename(name, other)
@@ -227,6 +264,8 @@ class SimDisk(Disk):
 
     def sync_directory(self) -> None:
         self._call()
+        if self._syncs_s is not None:
+            self._syncs_s.append(self._drive.draw_sync_s())
         self._drive.sync_directory()
 
     def close(self) -> None:
@@ -250,9 +289,7 @@ class SimDisk(Disk):
 
     def _sync(self, name: str) -> None:
         drive, file = self._drive, self._file(name)
-        slow_s = drive.slow_s if drive.now_s() < drive.slow_until_s else SYNC_S
-        drive.longest_s = max(drive.longest_s, 4 * slow_s)
-        drive.spend(drive.rng.uniform(slow_s / 4, slow_s))
+        (drive.spend if self._syncs_s is None else self._syncs_s.append)(drive.draw_sync_s())
         if drive.breaks:
             drive.breaks = False
             file.unsynced.clear()

@@ -148,12 +148,14 @@ def commit_by_heartbeat() -> Patches:
 def forgotten_vote() -> Patches:
     """Send replies before the term and the vote are synced."""
 
-    def store_meta(journal: Journal) -> None:
+    def replace(disk: SimDisk, name: str, content: bytes, marks_unhealthy: bool = True) -> None:
+        if name != "meta":
+            return original(disk, name, content, marks_unhealthy)
         with mock.patch.object(SimDisk, "_sync"), mock.patch.object(SimDisk, "sync_directory"):
-            original(journal)
+            return original(disk, name, content)
 
-    original = Journal._store_meta
-    yield mock.patch.object(Journal, "_store_meta", store_meta)
+    original = SimDisk.replace
+    yield mock.patch.object(SimDisk, "replace", replace)
 
 
 def hasty_acknowledgement() -> Patches:

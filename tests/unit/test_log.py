@@ -3,6 +3,7 @@
 import json
 import os
 import pty
+import select
 import subprocess
 import sys
 
@@ -151,3 +152,21 @@ def test_an_unread_future_is_logged_unless_a_connection_has_broken() -> None:
     program = [sys.executable, "-c", UNREAD]
     logged = subprocess.run(program, capture_output=True, text=True, check=True, timeout=WAIT_S).stderr
     assert (logged.count("never retrieved"), "KeyError" in logged) == (1, True)
+
+
+def test_a_blocked_log_stops_nothing_and_counts_what_it_drops() -> None:
+    program = """
+import structlog, gale.log
+gale.log.WAITING_MAX = 50
+gale.log.configure("info", "json")
+with gale.log.logging_in_background():
+    for number in range(200):
+        structlog.get_logger().info("x" * 10_000, number=number)
+    print("done", flush=True)
+"""
+    with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as child:
+        assert select.select([child.stdout], [], [], WAIT_S)[0], "it waits until somebody reads its log"
+        lines = [json.loads(line) for line in child.communicate(timeout=WAIT_S)[1].splitlines()]
+    numbers = [line["number"] for line in lines if "number" in line]
+    assert numbers == sorted(numbers)
+    assert 0 < sum(line.get("lines", 0) for line in lines) == 200 - len(numbers)

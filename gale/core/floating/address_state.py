@@ -73,6 +73,7 @@ class Situation(NamedTuple):
     partner: Partner = Partner.PRESENT
     reaches_public: bool | None = True  # A public neighbour or a client is heard. With None, servers decide.
     server_ms: int = NEVER  # when a server was last heard
+    stalled: bool = False  # The log waits for slow disks, so leases go on but cannot be moved.
     exits: bool = False  # This is the last step of a planned stop.
 
 
@@ -188,7 +189,7 @@ def _note_evidence(state: AddressState, here: Situation, probe: Probe | None) ->
     if probe and probe.must_yield:
         # Another load balancer may be about to take the address, so the last part of the wait has to be repeated.
         silent_ms = max(state.silent_ms, now_ms - times.SILENT_MS + times.STAGGER_MS)
-        return state._replace(silent_ms=silent_ms, served_ms=NEVER)
+        return state._replace(silent_ms=silent_ms, served_ms=NEVER, lease_ms=NEVER if here.stalled else state.lease_ms)
     return state
 
 

@@ -97,6 +97,7 @@ RULES = (
     Rule(("source address", SERVERS_LOST), (EJECTED_MEMBER, NO_HEALTHY_MEMBER), _anywhere),
     Rule(("no log", "backup"), (NOT_READY,), _same_machine),
     Rule(("no log", ABSENT), (NO_QUORUM,), _majority_is_missing),
+    Rule(("slow_disk",), (NO_QUORUM,), lambda cluster, cause, consequence: cluster.spare_voters >= 0),
     Rule((ABSENT,), (NO_LEASE, NOT_READY), _same_machine),
     Rule((NO_QUORUM,), (NO_LEASE,), _anywhere),
     Rule((NO_QUORUM,), (NOT_READY,), _never_attached),

@@ -32,6 +32,7 @@ _CHANGES = (
     (r"leader\|.*\|(.*)", r"Load balancer \1 is the leader"),
     (r"members\|.*\|(.*)", r"The load balancers are now \1"),
     (r"quorum\|.*\|lost", "There is no quorum"),
+    (r"quorum\|stalled\|present", "The disks have caught up"),
     (r"quorum\|.*\|present", "The quorum is back"),
     (r"address (\S+)\|.*\|served by (.*)", r"Nobody answered for floating address \1, so \2 took it over"),
     (r"address (\S+)\|.*\|to be (.*)", r"Floating address \1 is about to move to \2"),

@@ -1,6 +1,5 @@
 """Searches the connection log of this load balancer, from its newest records to its oldest ones."""
 
-import asyncio
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -18,7 +17,7 @@ from gale.core.connection_log import (
 )
 from gale.core.steps import Steps
 from gale.lb.connection_log.segments import segment_paths
-from gale.runner import PAUSE_S, run_steps
+from gale.runner import PAUSE_S, on_disk, run_steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +68,7 @@ class Search:
 
     async def add_segments(self, directory: Path, indexes: Indexes) -> None:
         """Search the files until the limit is exceeded. Raises OSError if they cannot be listed."""
-        paths = await asyncio.to_thread(segment_paths, directory)
+        paths = await on_disk(segment_paths, directory)
         oldest = min(paths, default=1)
         for key in [key for key in indexes if key[0] < oldest]:
             del indexes[key]
@@ -92,14 +91,14 @@ class Search:
 
     async def _add_segment(self, number: int, path: Path, indexes: Indexes) -> SegmentIndex | None:
         """Search one segment, and return its index. A segment without batches has none."""
-        status = await asyncio.to_thread(path.stat)
+        status = await on_disk(path.stat)
         key = number, status.st_size, status.st_mtime_ns
         index = indexes.get(key)
         if index and not index.span.overlaps(self._query):
             for summary in index.drops:
                 self.add_drops(summary.dropped, summary.previous_ms, summary.written_ms)
             return index
-        index = await run_steps(self._scan(await asyncio.to_thread(path.read_bytes)), PAUSE_S)
+        index = await run_steps(self._scan(await on_disk(path.read_bytes)), PAUSE_S)
         for outdated in [other for other in indexes if other[0] == number]:
             del indexes[outdated]
         if index:
