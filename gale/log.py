@@ -12,8 +12,8 @@ Warnings and errors of libraries are logged in the same format.
 import logging
 import os
 import sys
-import threading
 import time
+from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -32,23 +32,23 @@ class _Stderr:
 
     def __init__(self) -> None:
         self.thread: ThreadPoolExecutor | None = None
-        self._room = threading.Semaphore(WAITING_MAX)
+        self._waiting = deque[str]()
         self._dropped = 0
 
     def write(self, line: str) -> None:
-        if not (thread := self.thread) or threading.current_thread().name.startswith("log_"):
+        if not (thread := self.thread):
             sys.stderr.write(line)
-        elif self._room.acquire(blocking=False):
-            thread.submit(self._write_waiting, line)
+        elif len(self._waiting) < WAITING_MAX:
+            self._waiting.append(line)
+            thread.submit(self._write_next)
         else:
             self._dropped += 1
 
-    def _write_waiting(self, line: str) -> None:
-        self._room.release()
-        if dropped := self._dropped:
+    def _write_next(self) -> None:
+        sys.stderr.write(self._waiting.popleft())
+        if not self._waiting and (dropped := self._dropped):
             self._dropped -= dropped
             structlog.get_logger().warning("log lines were dropped while the log could not be written", lines=dropped)
-        sys.stderr.write(line)
 
     def flush(self) -> None:
         """Do nothing, because standard error is flushed after each line."""
