@@ -14,6 +14,7 @@ from e2e.parity.backends import DATABASE_PORT, REDIS_PORT
 from e2e.parity.pair import keepalived_command
 from gale_lab import netns, processes
 from tests.support import haproxy
+from tests.support.ctl import Ctl
 from tests.support.machines import await_voters, create_token
 from tests.support.waiting import STARTS_WITHIN_S, until
 
@@ -88,6 +89,8 @@ frontend health
 KEEPALIVED = f"""
 global_defs {{
     script_user root
+    vrrp_higher_prio_send_advert true
+    vrrp_garp_master_refresh 10
 }}
 vrrp_script reaches_servers {{
     script "/usr/bin/curl --silent --fail --noproxy * http://127.0.0.1:8404/"
@@ -161,6 +164,7 @@ class Gale(Product):
     def set_up(self) -> None:
         first, second = (self.hosts[name] for name in BALANCERS)
         first.start(first.ctl(f"cluster init --address {ADDRESS} --source {SOURCE}"))
+        self._ctl = Ctl(f"unix:{first.root}/run/gale/lb.sock")
         token = create_token(first)
         self.reload()
         second.start(second.ctl(f"cluster join {first.ip} --token {token}"))
@@ -185,10 +189,10 @@ class Gale(Product):
             lines += ['protocols = ["udp"]'] * service.is_udp
         host = self.hosts[BALANCERS[0]]
         host.write("etc/services.toml", "\n".join(lines))
-        host.ctl("apply /etc/services.toml")
+        self._ctl("apply", host.root / "etc/services.toml")
 
     def set_drained(self, name: str, is_drained: bool) -> None:
-        verb, ctl = "drain" if is_drained else "undrain", self.hosts[BALANCERS[0]].ctl
+        verb, ctl = "drain" if is_drained else "undrain", self._ctl
         ctl(f"node {verb} {self.hosts[name].ip}")
         if name in BALANCERS:
             ctl(f"cluster {verb} {self.hosts[name].ip}")

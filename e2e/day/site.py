@@ -163,7 +163,7 @@ class Site(Lab):
     def power_on(self, name: str) -> None:
         """Connect a machine again, without its former sockets, neighbours and tracked connections."""
         host = self.hosts[name]
-        host.shell("ss --kill --tcp --numeric; ip neighbour flush all; conntrack --flush")
+        host.shell("ss --kill --all --tcp --numeric; ip neighbour flush all; conntrack --flush")
         shutil.rmtree(host.root / "run")
         (host.root / "run").mkdir()
         self.faults.repair()

@@ -1,4 +1,4 @@
-"""Lists the steps of scripts/release-check. Each should take at most 15 minutes on two cores.
+"""Lists the steps of scripts/release-check. Each, except `day`, should take at most 15 minutes on two cores.
 
 A release test belongs to the step with the longest path that contains it. The part of a name before a hyphen is a
 group, which the command also accepts.
@@ -57,6 +57,10 @@ def _sustained(cluster: str) -> dict[str, Step]:
 _ISOLATED_LEADER = "test_partitions.py::test_an_isolated_leader_acknowledges_nothing_that_it_could_not_commit"
 _NGINX = "nginx libnginx-mod-stream"
 _DATABASES = "mariadb-client-core mariadb-server-core pgbouncer postfix postgresql redis-server"
+DAY_PACKAGES = (
+    f"{_NGINX} bind9-dnsutils conntrack haproxy keepalived openssh-server postgresql redis-server rsyslog unbound"
+    " wireguard-go"
+)
 
 STEPS = {
     **_tests("unit", "tests/unit tests/rpc tests/raft", apt="ansible chromium haproxy prometheus"),
@@ -94,6 +98,10 @@ STEPS = {
     **_tests("monitoring", "e2e/test_monitoring.py", "--monitoring", "chromium prometheus"),
     **_tests("parity", "e2e/parity", apt=f"{_NGINX} dnsmasq-base haproxy postgresql redis-server"),
     **_tests("parity-keepalived", "e2e/parity/test_keepalived.py", apt="curl haproxy keepalived"),
+    "day": Step(
+        installs=(f"scripts/install-packages {DAY_PACKAGES}",),
+        command=(".venv/bin/python", "-m", "e2e.day", "--minutes", "60"),
+    ),
     **_tests(
         "pair-patroni", "e2e/pair", apt="curl etcd-server haproxy keepalived patroni postgresql python3-etcd", parts=2
     ),
