@@ -44,7 +44,8 @@ def kinds(site: Site, servers: Servers) -> list[Kind]:
         Kind("DNS", "client", programs.Resolver(site.hosts["client"].namespace)),
         Kind("syslog", "office", programs.Logger(site.hosts["office"].namespace, servers.syslog)),
         Kind(LOCAL, "client", local, [redis_cli(LOCAL_PORT)] * 2),
-        Kind("NAT idle", "office", None, [PSQL, PSQL, ssh, ssh, *[redis] * 16]),
+        # redis-cli is never idle, because it sends a TCP keepalive every 15 seconds.
+        Kind("NAT idle", "office", None, [*[PSQL] * 14, ssh, ssh]),
         Kind("download", "client", None, [DOWNLOAD]),
     ]
 

@@ -56,7 +56,7 @@ class Recovery:
         self._scene, self._records = scene, records
         self._given_up: set[str] = set()
         self._lasting: set[str] = set()
-        self._holders: dict[str, str] = {}
+        self._recovered_s = float("inf")
 
     def await_calm(self) -> None:
         """Wait until neither gale-lb reports a problem, except for those that have outlasted the previous wait."""
@@ -88,15 +88,16 @@ class Recovery:
         for name in sorted(unserved() - self._given_up):
             self._records.errors.append(f"{title}: {name} was still not served after {RECOVERS_WITHIN_S} s")
             self._given_up.add(name)
+        self._recovered_s = time.time()
 
     def _abandon_lost_connections(self, since_s: float) -> None:
-        """Stop waiting for connections that end in a program on the former holder. They cannot recover."""
+        """Stop waiting for connections that end in a program on a former holder."""
+        moves = [move for move in self._records.moves if move.at_s > self._recovered_s]
         for side in (self._scene.gale, self._scene.peers):
-            if (self._holders.get(side.name) or side.holder) != side.holder:
+            if any(move.product == side.name for move in moves):
                 for kind, clients in side.clients.items():
                     if side.name == PEERS or kind == LOCAL:
                         clients.abandon_connections(since_s)
-            self._holders[side.name] = side.holder
 
     def align_holders(self) -> None:
         """Move the peers' address to the machine that has gale's, so that an event hits the same programs at both."""

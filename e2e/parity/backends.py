@@ -124,6 +124,7 @@ class Database:
         script = (
             f"{POSTGRESQL}/initdb -N -A trust {folder} && echo 'host all all all trust' >>{folder}/pg_hba.conf && "
             f"exec {POSTGRESQL}/postgres -D {folder} -k {folder} -h '*' -F -c dynamic_shared_memory_type=sysv"
+            " -N 500"  # A proxy that loses its power leaves its sessions behind.
         )
         command = [
             "setpriv",
