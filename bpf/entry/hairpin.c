@@ -19,6 +19,9 @@
  *
  * Every load balancer has the floating addresses on lo. Its kernel would therefore keep packets that are meant for the
  * holder, and reject the holder's packets as martians. This program carries both kinds between lo and the network.
+ *
+ * Transit clients are those that this machine routes, as from a VPN. Their packets pass the kernel's firewall and NAT
+ * in both directions, and a route then puts them on lo, in frames for another host (gale/dataplane/host/transit.py).
  */
 #ifndef WITH_EXPLAIN
 
@@ -106,11 +109,13 @@ long is_from_server(struct call call) {
 
 /* Classify a packet that has arrived on an entrance. `local` is true on lo. */
 static __always_inline enum role role_of(struct __sk_buff *skb, struct packet_meta *meta, bool local) {
+    if (local)
+        CALL_ON(restore_reply_source, skb, meta);
     meta->listener = CALL(find_source_listener, meta);
     if (local) {
         if (CALL_ON(is_from_server, skb, meta))
             return FROM_SERVER;
-    } else {
+    } else if (skb->ifindex != LOOPBACK_IFINDEX) {
         bool from_holder = skb->ifindex == HAIRPIN->private && source_number(&meta->source);
 
         /* With one address for both sides, a flow's SNAT port may also be a listener's port. */
@@ -156,13 +161,17 @@ long route_interface(struct call call) {
     return result == BPF_FIB_LKUP_RET_SUCCESS || result == BPF_FIB_LKUP_RET_NO_NEIGH ? route.ifindex : 0;
 }
 
+/* Call route_interface() for an address, whatever the packet's size. */
+static __always_inline long interface_to(struct __sk_buff *skb, const union address *address, __u32 version) {
+    return CALL_ON(route_interface, skb, (&(struct route_query){*address, version, .length = 1}));
+}
+
 /*
  * Return true if a packet would open a flow from an address that does not belong behind its interface. gale takes it
  * before the kernel's reverse path filter, and a container could otherwise choose one that an access list allows.
  */
 static __always_inline bool opens_from_elsewhere(struct __sk_buff *skb, const struct packet_meta *meta) {
-    struct route_query query = {meta->source, meta->version, .length = 1};
-    long back = can_open_flow(meta) ? CALL_ON(route_interface, skb, &query) : -1;
+    long back = can_open_flow(meta) ? interface_to(skb, &meta->source, meta->version) : -1;
 
     return back >= 0 && back != skb->ifindex;
 }
@@ -189,9 +198,36 @@ long role_of_container(struct call call) {
     return entrance && !entrance->mac && opens_from_elsewhere(call.ctx, meta) ? UNRELATED : FROM_CLIENT;
 }
 
+#if WITH_FLOATING
+/* Return true for a packet on lo of a transit client that the kernel has masqueraded, or for an ICMP error about one.
+ */
+long is_masqueraded_transit(struct call call) {
+    struct __sk_buff *skb = call.ctx;
+    struct packet_meta *meta = call.values;
+
+    if (meta && skb->pkt_type == PACKET_OTHERHOST)
+        return interface_to(skb, &meta->source, meta->version) <= 0;
+    return meta && is_error_packet(meta) && CALL_ON(find_container_port, skb, meta);
+}
+
+/* Return true if a packet's address is held elsewhere, and the kernel would forward it there. */
+long is_routed_to_holder(struct call call) {
+    const struct packet_meta *meta = call.values;
+
+    return meta && CALL(other_holder, (union address *)&listener_at(meta->listener)->source) &&
+           interface_to(call.ctx, &meta->destination, meta->version) == PUBLIC_IFINDEX;
+}
+#endif
+
 /* Send a client's packet to its node, into the hairpin, or to the holder if its address is held elsewhere. */
 static __always_inline int from_client(struct __sk_buff *skb, struct packet_meta *meta, __u16 entrance) {
     const struct listener *listener = listener_at(meta->listener);
+
+#if WITH_FLOATING
+    if (skb->ifindex == LOOPBACK_IFINDEX && CALL_ON(is_masqueraded_transit, skb, meta))
+        entrance = UNLISTED_ENTRANCE;
+#endif
+
     bool local = entrance == THIS_MACHINE;
 
     /*
@@ -221,7 +257,7 @@ static __always_inline int from_client(struct __sk_buff *skb, struct packet_meta
             hairpin_notes.update(&key, &nothing);
     }
 #if WITH_FLOATING
-    if (listener->floating && entrance <= PRIVATE_ENTRANCE) {
+    if (listener->floating && (entrance <= PRIVATE_ENTRANCE || entrance == TRANSIT_ENTRANCE)) {
         __u32 number = listener->floating;
         __u64 holder = CALL(other_holder, (union address *)&listener->source), *public = holders.lookup(&number);
 
@@ -309,10 +345,13 @@ static __always_inline int to_client(struct __sk_buff *skb, struct packet_meta *
  * Send a reply out of the entrance with this number, using the kernel's route. A replicated flow may name an entrance
  * that this machine does not have, and then the public interface is used.
  */
-static __always_inline int to_entrance(const struct packet_meta *meta, __u16 number) {
+static __always_inline int to_entrance(struct __sk_buff *skb, const struct packet_meta *meta, __u16 number) {
     __u32 key = BY_NUMBER | number;
     const struct entrance *entrance = entrances.lookup(&key);
+    long routed = number == TRANSIT_ENTRANCE ? interface_to(skb, &meta->destination, meta->version) : 0;
 
+    if (routed > 0 && routed != PUBLIC_IFINDEX)
+        return to_transit(skb);
     if (entrance && entrance->mac)
         return to_macvlan(entrance->ifindex, meta);
     return redirect_neigh(entrance ? entrance->ifindex : PUBLIC_IFINDEX, NULL, 0, 0);
@@ -342,8 +381,8 @@ static __always_inline int filter_multicast_frame(struct packet_meta *meta) {
     return verdict == UNDECIDED ? TC_ACT_UNSPEC : finish_tc(verdict);
 }
 
-/* Return true if a frame on lo is a reply of a published port, and not one that this machine's kernel has sent. */
-static __always_inline bool is_from_alias(struct __sk_buff *skb) {
+/* Return true if gale has put a frame on its interface: a published port's reply on lo, or one from to_transit(). */
+static __always_inline bool is_reinjected(struct __sk_buff *skb) {
     const struct ethhdr *eth = FRAME(skb);
 
     return (void *)(eth + 1) > FRAME_END(skb) || is_hairpin_mac(eth->h_source);
@@ -385,8 +424,11 @@ long at_entrance(struct __sk_buff *skb) {
     __u32 ifindex = skb->ifindex;
     const struct entrance *entrance = entrances.lookup(&ifindex);
     struct packet_meta *meta = new_meta();
+    bool transit = skb->pkt_type == PACKET_OTHERHOST;
 
-    if (!meta || !entrance || skb->pkt_type == PACKET_OTHERHOST)
+    if (!meta || !entrance || (transit && ifindex != LOOPBACK_IFINDEX))
+        return TC_ACT_UNSPEC;
+    if (ifindex == PUBLIC_IFINDEX && skb->pkt_type == PACKET_HOST && is_reinjected(skb))
         return TC_ACT_UNSPEC;
     if (entrance->mac && !is_from_macvlan(skb))
         return TC_ACT_UNSPEC;
@@ -396,18 +438,23 @@ long at_entrance(struct __sk_buff *skb) {
         return finish_tc(MALFORMED);
     if (skb->vlan_present || (entrance->bare && !add_ethernet(skb)) || !CALL_ON(parse_for_hairpin, skb, meta))
         return TC_ACT_UNSPEC;
-    if (skb->pkt_type != PACKET_HOST)
+    if (skb->pkt_type != PACKET_HOST && !transit)
         return filter_multicast_frame(meta);
 
-    bool local = ifindex == LOOPBACK_IFINDEX, unlisted = entrance->number >= MACVLAN_ENTRANCE;
+    bool local = ifindex == LOOPBACK_IFINDEX && !transit, unlisted = entrance->number >= MACVLAN_ENTRANCE;
     long action =
-        local && is_error_packet(meta) && !is_from_alias(skb) ? CALL_ON(resend_from_alias, skb, meta) : NO_ACTION;
+        local && is_error_packet(meta) && !is_reinjected(skb) ? CALL_ON(resend_from_alias, skb, meta) : NO_ACTION;
 
     if (action != NO_ACTION)
         return action;
 
     enum role role = unknown_to_verifier(unlisted ? CALL_ON(role_of_container, skb, meta) : role_of(skb, meta, local));
 
+#if WITH_FLOATING
+    /* The holder may have no route to the clients of a listed tunnel, so they need the kernel's masquerading. */
+    if (role == FROM_CLIENT && entrance->bare && CALL_ON(is_routed_to_holder, skb, meta))
+        return TC_ACT_UNSPEC;
+#endif
     if (role == UNRELATED)
         return local ? CALL_ON(from_this_machine, skb, meta) : TC_ACT_UNSPEC;
     meta->mtu = HAIRPIN->pair_mtu;
@@ -417,14 +464,14 @@ long at_entrance(struct __sk_buff *skb) {
         return to_client(skb, meta, true);
     if (role == TO_SERVER)
         return CALL_ON(to_server, skb, meta);
-    if (local || (WITH_FLOATING && unlisted)) /* These packets may go straight to another load balancer. */
+    if (local || transit || (WITH_FLOATING && unlisted)) /* These packets may go straight to another load balancer. */
         meta->mtu = HAIRPIN->mtu;
     if (meta->length > meta->mtu && (action = CALL_ON(handle_oversized, skb, meta)) != NO_ACTION)
         return action;
     CALL_ON(clamp_mss, skb, meta);
     if (role == FROM_CLIENT)
-        return from_client(skb, meta, entrance->number);
-    if (local && (meta->protocol == IPPROTO_UDP || meta->tcp_flags & TCP_SYN) && !is_from_alias(skb))
+        return from_client(skb, meta, transit ? TRANSIT_ENTRANCE : entrance->number);
+    if (local && (meta->protocol == IPPROTO_UDP || meta->tcp_flags & TCP_SYN) && !is_reinjected(skb))
         CALL_ON(note_local_socket, skb, meta);
     return from_server(skb, meta);
 }
@@ -453,7 +500,7 @@ long at_near_end(struct __sk_buff *skb) {
         return CALL_ON(from_published_port, skb, &meta);
     CALL_ON(clamp_mss, skb, &meta);
     if (entrance != THIS_MACHINE && !is_own_address(&meta.destination, meta.version))
-        return to_entrance(&meta, entrance);
+        return to_entrance(skb, &meta, entrance);
     meta.listener = CALL(find_source_listener, &meta);
     return meta.listener == NO_LISTENER ? to_this_machine(skb) : to_client(skb, &meta, false);
 }

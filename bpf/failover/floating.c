@@ -119,7 +119,7 @@ static __always_inline void report_neighbour(struct neighbour_event *event, cons
 }
 
 /*
- * Return the verdict for an ARP packet whose sender has a floating address. It is dropped, because the kernel has the
+ * Return the verdict for an ARP request whose sender has a floating address. It is dropped, because the kernel has the
  * address too and would log the sender as a martian. If both sides share an interface, a claim for a SNAT address is
  * passed, so that the private side's TC program sees it. So is one that may be for a macvlan, whose containers
  * have to learn the holder's MAC address.
@@ -180,10 +180,10 @@ static __always_inline enum verdict handle_arp(const struct packet *packet, cons
     };
 
     report_neighbour(&event, packet->eth, side);
+    if (!is_request) /* The kernel needs the holder's replies if it routes clients there. */
+        return verdict;
     if (claimed)
         return claim_verdict(claimed, packet->eth, side, verdict);
-    if (!is_request)
-        return verdict;
     verdict = may_answer_for(&target, packet->eth, side, verdict, &mac);
     if (verdict == ADDRESS_ANSWERED)
         write_arp_reply(packet->eth, arp, mac);

@@ -69,6 +69,7 @@ struct container_port {
 enum {
     THIS_MACHINE,
     PRIVATE_ENTRANCE,
+    TRANSIT_ENTRANCE = 0x3ffd,  /* The kernel has forwarded the packet (gale/dataplane/host/transit.py). */
     MACVLAN_ENTRANCE = 0x3ffe,  /* This is on the public interface, and the next number on the private one. */
     UNLISTED_ENTRANCE = 0x4000, /* The numbers from here on follow from an ifindex, and differ between machines. */
     FOR_NODE = 0x8000,

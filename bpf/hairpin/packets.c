@@ -15,6 +15,17 @@ static __always_inline bool set_hairpin_macs(struct __sk_buff *skb, __u16 to, __
     return true;
 }
 
+/* Let the kernel forward a reply to a client that it routes, as if the reply had arrived from the public network. */
+static __always_inline int to_transit(struct __sk_buff *skb) {
+    struct ethhdr *eth = FRAME(skb);
+
+    if ((void *)(eth + 1) > FRAME_END(skb))
+        return TC_ACT_SHOT;
+    write_mac(eth->h_dest, UPLINK->mac);
+    write_hairpin_mac(eth->h_source, TRANSIT_ENTRANCE);
+    return bpf_redirect(PUBLIC_IFINDEX, BPF_F_INGRESS);
+}
+
 /*
  * Lower the MSS of a SYN to what the hairpin carries, because on lo it is 64 KiB. Only the first TCP option is checked,
  * since that is where TCP stacks put the MSS.

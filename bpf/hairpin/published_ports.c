@@ -34,6 +34,27 @@ static __always_inline const union address *counterpart_of(const union address *
     return aliases.lookup(&key);
 }
 
+/*
+ * Give a local UDP server's reply the server's address. If its socket is bound to all addresses, the kernel has used
+ * the destination as the source, because that is local. Datagrams for a service or a local client stay as they are.
+ */
+long restore_reply_source(struct call call) {
+    struct packet_meta *meta = call.values;
+
+    if (!meta || meta->protocol != IPPROTO_UDP || !address_equal(&meta->source, &meta->destination))
+        return 0;
+
+    union address key = {
+        .words = {bpf_htonl(1 << 24), 0, 0, bpf_htonl(meta->version << 16 | bpf_ntohs(meta->source_port))}};
+    const union address *server = aliases.lookup(&key); /* The key is 100::VERSION:PORT. */
+
+    if (!server || address_equal(server, &meta->source) || !counterpart_of(&meta->destination) ||
+        CALL(find_listener, meta) != NO_LISTENER || CALL_ON(find_socket, call.ctx, meta) != NO_SOCKET)
+        return 0;
+    meta->source = *server;
+    return CALL_ON(rewrite_hairpin, call.ctx, meta);
+}
+
 /* Change the TTL or hop limit of a packet. */
 long set_ttl(struct call call) {
     struct __sk_buff *skb = call.ctx;

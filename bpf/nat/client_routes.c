@@ -170,6 +170,8 @@ long resolve_return_route(struct return_route *back) {
     else if (WITH_FLOATING && unlikely(GLOBALS->has_macvlans) && is_local_mac(mac_number(back->macs), PUBLIC_SIDE))
         /* The previous holder reached this container over the network too. */
         write_hairpin_mac(back->macs, MACVLAN_ENTRANCE);
+    else if (WITH_FLOATING && mac_number(back->macs) == UPLINK->mac) /* This machine is the client's router. */
+        write_hairpin_mac(back->macs, TRANSIT_ENTRANCE);
     if (is_hairpin_mac(back->macs)) {
         tags = ROUTE_LEARNED;
     } else if (route && route_overrides(route, back)) {

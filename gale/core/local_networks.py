@@ -11,6 +11,7 @@ ALIASES: Mapping[int, IPv4Network | IPv6Network] = {
 """A server behind a published port sees gale's SNAT addresses as these (bpf/hairpin/published_ports.c)."""
 
 _GUEST_PORTS = frozenset({"veth", "tun", "netkit", "dummy"})
+_TUNNELS = frozenset({"tun", "wireguard", "ppp", "xfrm", "vti", "gre", "ovpn", "ovpn-dco"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +40,16 @@ def container_interfaces(links: Collection[Link], listed: Collection[str]) -> li
         return link.has_network if link.kind == "bridge" else link.leaves_namespace and not link.has_network
 
     return [link.name for link in links if not link.master and link.name not in excluded and leads_to_containers(link)]
+
+
+def transit_interfaces(links: Collection[Link], sides: Collection[str], containers: Collection[str]) -> list[str]:
+    """Return the tunnels and further networks whose clients this machine may route to a floating address.
+
+    `sides` are the public and the private interface. What arrives through an encrypted private interface is therefore
+    never routed to the public one.
+    """
+    served = {"lo", *sides, *containers, *(link.name for link in links if link.master or link.below in sides)}
+    return [link.name for link in links if link.name not in served and (link.has_network or link.kind in _TUNNELS)]
 
 
 def host_macvlan(links: Iterable[Link], parent: str, listed: Collection[str]) -> str:

@@ -313,8 +313,8 @@ def test_packets_without_a_flow_go_to_the_holder(balancer: Floating, builder: Fr
     packet = builder.from_client(flags)
     assert balancer.public(packet).verdict == ("opened" if flags == "S" else "no_flow"), "nobody else has it yet"
     balancer.forget_flows()
-    for frame in announcements(mac(OTHER_MAC), builder.address(VIP)):
-        assert balancer.public(frame).verdict == ("address_claimed" if builder.version == 4 else "other_host")
+    verdicts = [balancer.public(frame).verdict for frame in announcements(mac(OTHER_MAC), builder.address(VIP))]
+    assert verdicts == (["address_claimed", "other_host"] if builder.version == 4 else ["other_host"])
     sent = builder.from_client(flags, ttl=63)
     sent.src, sent.dst = PUBLIC_MAC, OTHER_MAC
     balancer.public(packet).must_be("to_holder", bytes(sent) + mac(ROUTER_MAC) + b"ga")
@@ -392,8 +392,10 @@ def test_a_load_balancers_probe_gets_an_announcement(balancer: Floating, address
 
 @pytest.mark.parametrize("address", [VIP, SOURCE])
 def test_the_kernel_sees_no_martians(balancer: Floating, address: str) -> None:
-    for frame in announcements(mac(OTHER_MAC), address):
-        assert balancer.public(frame).verdict == balancer.private(frame).verdict == "address_claimed"
+    """The kernel checks only the senders of requests. From replies, it learns where to route its clients."""
+    request, reply = announcements(mac(OTHER_MAC), address)
+    assert balancer.public(request).verdict == balancer.private(request).verdict == "address_claimed"
+    assert balancer.public(reply).verdict == balancer.private(reply).verdict == "other_host"
 
 
 def test_containers_on_a_macvlan_hear_announcements(balancer: Floating) -> None:

@@ -83,7 +83,9 @@ STEPS = {
         _files("e2e", "colocated_servers connection_log flow_resets proxy_protocol server_names spliced_flows"),
         apt=f"{_NGINX} chromium haproxy postfix wireguard-go",
     ),
-    **_tests("labs-addresses", _files("e2e", "ecmp floating_neighbours hardening silent_link site"), apt="bird2 frr"),
+    **_tests(
+        "labs-addresses", _files("e2e", "ecmp floating_neighbours hardening silent_link site transit"), apt="bird2 frr"
+    ),
     **_tests("labs-local", _files("e2e", "address_command foreign_programs local_check"), apt="haproxy"),
     **_tests(
         "labs-operating",

@@ -7,6 +7,7 @@ veth pair.
 import errno
 import socket
 import struct
+from collections import Counter
 from collections.abc import Collection
 from contextlib import closing
 from functools import partial
@@ -24,15 +25,18 @@ from gale.linux.netlink.routes import route_request
 _RTMSG = struct.Struct("=BBxxBBBBI")  # family, prefix length, table, protocol, scope, type, flags
 
 
-def update_aliases(table: BpfMap, sources: Collection[str], far_end: int) -> list[str]:
+def update_aliases(
+    table: BpfMap, sources: Collection[str], udp: Collection[tuple[str, int]], far_end: int
+) -> list[str]:
     """Give exactly these addresses an alias with a route to an interface. Return the aliases that had lost their route.
 
-    Raises DataplaneError or OSError.
+    The map also gets the addresses of the local UDP servers in `udp`, by port. Raises DataplaneError or OSError.
     """
     stored = {unpacked(key): unpacked(value) for key, value in table.items()}
     present = {source: alias for source, alias in stored.items() if _is_alias(alias) and stored.get(alias) == source}
     aliases = assign_aliases(sources, present, partial(_is_taken, far_end))
     entries = aliases | {alias: source for source, alias in aliases.items()}
+    entries.update(_by_port(udp)[: table.max_entries - len(entries)])
     for address in stored.keys() - entries.keys():
         table.delete(packed(address))
         if _is_alias(address):
@@ -43,6 +47,14 @@ def update_aliases(table: BpfMap, sources: Collection[str], far_end: int) -> lis
     for alias in sorted(unrouted, key=lambda alias: ":" in alias):  # IPv6 may be off on new interfaces.
         _route(nl.RTM_NEWROUTE, alias, far_end, nl.NLM_F_CREATE | nl.NLM_F_REPLACE)
     return [alias for alias in unrouted if alias in present.values()]
+
+
+def _by_port(servers: Collection[tuple[str, int]]) -> list[tuple[str, str]]:
+    """Return the entries for restore_reply_source(). A port with two addresses gets none, since a guess could send a
+    reply to the wrong client."""
+    entries = [(f"100::{6 if ':' in address else 4}:{port:x}", address) for address, port in sorted(servers)]
+    counts = Counter(key for key, _ in entries)
+    return [entry for entry in entries if counts[entry[0]] == 1]
 
 
 def _route_interface(alias: str) -> int:

@@ -68,12 +68,14 @@ class Hairpin:
         self.alias_error = ""
         """This says why the aliases for published ports have no routes. It is empty if they do."""
         self._servers: dict[bytes, int] | None = None  # These are entries of `endpoints`, once they are known.
-        self._has_own_servers = False
+        self._own_servers: Collection[Endpoint] = ()
 
     def read_local_networks(self) -> None:
         """Find the networks of this machine's containers. `update_interfaces` then writes them to the maps."""
-        if self.is_needed and (local := read_local_networks(self._settings)) != self.local:
-            self.local = local
+        if self.is_needed or self._settings.floating:
+            found = read_local_networks(self._settings)
+            if (local := found if self.is_needed else LocalNetworks(transit=found.transit)) != self.local:
+                self.local = local
 
     @property
     def container_interfaces(self) -> dict[str, int]:
@@ -175,7 +177,7 @@ class Hairpin:
         self._servers |= dict.fromkeys(map(_server_key, in_containers), _PRESENT | _IN_CONTAINER)
         if shared:
             self._servers |= {_ENDPOINT.pack(packed(ip), 0, 0): _PRESENT for ip in senders}
-        self._has_own_servers = bool(servers)
+        self._own_servers = servers
         self.update_servers()
         self._write(shares_port=bool(shared))
         self.shared = shared
@@ -200,9 +202,10 @@ class Hairpin:
             return []
         floating = (source for entry in settings.floating for source in entry.source)
         sources = set(map(canonical, filter(None, (settings.source_address, settings.source_address6, *floating))))
-        needed = sources if self._has_own_servers else set()
+        needed = sources if self._own_servers else set()
+        udp = [(address, port) for address, port, protocol in self._own_servers if protocol == "udp"]
         try:
-            lost = update_aliases(self._program.maps["aliases"], needed, ends[1].index)
+            lost = update_aliases(self._program.maps["aliases"], needed, udp, ends[1].index)
         except OSError as error:
             self.alias_error = f"{self._pair.far}: a route cannot be added: {error.strerror}"
             return []

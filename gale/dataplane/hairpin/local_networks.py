@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network, ip_network
 
-from gale.core.local_networks import Link, container_interfaces, host_macvlan
+from gale.core.local_networks import Link, container_interfaces, host_macvlan, transit_interfaces
 from gale.dataplane.settings import DataplaneSettings
 from gale.linux.netlink import constants as nl
 from gale.linux.netlink import dumps
@@ -26,6 +26,8 @@ class LocalNetworks:
     """These are the addresses of the public and the private interface, if there is such a macvlan."""
     left_out: int = 0
     """This many interfaces of containers are beyond the limit."""
+    transit: tuple[str, ...] = ()
+    """The clients behind these interfaces come through the kernel's routing (gale/dataplane/host/transit.py)."""
 
     @property
     def interfaces(self) -> dict[str, int]:
@@ -62,6 +64,7 @@ def read_local_networks(settings: DataplaneSettings) -> LocalNetworks:
         macvlans,
         frozenset(entry.address for entry in addresses if entry.interface in parents),
         len(found) - len(containers),
+        tuple(transit_interfaces(links, sides, [link.name for link in found])),
     )
 
 

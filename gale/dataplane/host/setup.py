@@ -14,6 +14,7 @@ from gale.dataplane.host import arp
 from gale.dataplane.host.filters import TcFilters, filter_kind, filter_name, is_tc_change
 from gale.dataplane.host.public_hook import PublicHook
 from gale.dataplane.host.records import PinnedUndoLog
+from gale.dataplane.host.transit import remove_transit
 from gale.dataplane.next_hops import egress
 from gale.dataplane.own_ports import ReservedPorts
 from gale.dataplane.programs.pins import Pins
@@ -24,6 +25,7 @@ from gale.linux.host.interfaces import DisabledOffload, IngressFilter
 from gale.linux.host.plan import HostChange, Key, UndoLog
 from gale.linux.host.reconcile import BestEffort, HostState, Requirement, apply_missing, reconcile
 from gale.linux.host.routing import LOOPBACK, LocalRouteMtu, LoopbackAddress
+from gale.linux.host.sysctls import Sysctl
 from gale.linux.netlink import attach, ethtool, offloads
 from gale.linux.netlink.interfaces import interface_index
 
@@ -50,6 +52,7 @@ class HostSetup:
         """Return what the programs need. The floating addresses wait for them, or the kernel would refuse clients."""
         return [
             *arp.requirements(self._public, bool(self._floating), host),
+            *_masquerading_source(self._public, self._floating, host),
             *self._listener_requirements(host),
             *(self._floating if is_attached else ()),
         ]
@@ -177,6 +180,7 @@ def _remove_public_side(public: str, undo_log: UndoLog, needed: Container[Key] =
         is_private_filter = isinstance(change, IngressFilter) and change.name == PRIVATE_PROGRAM
         return is_private_filter or isinstance(change, DisabledOffload) or change.key == ACCEPT_LOCAL.key
 
+    remove_transit(public)
     # Without the program, this machine's own programs would answer the clients of services at a floating address.
     reconcile((), HostState(undo_log), lambda change: change.key in needed or not isinstance(change, LoopbackAddress))
     attach.remove_filters(public, PUBLIC_TC_PROGRAM)  # It would keep its qdisc from being removed.
@@ -217,6 +221,16 @@ def _floating_addresses(settings: DataplaneSettings) -> list[LoopbackAddress]:
     # IPv4 comes first, so that it is restored even if someone has turned IPv6 off.
     ordered = sorted(set(map(canonical, addresses)), key=lambda address: (":" in address, address))
     return [LoopbackAddress(address) for address in ordered]
+
+
+def _masquerading_source(public: str, floating: Sequence[LoopbackAddress], host: HostState) -> Iterator[Requirement]:
+    """Keep the kernel from masquerading the clients of an IPv6 floating address as that same address.
+
+    For other destinations it prefers the outgoing interface's own global address anyway, if there is one.
+    """
+    link = host.interfaces.get(public) if any(":" in entry.address for entry in floating) else None
+    if link and any(own.interface == link.index and own.version == 6 and not own.scope for own in host.addresses):
+        yield BestEffort(Sysctl(f"net/ipv6/conf/{public}/use_oif_addrs_only", 1), lambda error: None)
 
 
 def _local_route_mtus(settings: DataplaneSettings, host: HostState) -> Iterator[Requirement]:

@@ -50,7 +50,7 @@ class AttachmentMonitor:
         self._private = settings.private_interface
         self._kernel = NetlinkSocket()
         self._alarm = ChangeAlarm()
-        self._checked_s = float("-inf")
+        self.checked_s = float("-inf")
         self._unreported_repairs: tuple[str, ...] = ()
         self.order = FilterOrder(start.pins.relays)
         self.containers = ContainerFilters(start.filters, start.hairpin, start.pins.relays)
@@ -67,7 +67,7 @@ class AttachmentMonitor:
         """
         if self._is_due():
             self.last_result = self._check()
-            self._checked_s = time.monotonic()
+            self.checked_s = time.monotonic()
             self._unreported_repairs += self.last_result.repairs
             self.containers.request_check()
         if self.last_result.error:
@@ -77,7 +77,7 @@ class AttachmentMonitor:
         return repairs
 
     def _is_due(self) -> bool:
-        elapsed_s = time.monotonic() - self._checked_s
+        elapsed_s = time.monotonic() - self.checked_s
         if self.order.is_moving and not self.last_result.error:
             return True
         if self.last_result.error or self.last_result.repairs:

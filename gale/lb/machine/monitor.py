@@ -127,6 +127,7 @@ class MachineMonitor(Feature):
         for subject, consequence, reason in (
             ("clients", "some containers on this machine cannot reach services", unserved),
             ("servers", "published ports of this machine cannot be members", hairpin.alias_error),
+            ("transit", "routed clients cannot reach floating addresses", self._dataplane.inspection.transit_error),
         ):
             self._conditions.report(CONTAINERS.because(reason and f"{consequence}: {reason}", subject=subject))
 

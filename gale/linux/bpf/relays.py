@@ -1,4 +1,4 @@
-"""Builds two tiny programs that stand in for a TC program while it moves to an earlier place on its interface.
+"""Builds tiny programs that relay packets to a TC program: one from a route, and two while that program moves.
 
 The kernel cannot move a program in one step, and does not let it appear twice in TCX. So one relay takes the program's
 old place, and another one is then attached in the new place. Both jump to the program, but the old relay stops doing so
@@ -9,6 +9,7 @@ import os
 import struct
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,9 +21,10 @@ _NAME = "gale_relay"
 
 # linux/bpf.h
 _PROGRAM_ARRAY, _PERCPU_ARRAY = 3, 6
-_MAP_LOOKUP_ELEM, _TAIL_CALL = 1, 12
+_MAP_LOOKUP_ELEM, _TAIL_CALL, _STORE_BYTES, _REDIRECT, _CHANGE_HEAD = 1, 12, 9, 23, 43
 _MOVE, _MOVE_NUMBER, _ADD_NUMBER, _LOAD_WIDE = 0xBF, 0xB7, 0x07, 0x18
 _LOAD_WORD, _STORE_NUMBER, _JUMP_IF_EQUAL, _JUMP_UNLESS_EQUAL, _CALL, _EXIT = 0x61, 0x62, 0x15, 0x55, 0x85, 0x95
+_STORE_HALF, _SKB_PROTOCOL = 0x6B, 16
 _IS_MAP = 1
 _NEXT_PROGRAM = -1
 
@@ -83,6 +85,32 @@ def _relay(target: int, has_moved: int, is_new: bool) -> bytes:
     ]
     pass_on = [_instruction(_MOVE_NUMBER, 0, number=_NEXT_PROGRAM), _instruction(_EXIT)]
     return b"".join([*find_flag, *use_flag, *jump, *pass_on])
+
+
+@cache
+def route_to_loopback() -> int:
+    """Load a program for a route, which makes each packet arrive on lo in a frame for another host. Raises OSError.
+
+    TC sees such a frame, and the kernel drops it if no program takes it.
+    """
+
+    def call(helper: int, numbers: dict[int, int]) -> list[bytes]:
+        arguments = (_instruction(_MOVE_NUMBER, register, number=number) for register, number in numbers.items())
+        return [_instruction(_MOVE, 1, 6), *arguments, _instruction(_CALL, number=helper)]
+
+    code = [
+        _instruction(_MOVE, 6, 1),
+        *call(_CHANGE_HEAD, {2: 14, 3: 0}),
+        *(_instruction(_STORE_NUMBER, 10, offset=offset, number=0x02020202) for offset in (-16, -12, -8)),
+        _instruction(_LOAD_WORD, 2, 6, _SKB_PROTOCOL),
+        _instruction(_STORE_HALF, 10, 2, -4),
+        _instruction(_MOVE, 3, 10),
+        _instruction(_ADD_NUMBER, 3, number=-16),
+        *call(_STORE_BYTES, {2: 0, 4: 14, 5: 0}),
+        *call(_REDIRECT, {1: 1, 2: 1}),  # These are the index of lo and BPF_F_INGRESS.
+        _instruction(_EXIT),
+    ]
+    return load_program("gale_transit", "route", b"".join(code))
 
 
 def _load_map(register: int, descriptor: int) -> list[bytes]:

@@ -54,7 +54,7 @@ log, the kernel version, flags and the name.
 """
 _FUNCTIONS = struct.Struct("=4IQI")
 """These fields follow: interface, attach type, BTF, and the size, address and count of struct bpf_func_info."""
-_PROGRAM_TYPES = {"xdp": 6, "tc": 3}
+_PROGRAM_TYPES = {"xdp": 6, "tc": 3, "route": 12}
 _INSTRUCTION_SIZE = 8
 _LICENCE = ctypes.create_string_buffer(b"GPL")
 """The kernel offers many of its helper functions only to GPL programs (bpf/LICENSE.GPL-2.0)."""
@@ -155,7 +155,7 @@ def load_program(
     log: "ctypes.Array[ctypes.c_char] | None" = None,
     functions: Sequence[Function] = (),
 ) -> int:
-    """Load an "xdp" or "tc" program, and return its file descriptor. The verifier fills `log`. Raises OSError."""
+    """Load an "xdp", "tc" or "route" program, and return its descriptor. The verifier fills `log`. Raises OSError."""
     code = ctypes.create_string_buffer(instructions, len(instructions))
     where = ctypes.addressof(code), ctypes.addressof(_LICENCE)
     log_fields = (1, len(log), ctypes.addressof(log)) if log else (0, 0, 0)

@@ -25,12 +25,12 @@ def answer(
     between, message = frame[12 : at + 2], frame[at + 2 :]
     if frame.startswith(ARP, at) and len(message) >= 28:
         asker, asker_address, asked = message[8:14], message[14:18], message[24:28]
-        if floating.on_link(asker_address, True) or floating.on_link(asker_address, False):
-            floating.claimed = True
-            return ("address_claimed", frame) if frame[:6] == own_mac or not has_macvlans else None
         if message[6:8] != REQUEST:
             floating.claimed = True
             return None
+        if floating.on_link(asker_address, True) or floating.on_link(asker_address, False):
+            floating.claimed = True
+            return ("address_claimed", frame) if frame[:6] == own_mac or not has_macvlans else None
         reply = message[:6] + REPLY + own_mac + asked + asker + asker_address + message[28:]
     elif int.from_bytes(between[-2:]) == IPV6 and len(message) >= 64 and message[6:8] == bytes((ICMP6, 255)):
         if message[40] != SOLICITATION:

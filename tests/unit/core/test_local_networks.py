@@ -2,7 +2,14 @@
 
 from ipaddress import ip_address
 
-from gale.core.local_networks import ALIASES, Link, assign_aliases, container_interfaces, host_macvlan
+from gale.core.local_networks import (
+    ALIASES,
+    Link,
+    assign_aliases,
+    container_interfaces,
+    host_macvlan,
+    transit_interfaces,
+)
 
 LINKS = (
     Link("eth0", master="vmbr0"),
@@ -22,6 +29,12 @@ LINKS = (
     Link("vrrp.1", "macvlan", below="vmbr0"),
     Link("shim", "macvlan", below="vmbr0", reaches_siblings=True),
 )
+
+
+def test_tunnels_and_further_networks_are_routed_but_never_the_private_interface() -> None:
+    containers = container_interfaces(LINKS, {"vmbr0"})
+    assert transit_interfaces(LINKS, ["vmbr0"], containers) == ["vmbr1", "uplink", "tailscale0"]
+    assert transit_interfaces(LINKS, ["vmbr0", "tailscale0"], containers) == ["vmbr1", "uplink"]
 
 
 def test_only_networks_without_an_uplink_have_containers() -> None:

@@ -98,7 +98,7 @@ async def test_a_missing_hairpin_blocks_readiness_only_if_traffic_needs_it(
     hairpin = FakeHairpin()
     dataplane = SimpleNamespace(
         settings=DataplaneSettings("eth0", "eth1", "10.0.0.1", None, (), 256, more_public=more_public),
-        inspection=SimpleNamespace(hairpin=hairpin, verdicts=lambda: {"returned": 0}),
+        inspection=SimpleNamespace(hairpin=hairpin, transit_error="", verdicts=lambda: {"returned": 0}),
     )
     me = Announce(0, ME, "", "0.5.0", SharedConfig(), False, True, (ME,))
     controller = Controller(me, MemoryConsensus(ME), MemoryDataplane(), ManualClock())
