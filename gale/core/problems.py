@@ -94,7 +94,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         is_harmless=True,
     ),
     "containers": ProblemKind(
-        "A firewall blocks a published port, or gale cannot set up all that containers on this machine need.",
+        "A firewall blocks a published port, or gale cannot set up all that containers or routed clients need.",
         "Repair what the message names on that load balancer.",
         "docs/reference/containers.md",
     ),

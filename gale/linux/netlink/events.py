@@ -17,7 +17,7 @@ from gale.linux.netlink.socket_filter import Instruction, attach_filter
 # linux/rtnetlink.h
 _GROUPS = (1, 3, 5, 7, 8, 9, 11, 19, 32)
 """These groups report links and neighbours, the addresses, routes and rules of both IP versions, and next hops."""
-_ALARM_GROUPS = (1, 4, 5, 9)
+_ALARM_GROUPS = (1, 4, 5, 8, 9, 19)
 """These groups report links, qdiscs with their filters, and IPv4 and IPv6 addresses."""
 _ALARM_DATAGRAMS_MAX = 1000
 REREAD_S = 10.0
@@ -88,7 +88,7 @@ class Monitor:
 class ChangeAlarm:
     """A ChangeAlarm notices that something has changed, without finding out what.
 
-    By default it watches interfaces, qdiscs, filters and addresses. `only` is a socket filter for the events.
+    By default it watches interfaces, qdiscs, filters, addresses and rules. `only` is a socket filter for the events.
     """
 
     def __init__(self, groups: Iterable[int] = _ALARM_GROUPS, only: Sequence[Instruction] = ()) -> None:
