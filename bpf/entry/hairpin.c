@@ -219,6 +219,14 @@ long is_routed_to_holder(struct call call) {
 }
 #endif
 
+/* Note that a local socket has sent a datagram to a listener, so that to_client() delivers the reply. */
+long note_udp_request(struct packet_meta *meta) {
+    __u64 key = meta ? udp_request_key(&meta->source, meta->source_port, meta->listener) : 0;
+    __u32 nothing = 0;
+
+    return hairpin_notes.lookup(&key) ? 0 : hairpin_notes.update(&key, &nothing);
+}
+
 /* Send a client's packet to its node, into the hairpin, or to the holder if its address is held elsewhere. */
 static __always_inline int from_client(struct __sk_buff *skb, struct packet_meta *meta, __u16 entrance) {
     const struct listener *listener = listener_at(meta->listener);
@@ -249,13 +257,8 @@ static __always_inline int from_client(struct __sk_buff *skb, struct packet_meta
         entrance = PRIVATE_ENTRANCE;
     }
 #endif
-    if (local && meta->protocol == IPPROTO_UDP) {
-        __u64 key = udp_request_key(&meta->source, meta->source_port, meta->listener);
-        __u32 nothing = 0;
-
-        if (!hairpin_notes.lookup(&key))
-            hairpin_notes.update(&key, &nothing);
-    }
+    if (local && meta->protocol == IPPROTO_UDP)
+        CALL(note_udp_request, meta);
 #if WITH_FLOATING
     if (listener->floating && (entrance <= PRIVATE_ENTRANCE || entrance == TRANSIT_ENTRANCE)) {
         __u32 number = listener->floating;
@@ -424,9 +427,8 @@ long at_entrance(struct __sk_buff *skb) {
     __u32 ifindex = skb->ifindex;
     const struct entrance *entrance = entrances.lookup(&ifindex);
     struct packet_meta *meta = new_meta();
-    bool transit = skb->pkt_type == PACKET_OTHERHOST;
 
-    if (!meta || !entrance || (transit && ifindex != LOOPBACK_IFINDEX))
+    if (!meta || !entrance || (skb->pkt_type == PACKET_OTHERHOST && ifindex != LOOPBACK_IFINDEX))
         return TC_ACT_UNSPEC;
     if (ifindex == PUBLIC_IFINDEX && skb->pkt_type == PACKET_HOST && is_reinjected(skb))
         return TC_ACT_UNSPEC;
@@ -438,10 +440,11 @@ long at_entrance(struct __sk_buff *skb) {
         return finish_tc(MALFORMED);
     if (skb->vlan_present || (entrance->bare && !add_ethernet(skb)) || !CALL_ON(parse_for_hairpin, skb, meta))
         return TC_ACT_UNSPEC;
-    if (skb->pkt_type != PACKET_HOST && !transit)
+    if (skb->pkt_type != PACKET_HOST && skb->pkt_type != PACKET_OTHERHOST)
         return filter_multicast_frame(meta);
 
-    bool local = ifindex == LOOPBACK_IFINDEX && !transit, unlisted = entrance->number >= MACVLAN_ENTRANCE;
+    bool local = ifindex == LOOPBACK_IFINDEX && skb->pkt_type == PACKET_HOST,
+         unlisted = entrance->number >= MACVLAN_ENTRANCE;
     long action =
         local && is_error_packet(meta) && !is_reinjected(skb) ? CALL_ON(resend_from_alias, skb, meta) : NO_ACTION;
 
@@ -464,13 +467,14 @@ long at_entrance(struct __sk_buff *skb) {
         return to_client(skb, meta, true);
     if (role == TO_SERVER)
         return CALL_ON(to_server, skb, meta);
-    if (local || transit || (WITH_FLOATING && unlisted)) /* These packets may go straight to another load balancer. */
+    /* These packets may go straight to another load balancer. */
+    if (skb->ifindex == LOOPBACK_IFINDEX || (WITH_FLOATING && unlisted))
         meta->mtu = HAIRPIN->mtu;
     if (meta->length > meta->mtu && (action = CALL_ON(handle_oversized, skb, meta)) != NO_ACTION)
         return action;
     CALL_ON(clamp_mss, skb, meta);
     if (role == FROM_CLIENT)
-        return from_client(skb, meta, transit ? TRANSIT_ENTRANCE : entrance->number);
+        return from_client(skb, meta, skb->pkt_type == PACKET_OTHERHOST ? TRANSIT_ENTRANCE : entrance->number);
     if (local && (meta->protocol == IPPROTO_UDP || meta->tcp_flags & TCP_SYN) && !is_reinjected(skb))
         CALL_ON(note_local_socket, skb, meta);
     return from_server(skb, meta);

@@ -18,7 +18,7 @@ from gale.linux.netlink.socket_filter import Instruction, attach_filter
 _GROUPS = (1, 3, 5, 7, 8, 9, 11, 19, 32)
 """These groups report links and neighbours, the addresses, routes and rules of both IP versions, and next hops."""
 _ALARM_GROUPS = (1, 4, 5, 8, 9, 19)
-"""These groups report links, qdiscs with their filters, and IPv4 and IPv6 addresses."""
+"""These groups report links, qdiscs with their filters, and the addresses and rules of both IP versions."""
 _ALARM_DATAGRAMS_MAX = 1000
 REREAD_S = 10.0
 """What was read from the kernel is read again after this long, because a few changes cause no event."""
