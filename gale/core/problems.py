@@ -269,6 +269,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "A write to the state directory has taken over a second. Clients are served, but changes may have to wait.",
         "Wait for a backup or snapshot to end, or check the machine's storage.",
         "docs/TROUBLESHOOTING.md#the-disk-is-slow",
+        is_harmless=True,
     ),
     "source address": ProblemKind(
         "Servers answer the holder's own address, but none answers the floating source address.",

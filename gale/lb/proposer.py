@@ -32,11 +32,6 @@ class Proposer:
     def propose(self, command: Command) -> None:
         self._task = asyncio.get_running_loop().create_task(self._commit(command))
 
-    def abandon(self) -> None:
-        """Stop waiting for the current proposal, which may still be committed."""
-        if self._task:
-            self._task.cancel()
-
     async def _commit(self, command: Command) -> None:
         try:
             self._decided(command, await self._consensus.propose(command))

@@ -58,6 +58,7 @@ class StateInForce(Feature):
         self._answered_ms = -inf  # when it last answered for a floating address
         self._waits_until_ms = -inf  # See REPORT_MS.
         self._was_cut_off = False  # The private state has recorded a loss of the quorum, and not yet its return.
+        self._waits = set[asyncio.Timeout]()  # one for each proposal that is on its way to the log
         self._is_new = True  # This process has proposed nothing here yet.
         self._served: Collection[str] = ()  # the floating addresses that need no further event
         self.add_job(self._follow_quorum, 0)
@@ -97,7 +98,15 @@ class StateInForce(Feature):
     async def propose(self, command: Command) -> Outcome:
         """Apply an automatic decision to the private state if there is one. Everything else goes to the log."""
         outcome = await self._apply(command) if isinstance(command, Automatic) else None
-        return outcome or await self._consensus.propose(command)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as wait:
+                self._waits.add(wait)
+                try:
+                    return outcome or await self._consensus.propose(command)
+                finally:
+                    self._waits.discard(wait)
+                    del wait  # It refers to this task, whose error is reported only when the task is freed.
+        raise ConsensusError("the log is waiting for a slow disk")
 
     async def _apply(self, command: Command) -> Outcome | None:
         async with self._lock:
@@ -128,6 +137,8 @@ class StateInForce(Feature):
             self._waits_until_ms = min(self._waits_until_ms, self._quorum_ms + REPORT_MS)
         else:
             self._returned_ms = None
+        while self._waits and self.private and status.stalled:  # Later verdicts must not wait behind these.
+            self._waits.pop().reschedule(0)
         if self.private and self.answers_for():
             self._answered_ms = self._clock.monotonic_ms()
         return self._follow() if self.private else self._begin() if self.is_due else None

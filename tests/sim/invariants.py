@@ -124,6 +124,9 @@ class InvariantChecker:
             raise Violation(f"{machine.address}: it reports that replicas have diverged: {differing}")
         if replica._isLeader():
             self._leads(machine, process, replica)
+        stalls = machine.consensus._stalls
+        if stalls.level and loop.time() - stalls.since_s < consensus.STALL_S:  # Proposals wait for slow disks.
+            self._open[process] = {key: (loop.ran_s, what) for key, (_, what) in self._open.get(process, {}).items()}
         for started_s, command in self._open.get(process, {}).values():
             if loop.ran_s - started_s > PROPOSAL_S:
                 raise Violation(f"{machine.address}: a proposal has not ended within {PROPOSAL_S:g} s: {command}")

@@ -73,12 +73,13 @@ def _service_problems(cluster: ClusterFacts) -> Iterator[Problem]:
 
 
 def _no_quorum(cluster: ClusterFacts) -> Problem:
-    """Describe the missing quorum. It casts no doubt if absent machines explain it, and a survivor forwards."""
+    """Describe the missing quorum. It casts no doubt if absent machines or slow disks explain it, and one forwards."""
     impact, text = Impact.IN_DOUBT, "There is NO QUORUM, so operators cannot change anything."
     if not any(lb.attachments for lb in cluster.load_balancers):
         text += " No reachable load balancer has begun to forward."
     elif forwarding := [lb.name for lb in cluster.reporting if _forwards(cluster, lb)]:
-        impact = Impact.NONE if cluster.spare_voters < 0 else impact
+        is_explained = cluster.spare_voters < 0 or any("slow_disk" in lb.problems for lb in cluster.reporting)
+        impact = Impact.NONE if is_explained else impact
         alone = ", which has no partner" if cluster.is_alone else ""
         text += f" Forwarding and health checks continue on {', '.join(forwarding)}{alone}."
     if cluster.spare_voters >= 0:

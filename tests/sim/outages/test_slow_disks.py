@@ -75,10 +75,11 @@ def require_servers(site, servers, for_s):
         site.wait(TURN_S)
 
 
+@pytest.mark.parametrize("fail", [Site.crash_web_server, pytest.param(Site.kill_server, marks=pytest.mark.release)])
 @cases((2, "all", FROZEN))
-def test_servers_are_taken_out_and_in_and_the_address_stays(size, whose, sync_s):
+def test_servers_are_taken_out_and_in_and_the_address_stays(size, whose, sync_s, fail):
     with slow_site(size, whose, sync_s) as (site, slow):
-        site.kill_server(FIRST_SERVER)
+        fail(site, FIRST_SERVER)
         require_servers(site, [SECOND_SERVER], for_s=8)
         named = [lb for lb in site.lbs.values() if status(lb).slow_disk]
         assert named == slow if sync_s == FROZEN else set(named) <= set(slow if sync_s > 0.3 else ())
