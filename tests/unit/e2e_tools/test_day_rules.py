@@ -12,16 +12,16 @@ CALM = Status("lb-0", 15, "none", [])
 
 
 def requests(pattern: str, product: str = GALE) -> list[Request]:
-    """Return a new request for each second. "." is answered at once, "x" fails, and a space stands for none."""
+    """Return a new request for each second. "." is answered at once, "-" fails, and a space stands for none."""
     marks = ((at_s, mark) for at_s, mark in enumerate(pattern) if mark != " ")
-    return [Request(product, "web", "", at_s, at_s, "refused" * (mark == "x")) for at_s, mark in marks]
+    return [Request(product, "web", "", at_s, at_s, "refused" * (mark == "-")) for at_s, mark in marks]
 
 
 @pytest.mark.parametrize(
-    ("pattern", "outage_s"), [("....", 0), (".xxx.x.", 3), ("..    ..", 0), (".xx     .", 1), ("xxxxx", 4)]
+    ("pattern", "outage_s"), [("....", 0), (".---.-.", 3), ("..    ..", 0), (".--     .", 1), ("-----", 4)]
 )
 def test_an_outage_lasts_while_a_client_tries_in_vain(pattern: str, outage_s: float) -> None:
-    assert rules.measure(requests(pattern)) == Cell(outage_s=outage_s, failed=pattern.count("x"))
+    assert rules.measure(requests(pattern)) == Cell(outage_s=outage_s, failed=pattern.count("-"))
 
 
 def test_one_slow_request_is_no_outage_while_later_ones_are_answered() -> None:
@@ -54,10 +54,10 @@ def test_cells_are_compared(kind: str, gale: Cell, peers: Cell, is_wrong: bool) 
 @pytest.mark.parametrize(
     ("pattern", "impact", "is_wrong"),
     [
-        ("x" * 20, "none", True),
-        ("." * 10 + "x" * 10, "none", False),
-        ("x" * 20, "not_served", False),
-        ("x" + "." * 19, "not_served", True),
+        ("-" * 20, "none", True),
+        ("." * 10 + "-" * 10, "none", False),
+        ("-" * 20, "not_served", False),
+        ("-" + "." * 19, "not_served", True),
     ],
 )
 def test_the_status_must_agree_with_the_clients(pattern: str, impact: str, is_wrong: bool) -> None:
@@ -71,7 +71,7 @@ def test_the_status_must_agree_with_the_clients(pattern: str, impact: str, is_wr
         {"moves": [Move(GALE, 5, "lb-1")]},
         {"statuses": [CALM._replace(problems=["lb-1 is slow"])]},
         {"statuses": []},
-        {"requests": requests(".x.")},
+        {"requests": requests(".-.")},
     ],
 )
 @pytest.mark.parametrize("is_quiet", [True, False])
@@ -89,7 +89,7 @@ def test_resources_must_stay_level(leak: str) -> None:
 
 
 def test_stored_records_give_a_table_with_the_worse_cell_marked() -> None:
-    stored = Records(requests(".xxx.") + requests(".x...", PEERS), [Period("reload", 0, 5)]).to_json()
+    stored = Records(requests(".---.") + requests(".-...", PEERS), [Period("reload", 0, 5)]).to_json()
     records = Records.from_json(stored)
     text = report.summary(records, rules.judge(records))
     assert "| ! 3.0 / 1.0 |" in text
