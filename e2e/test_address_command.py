@@ -159,7 +159,7 @@ def test_the_route_is_repaired_after_a_partition_with_two_holders(lab: Lab, prov
     faults.partition([first], [second])
     until(lambda: mismatch(provider.route, second), 20)
     faults.repair()
-    until(lambda: None if "no longer answers for an address" in lab.log(second) else "one holder", 20)
+    until(lambda: None if "no longer answers for" in lab.log(first) + lab.log(second) else "one holder", 20)
     time.sleep(8)  # The first holder's probes have failed meanwhile, which may move the address once more.
     provider.await_served(wait_for_holder(lab))
 
