@@ -41,12 +41,15 @@ class SelfDoubt:
         self.has_lost_contact = False  # That was `checks_timeout` ago, and no server answers.
         self.pace_ms = 0  # the interval of the most frequent checks or heartbeats, but at least the default one
         self._has_agents = False
-        self._heartbeat_ms = -inf
+        self._heartbeat_ms = self._remote_heartbeat_ms = -inf
+        self.colocated = set[str]()  # Servers at these addresses of load balancers say nothing about the network.
         self._silent_since_ms: int | None = None
         self._recovers_until_ms = self._errs_until_ms = 0
 
-    def note_heartbeat(self, now_ms: int) -> None:
+    def note_heartbeat(self, address: str, now_ms: int) -> None:
         self._heartbeat_ms = self.contact_ms = now_ms
+        if address not in self.colocated:
+            self._remote_heartbeat_ms = now_ms
 
     def record(self, target: CheckTarget, outcome: ProbeOutcome, now_ms: int) -> None:
         self.forget([target])
@@ -65,11 +68,16 @@ class SelfDoubt:
             self._answered.pop(target, None)
             self.unanswered.discard(target)
 
-    def _hears_server(self, intervals: float, targets: Iterable[CheckTarget], now_ms: int) -> bool:
-        """Return whether an agent or one of these targets has answered lately. Age matters only if some are silent."""
-        since_ms = now_ms - intervals * self.pace_ms
-        oldest_ms = since_ms if self.unanswered or self._has_agents else -inf
-        return self._heartbeat_ms > since_ms or any(self._answered[target] > oldest_ms for target in targets)
+    def reaches_server(self, now_ms: int, *, remote: bool) -> bool | None:
+        """Return whether a server has answered lately. None means that the answers are old, but nothing is silent."""
+        if self._has_answer(now_ms - OUTDATED * self.pace_ms, reversed(self._answered), remote):
+            return True
+        return None if self._answered and not (self.unanswered or self._has_agents) else False
+
+    def _has_answer(self, since_ms: float, targets: Iterable[CheckTarget], remote: bool) -> bool:
+        heartbeat_ms, ignored = (self._remote_heartbeat_ms, self.colocated) if remote else (self._heartbeat_ms, set())
+        answers_ms = (self._answered[target] for target in targets if target.address not in ignored)
+        return heartbeat_ms > since_ms or any(at_ms > since_ms for at_ms in answers_ms)
 
     def is_slow(self, target: CheckTarget) -> bool:
         return target.check.interval_ms > self.pace_ms
@@ -79,11 +87,11 @@ class SelfDoubt:
         frequent = (
             target for target in reversed(self._answered) if target in plan.subjects and not self.is_slow(target)
         )
-        if not (self.unanswered or self._has_agents) or self._hears_server(OVERDUE, frequent, now_ms):
+        since_ms = now_ms - OVERDUE * self.pace_ms
+        if not (self.unanswered or self._has_agents) or self._has_answer(since_ms, frequent, remote=True):
             return set()
-        slow = sorted(
-            filter(self.is_slow, plan.subjects), key=lambda target: (target in self.unanswered, target.address)
-        )
+        slow = [target for target in plan.subjects if self.is_slow(target)]
+        slow.sort(key=lambda target: (target.address in self.colocated, target in self.unanswered, target.address))
         return {_control_of(target) for target in slow[:CONTROLS_MAX]}
 
     def update(
@@ -95,7 +103,7 @@ class SelfDoubt:
         has_errors = any(not target.is_data_path for target in self.local_errors)
         if has_errors or plan.lacking_command:
             self._errs_until_ms = now_ms + timeout_ms  # An error that comes and goes must not fill the log.
-        hears_server = self._hears_server(OUTDATED, reversed(self._answered), now_ms)
+        hears_server = self.reaches_server(now_ms, remote=False) is not False
         if hears_server or not has_servers or (has_errors and not self.unanswered):
             self._silent_since_ms = None
         elif self._silent_since_ms is None:

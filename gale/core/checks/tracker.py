@@ -53,6 +53,7 @@ from gale.core.checks.tally import MACHINE, CheckTally, CheckTarget, ProbeOutcom
 from gale.core.commands import Report, ReportMembers
 from gale.core.conditions import Condition
 from gale.core.electorate import weighs_votes
+from gale.core.host_port import host_of
 from gale.core.listing import join_some
 from gale.core.member_health import next_report
 from gale.core.on_failure import AGENT
@@ -133,6 +134,9 @@ class HealthTracker:
         self._policy = policy
         self._leads = leads
         self.detector.tick(state, now_ms, rest_ms)
+        machines = set(map(host_of, state.load_balancers))
+        has_remote = any(node.checks and node.info.address not in machines for node in state.nodes.values())
+        self.doubt.colocated = machines if has_remote else set()
         self.doubt.update(
             self.plan,
             has_servers=any(node.checks for node in state.nodes.values()),
@@ -178,7 +182,7 @@ class HealthTracker:
         if refusal := self.refusals.reason_for(state, info):
             self.refusals.refuse(info, refusal)
             return
-        self.doubt.note_heartbeat(now_ms)
+        self.doubt.note_heartbeat(info.address, now_ms)
         name = info.id
         node = state.nodes.get(name)
         probe_failed = not serving and is_from_probe(reason)

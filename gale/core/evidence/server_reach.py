@@ -22,7 +22,8 @@ def count_servers(health: HealthTracker, state: ClusterState, now_ms: int) -> Se
     A slow check's new result is uncertain until the other load balancers have had the time to get it too.
     """
     results, uncertain, doubt = [], 0, health.doubt
-    usual_ms, hears = state.shared.health.checks_timeout_ms // CHECKS_IN_TIMEOUT, not doubt.hears_no_server
+    usual_ms = state.shared.health.checks_timeout_ms // CHECKS_IN_TIMEOUT
+    hears = doubt.reaches_server(now_ms, remote=True)
     for target in health.plan.subjects:
         if not target.is_data_path:
             tally, check = health.tallies[target], target.check
@@ -38,11 +39,11 @@ def count_servers(health: HealthTracker, state: ClusterState, now_ms: int) -> Se
         if not node.info.agentless and name not in health.second_checks:
             reports_to_all = node.info.reports_to >= len(state.load_balancers)
             results.append(health.detector.is_heard(name, now_ms) if reports_to_all else node.phase.forwards)
-            hears |= node.phase.forwards and not reports_to_all
+            hears = (node.phase.forwards and not reports_to_all) or hears
     if not results:
         return ServerCount(None, None)
     least, most = sum(results), sum(results) + uncertain
-    any_server = Span(min(least, 1), min(most, 1)) if hears else Span(0, 0)
+    any_server = Span(min(least, 1) if hears else 0, 0 if hears is False else min(most, 1))
     return ServerCount(
         None if health.plan.lacking_command else Span(least, most), any_server, (usual_ms, doubt.pace_ms)
     )

@@ -222,7 +222,9 @@ class LoadBalancer:
         gets_reply = not from_source or (
             self.kernel.answers and self.site.neighbour_entries.get(target.address) is self
         )
-        is_reached = gets_reply and paths.server(self.role, target.address, from_source)
+        hosts = [self.role, *(lb.role for lb in self.site.lbs.values() if lb.ip == target.address)]
+        has_path = all(paths.server(role, target.address, from_source) for role in hosts)
+        is_reached = target.address == self.ip or (gets_reply and has_path)
         return await self.site.servers.answer(target, timeout_s, is_reached)
 
     async def _look_up(self, name: str, versions: Collection[int]) -> Reply:

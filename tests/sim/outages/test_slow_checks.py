@@ -72,6 +72,15 @@ def test_a_slowly_checked_server_shows_who_is_cut_off_when_all_others_are_dead()
         assert site.usable_servers("mail")
 
 
+def test_a_server_on_the_holder_itself_does_not_hide_that_it_is_cut_off():
+    site = site_with(2, (SERVERS, ""), (("10.0.0.1", "10.0.0.2"), ""))
+    site.servers.addresses += "10.0.0.1", "10.0.0.2"
+    with site.running():
+        site.inject(Fault(Kind.PRIVATE_LINK, HOLDER))
+        site.wait(9)
+        assert site.usable_servers() == set(SERVERS)
+
+
 @release
 def test_the_address_still_leaves_a_holder_that_misses_only_a_slowly_checked_server():
     site = site_with(2, ((SECOND_SERVER,), ""), ((FIRST_SERVER,), "5s"))

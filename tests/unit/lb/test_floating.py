@@ -243,10 +243,10 @@ async def test_routed_addresses_are_not_taken_over_while_the_private_link_is_sil
     box = await Box().begin()
     box.start(SharedConfig(floating=(replace(ONE, routed=True), replace(TWO, routed=True))))
     doubt = box.controller.health.doubt
-    doubt.note_heartbeat(box.clock.now_ms - 1)
+    doubt.note_heartbeat("10.4.0.1", box.clock.now_ms - 1)
     await alone_for(box, 3 * SILENT_MS)
     assert answers(box) == set()
-    doubt.note_heartbeat(box.clock.now_ms)
+    doubt.note_heartbeat("10.4.0.1", box.clock.now_ms)
     await alone_for(box, 2 * ASK_MS)
     assert answers(box) == {0, 1}
 

@@ -78,6 +78,6 @@ def test_contact_can_be_lost_only_after_a_node_was_seen() -> None:
 
     doubt, heard_ms = SelfDoubt(), 10 * TIMEOUT_MS
     assert not any(map(is_lost_at, (0, heard_ms)))
-    doubt.note_heartbeat(heard_ms)
+    doubt.note_heartbeat("10.4.0.1", heard_ms)
     assert not any(is_lost_at(heard_ms + after_ms) for after_ms in (0, TIMEOUT_MS // 2, TIMEOUT_MS - 1))
     assert is_lost_at(heard_ms + TIMEOUT_MS)
