@@ -201,7 +201,7 @@ def test_connections_survive_restarts_and_moves_and_are_reset_at_both_ends(site:
             while not restart.done():
                 use_all(kept, 10)
             restart.result()
-        time.sleep(2)  # The connections are idle, so the new holder probes both of their ends.
+        time.sleep(2)  # The connections are idle, so the new holder probes them.
         site.move()
         time.sleep(SETTLED_S + 5)
         use_all(kept)

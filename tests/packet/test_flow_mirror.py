@@ -11,6 +11,7 @@ from scapy.layers.inet import IP, TCP, UDP
 from scapy.layers.l2 import Ether
 
 from gale.core.signing_keys import SigningKeys
+from gale.dataplane.flows.probe_numbers import Numbers
 from gale.dataplane.key_slots import write_keys
 from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import ListenerOption
@@ -272,6 +273,12 @@ def test_the_standby_sends_a_proxy_header_that_is_still_due(proxied: Rig) -> Non
     proxied.standby.public(ack).must_be("proxy_sent", proxied.holder.public(ack).packet)
     proxied.standby.private(TCP4.from_node(to=SOURCE, seq=10, ack=100))
     assert flags(proxied.standby) == [{"established"}]
+
+
+def test_a_client_cannot_hide_a_nodes_resets_by_acknowledging_a_guess(proxied: Rig) -> None:
+    """Otherwise it could try one cookie after the other."""
+    _, guess = Numbers(0, 1 << 30).guess()
+    assert proxied.standby.public(TCP4.from_client(seq=100, ack=guess)).verdict == "proxy_refused"
 
 
 def test_a_client_cannot_forge_a_proxy_header_through_the_standby(proxied: Rig) -> None:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from gale.core.plan import ClearNode, SetNode, SetSlots
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows import inherited
 from gale.dataplane.flows.entry_state import flags, flags_of
@@ -20,7 +21,7 @@ from gale.dataplane.flows.table import table_slices
 from gale.dataplane.settings import Listener, ListenerOption, Splicing
 from gale.types import FlowChoice
 from tests.packet import needs
-from tests.packet.live import WEB, WEB_ON_NODES
+from tests.packet.live import SLOTS, WEB, WEB_ON_NODES, add_node, reachable, verdicts_since
 from tests.packet.network import namespace, run
 from tests.packet.two_balancers import (
     FIRST,
@@ -240,6 +241,26 @@ async def test_both_ends_of_a_killed_flow_are_reset(site: Site, chain: str, has_
     for end in ends:
         with pytest.raises(ConnectionResetError):
             end.recv(1)
+
+
+@pytest.mark.parametrize("chain", [slow(RESETS, name="resets"), slow(DROPS, name="drops")])
+def test_a_refused_connection_is_retried(site: Site, chain: str) -> None:
+    """The client gets an acknowledgement of something that it has not sent. Node 2 has all slots but a few."""
+    net, refusing, before = site.pair.first, "10.0.0.12", site.holder.verdicts()
+    site.filter(chain)
+    net.ip(net.node, "address", "replace", f"{refusing}/24", "dev", "eth0")
+    run("ip", "netns", "exec", net.node, "nft", f"insert rule ip docker ports ip daddr {refusing} accept")
+    with namespace(net.balancer):
+        site.holder.perform(SetNode(2, refusing, None))
+        assert reachable(site.holder)
+        site.holder.perform(SetSlots("web", (b"\1\0" + b"\2\0" * 31) * (SLOTS // 32)))
+        try:
+            for _ in range(4):
+                site.connect()
+        finally:
+            add_node(site.holder)
+            site.holder.perform(ClearNode(2))
+    assert verdicts_since(site.holder, before)["retry_asked"]
 
 
 def transfer(sender: socket.socket, receiver: socket.socket, size: int) -> None:
