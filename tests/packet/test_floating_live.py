@@ -329,6 +329,7 @@ async def test_a_flow_whose_ends_have_answered_is_probed_again_after_time_wait(
     """Two ends in TIME-WAIT answer like these, and then vanish without a packet."""
     monkeypatch.setattr(inherited, "TIME_WAIT_S", 2.0)
     monkeypatch.setattr(inherited, "SETTLED_S", 0.5)
+    monkeypatch.setattr(inherited, "FIRST_ROUNDS_S", 3.0)
     mirror_between(first, second)
     with ExitStack() as stack, namespace(pair.second.balancer):
         (ends,) = connections(pair, stack, 1, FLOATING)

@@ -108,7 +108,7 @@ class InheritedFlows:
             if entry.floating and entry.protocol == "tcp"
         }
         is_own, is_routed = cache(tables.is_own), "sources" in tables.program.maps
-        held_since_s = cache(lambda *flow: -tables.held_s(*flow) + time.monotonic())
+        held_since_s = cache(lambda *flow: time.monotonic() - tables.held_s(*flow))
         is_new = cache(lambda *flow: arrived_s and held_since_s(*flow) >= arrived_s - 1)
         since_s = time.monotonic() - self._last_arrival_s
         is_settled = since_s >= SETTLED_S
@@ -120,7 +120,8 @@ class InheritedFlows:
         with ExitStack() as stack:
             node_socket = cache(lambda server: stack.enter_context(closing(SegmentSocket(server))))
             for part in table_slices(tables.program.maps["returns"]):
-                for index, flow in self._open_flows(part, listeners):
+                now, now_s = jiffies.now(), time.monotonic()
+                for index, flow in self._open_flows(part, listeners, now):
                     word, first = part.words[index], self._watched.get(part.first + index)
                     if not is_own(*flow):
                         continue
@@ -130,8 +131,10 @@ class InheritedFlows:
                         watched[part.first + index] = first
                     elif not is_routed:
                         continue
-                    if self._is_in_doubt(word, watched.get(part.first + index), flow[0], patience):
-                        self._probe(part.entry(index), part.first + index, node_socket, since_s, held_since_s(*flow))
+                    idle_s = idle_seconds(word, now)
+                    if self._is_in_doubt(word, idle_s, watched.get(part.first + index), flow[0], patience):
+                        was_active_here = now_s - idle_s > held_since_s(*flow)
+                        self._probe(part.entry(index), part.first + index, node_socket, since_s, was_active_here)
                         yield None
                 yield None
         self._watched = watched
@@ -139,12 +142,12 @@ class InheritedFlows:
             self.rounds.request(after_s=self._pause_s)
             self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
 
-    def _open_flows(self, part: TableSlice, listeners: set[int]) -> list[tuple[int, tuple[int, int]]]:
+    def _open_flows(self, part: TableSlice, listeners: set[int], now: int) -> list[tuple[int, tuple[int, int]]]:
         """Return the index of each flow of these listeners that has not ended, with its listener and its source.
 
         A half-open flow expires while it is left alone for TIME-WAIT, so a watched one counts until it is closed.
         """
-        indexes, now = part.of_listeners(listeners), jiffies.now()
+        indexes = part.of_listeners(listeners)
         if not indexes:
             return []
         numbers = part.column("listener")
@@ -159,12 +162,12 @@ class InheritedFlows:
 
         return [(index, (numbers[index], sources[index])) for index in indexes if is_open(index)]
 
-    def _is_in_doubt(self, word: int, first: int | None, listener: int, patience: Patience) -> bool:
+    def _is_in_doubt(self, word: int, idle_s: float, first: int | None, listener: int, patience: Patience) -> bool:
         """Return whether a flow has been silent for too long.
 
         `first` is its state word at the first round, or None if it was opened here.
         """
-        bits, flag, idle_s = flags_of(word), flags(), idle_seconds(word, jiffies.now())
+        bits, flag = flags_of(word), flags()
         if not bits & flag["answered"]:
             return False
         if patience.probes_unproven and bits & flag["unproven"]:
@@ -184,7 +187,12 @@ class InheritedFlows:
         return may_repeat and idle_s >= patience.open_s
 
     def _probe(
-        self, path: Any, index: int, node_socket: Callable[[Server], SegmentSocket], since_s: float, held_since_s: float
+        self,
+        path: Any,
+        index: int,
+        node_socket: Callable[[Server], SegmentSocket],
+        since_s: float,
+        was_active_here: bool,
     ) -> None:
         """Probe a flow in the round that began `since_s` after an arrival. If that fails, the next one tries again."""
         tables = self._tables
@@ -193,7 +201,6 @@ class InheritedFlows:
             return
         bits, flag, is_routed = flags_of(path.word), flags(), "sources" in tables.program.maps
         of_client, of_node = numbers_of(path, index, tables.program.maps)
-        was_active_here = idle_seconds(path.word, jiffies.now()) < time.monotonic() - held_since_s
         is_proven = was_active_here and of_client.sends and not bits & flag["unproven"]
 
         def ask_client(numbers: tuple[int, int], tcp_flags: int = ACK) -> None:

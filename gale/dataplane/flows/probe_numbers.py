@@ -35,7 +35,8 @@ class Numbers(NamedTuple):
 
     def all_guesses(self) -> list[tuple[int, int]]:
         """Return four guesses, one of which lies in the past however far the connection has moved on."""
-        return list(product(*((number, number + _HALF) for number in self.guess())))
+        sequence, acknowledged = self.guess()
+        return list(product((sequence, sequence + _HALF), (acknowledged, acknowledged + _HALF)))
 
 
 def numbers_of(path: Any, index: int, maps: Mapping[str, BpfMap]) -> tuple[Numbers, Numbers]:
