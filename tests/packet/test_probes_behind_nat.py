@@ -17,7 +17,7 @@ from gale.core.plan import ClearNode, SetNode, SetSlots
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows import inherited
 from gale.dataplane.flows.entry_state import flags, flags_of
-from gale.dataplane.flows.table import table_slices
+from gale.dataplane.flows.table import forget, table_slices
 from gale.dataplane.settings import Listener, ListenerOption, Splicing
 from gale.types import FlowChoice
 from tests.packet import needs
@@ -77,9 +77,10 @@ class Site:
             run("ip", "netns", "exec", machine, "nft", f"table ip wall {{ chain wall {{ {chain}; }}; }}")
             self.stack.callback(run, "ip", "netns", "exec", machine, "nft", "delete table ip wall")
 
-    def connect(self, port: int = WEB) -> Ends:
+    def connect(self, port: int = WEB, client_port: int = 0) -> Ends:
+        source = CONTAINER, client_port
         with self.pair.first.listen(CONTAINER_PORT) as listening, namespace(self.pair.first.client):
-            client = self.stack.enter_context(socket.create_connection((FLOATING, port), WAIT_S, (CONTAINER, 0)))
+            client = self.stack.enter_context(socket.create_connection((FLOATING, port), WAIT_S, source))
             node = self.stack.enter_context(listening.accept()[0])
         node.settimeout(WAIT_S)
         if port == PROXIED:
@@ -105,7 +106,7 @@ class Site:
         """Move the address, and leave its former holder without flows, as after a reboot."""
         self.holder.serve_address(0, 0)
         self.holder.flows.inherited.rounds.stop()
-        forget(self.holder)
+        remove_flows(self.holder)
         self.pair, self.holder, self.standby = Pair(self.pair.second, self.pair.first), self.standby, self.holder
         with namespace(self.pair.first.balancer):
             self.holder.serve_address(0, FOR_EVER_MS)
@@ -115,7 +116,7 @@ class Site:
         return sum(bool(bits & flags()[flag]) for bits in flows(self.holder).values())
 
     async def all_have_answered(self) -> None:
-        await eventually(lambda: self.count("ended") or self.count("unproven") == self.count("claimed"))
+        await eventually(lambda: self.count("ended") or self.count("unproven") == self.count("claimed"), pause_s=0.3)
         assert not self.count("ended")
 
 
@@ -125,10 +126,9 @@ def flows(balancer: BpfDataplane) -> dict[int, int]:
     return {part.first + index: flags_of(part.words[index]) for part in parts for index in part.used}
 
 
-def forget(balancer: BpfDataplane) -> None:
-    for name in ("flows", "returns"):
-        with balancer._program.maps[name].mmap() as table:
-            table[:] = bytes(len(table))
+def remove_flows(balancer: BpfDataplane) -> None:
+    tables = [balancer._program.maps[name] for name in ("flows", "returns")]
+    list(forget(tables, set(balancer.directory.entries)))
 
 
 def talk(connections: list[Ends]) -> None:
@@ -159,7 +159,8 @@ def site(machines: tuple[Pair, BpfDataplane, BpfDataplane], monkeypatch: pytest.
     pair, first, second = machines
     mirror_between(first, second, is_on=False)
     for balancer, until_ms in ((second, 0), (first, FOR_EVER_MS)):
-        forget(balancer)
+        remove_flows(balancer)
+        balancer.flows.ender.clients.close()  # This drops the repetitions that an earlier test has left.
         balancer.floating.serve(0, until_ms)
     settled(pair, pair.first)
     with ExitStack() as stack:
@@ -204,7 +205,7 @@ async def test_connections_that_have_lost_an_end_are_still_found(site: Site, cha
     for end in (without_client[0], without_node[1]):
         vanish(end)
     with site.moved():
-        await eventually(lambda: site.count("ended") == 2)
+        await eventually(lambda: site.count("ended") == 2, pause_s=0.3)
     for end in (without_client[1], without_node[0]):
         with pytest.raises(ConnectionResetError):
             end.recv(1)
@@ -217,7 +218,7 @@ async def test_a_connection_that_was_aborted_unnoticed_is_found(site: Site) -> N
     client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     client.close()
     with site.moved():
-        await eventually(lambda: site.count("ended"))
+        await eventually(lambda: site.count("ended"), pause_s=0.3)
 
 
 @pytest.mark.parametrize(
@@ -235,12 +236,27 @@ async def test_both_ends_of_a_killed_flow_are_reset(site: Site, chain: str, has_
     site.replicate()
     site.outdate_copies()
     with site.moved() if has_moved else namespace(site.pair.first.balancer):
-        await eventually(lambda: site.count("unproven") < len(ends) / 2)
+        await eventually(lambda: site.count("unproven") < len(ends) / 2, pause_s=0.1)
         assert await site.holder.flows.kill(FlowChoice()) == len(ends) / 2
         await eventually(lambda: all(map(is_readable, ends)))
     for end in ends:
         with pytest.raises(ConnectionResetError):
             end.recv(1)
+
+
+@pytest.mark.release("waits")
+async def test_the_probes_of_a_killed_flow_spare_the_next_one_at_its_port(site: Site) -> None:
+    """With the PROXY protocol, any reset from the node's side would end it."""
+    site.filter(REFUSES_GUESSES)
+    ends = site.connect(PROXIED, client_port=30_000)
+    await asyncio.sleep(2)  # Until then, a new holder resets nothing.
+    with namespace(site.pair.first.balancer):
+        await site.holder.flows.kill(FlowChoice())
+        await eventually(lambda: all(map(is_readable, ends)))
+        ends[0].close()
+        site.connect(PROXIED, client_port=30_000)
+        await eventually(lambda: not site.holder.flows.ender.servers._backlogs)
+    assert (site.count("used"), site.count("ended")) == (1, 0)
 
 
 @pytest.mark.parametrize("chain", [slow(RESETS, name="resets"), slow(DROPS, name="drops")])

@@ -83,7 +83,7 @@ class FlowEnder:
         self._classifier = FlowClassifier(tables)
         self._is_started = False
         self.clients = ClientResets(lambda: self._tables.settings.public_interface)
-        self.servers = ServerResets(self._holds_source)
+        self.servers = ServerResets(self._holds_source, self._has_flow)
         self._kills: list[_Kill] = []
         self.scans = Job(self._scan, retry_s=RETRY_S)
         self.idle_scans = Job(self._scan_idle, retry_s=RETRY_S)
@@ -183,6 +183,12 @@ class FlowEnder:
     def _holds_source(self, address: str) -> bool:
         return self._tables.holds_source(address)
 
+    def _has_flow(self, index: int, *ports: int) -> bool:
+        returns = self._tables.program.maps["returns"]
+        path = returns[index % returns.max_entries]  # The table may have been replaced by a smaller one.
+        is_open = flags_of(path.word) & (flags()["used"] | flags()["ended"]) == flags()["used"]
+        return is_open and (socket.ntohs(path.source_port), socket.ntohs(path.node_port)) == ports
+
     @property
     def _has_copies(self) -> bool:
         return bool(self._tables.settings.floating)
@@ -281,7 +287,9 @@ class FlowEnder:
             entries = {index: part.entry(index) for index in reasons}
             numbers = {index: numbers_of(entry, part.first + index, maps) for index, entry in entries.items()}
             for index in tables.kill(part, reasons):
-                own = self._finish(entries[index], numbers[index], endings[index], is_own, now, scan)
+                own = self._finish(
+                    entries[index], part.first + index, numbers[index], endings[index], is_own, now, scan
+                )
                 if own and index in requests:
                     requests[index].count += 1
                     self.killed += 1
@@ -291,6 +299,7 @@ class FlowEnder:
     def _finish(
         self,
         entry: Any,
+        index: int,
         numbers: tuple[Numbers, Numbers],
         ending: EndCause,
         is_own: Callable[[int, int], bool],
@@ -314,7 +323,7 @@ class FlowEnder:
             address = node.address6 if ":" in listener.address else node.address
             if address and (source := tables.source(listener, source_number)):
                 ports = socket.ntohs(entry.source_port), socket.ntohs(entry.node_port)
-                self.servers.add(Server(address, source), *ports, of_node)
+                self.servers.add(Server(address, source), *ports, index, of_node)
             add = self.clients.add if own else self.clients.add_later
             add(entry, Destination(packed(listener.address), listener.port), of_client)
         if own and (is_connected or state != "ended"):

@@ -3,8 +3,8 @@
 A reset needs the exact sequence number, and gale's may be outdated. So it sends the server a probe instead: an
 acknowledgement that lies outside of the window. The server replies with the right numbers (RFC 9293, 3.10.7.4). No flow
 claims that reply, so this machine's kernel answers it with a reset. The server then replies to the next probe with a
-reset of its own, which confirms that the connection is gone. A probe does no harm to a new connection with the same
-ports.
+reset of its own, which confirms that the connection is gone. The probes also stop when a new flow has the same ports,
+because a NAT in front of the server would answer them with resets, which could end that flow.
 
 A server that is unreachable gets probes until it replies, or until its connections would have timed out anyway.
 """
@@ -29,7 +29,7 @@ from gale.runner import in_slices
 
 log = structlog.get_logger()
 
-CONNECTIONS_MAX = 500_000  # At most this many connections wait for their reset. They take about 100 MB.
+CONNECTIONS_MAX = 500_000  # At most this many connections wait for their reset. They take about 150 MB.
 SERVERS_AT_ONCE = 64  # Each server that is being probed needs a socket.
 BATCH = 16  # This many connections get their probes before gale waits for a reply.
 TRIES = 4  # A connection is given up after this many rounds in which its server has replied.
@@ -51,7 +51,7 @@ class _Backlog:
     """A _Backlog holds the connections of one server that are not confirmed to be gone."""
 
     tries: dict[int, int] = field(default_factory=dict)  # source port << 16 | server's port -> answered rounds
-    keepalives: dict[int, bytes] = field(default_factory=dict)  # by the same keys
+    flows: dict[int, tuple[int, bytes]] = field(default_factory=dict)  # key -> former index in `returns`, keepalive
     added_s: float = 0.0
     due_s: float = 0.0
     silent: int = 0  # rounds without an answer, in a row
@@ -62,10 +62,12 @@ class ServerResets:
     """ServerResets probes servers in the background until their ended connections are gone.
 
     `is_held` tells whether replies to a source address come to this load balancer. Connections from a floating address
-    that another load balancer holds wait here, in case the address moves.
+    that another load balancer holds wait here, in case the address moves. `has_flow` tells whether the entry at an
+    index of `returns` has a flow with these two ports.
     """
 
-    def __init__(self, is_held: Callable[[str], bool]) -> None:
+    def __init__(self, is_held: Callable[[str], bool], has_flow: Callable[[int, int, int], bool]) -> None:
+        self._has_flow = has_flow
         self._is_held = is_held
         self._backlogs: dict[Server, _Backlog] = {}
         self._count = 0
@@ -77,7 +79,7 @@ class ServerResets:
         """Count the connections that wait for a server that does not answer."""
         return sum(len(backlog.tries) for backlog in self._backlogs.values() if backlog.silent)
 
-    def add(self, server: Server, source_port: int, port: int, numbers: Numbers) -> None:
+    def add(self, server: Server, source_port: int, port: int, index: int, numbers: Numbers) -> None:
         """Have this connection reset soon. This needs a running event loop."""
         if self._count >= CONNECTIONS_MAX:
             self._warn("too many connections wait for their reset: further ones are not reset on their server", server)
@@ -86,7 +88,7 @@ class ServerResets:
         key = source_port << 16 | port
         self._count += key not in backlog.tries
         backlog.tries[key] = 0
-        backlog.keepalives[key] = segment((source_port, port), *numbers.keepalive(), ACK)
+        backlog.flows[key] = index, segment((source_port, port), *numbers.keepalive(), ACK)
         backlog.added_s = time.monotonic()
         backlog.due_s = 0.0
         if self._task is None or self._task.done():
@@ -153,10 +155,13 @@ class ServerResets:
             with closing(SegmentSocket(server)) as sender:
                 backlog.error = ""
                 async for first in in_slices(range(0, len(keys), BATCH)):
+                    for key in keys[first : first + BATCH]:
+                        if key in backlog.flows and self._has_flow(backlog.flows[key][0], key >> 16, key & 0xFFFF):
+                            self._forget(backlog, key)
                     batch = [key for key in keys[first : first + BATCH] if key in backlog.tries]
                     if not batch:
                         continue
-                    keepalives = [backlog.keepalives[key] for key in batch]
+                    keepalives = [backlog.flows[key][1] for key in batch]
                     for probe in keepalives + _guesses([*batch, _UNUSED_PORT << 16 | batch[0] & 0xFFFF]):
                         sender.send(probe)
                     answered = await self._await_reply(sender.replies, backlog)
@@ -166,8 +171,7 @@ class ServerResets:
                         if tries + answered < TRIES:
                             backlog.tries[key] = tries + answered
                         else:
-                            del backlog.keepalives[key]
-                            self._count -= 1
+                            self._forget(backlog, key)
                     if not answered:
                         return False
         except OSError as error:
@@ -202,9 +206,13 @@ class ServerResets:
             return bool(source_port == _UNUSED_PORT)
         # A NAT in front of the server resets wrong guesses, even if the server has ignored the round's other probes.
         if flags & _RST and backlog.tries[key]:
-            del backlog.tries[key], backlog.keepalives[key]
-            self._count -= 1
+            self._forget(backlog, key)
         return True
+
+    def _forget(self, backlog: _Backlog, key: int) -> None:
+        backlog.tries.pop(key, None)
+        del backlog.flows[key]
+        self._count -= 1
 
     def _warn(self, text: str, server: Server) -> None:
         if self._log_limiter.allows(int(time.monotonic() * 1_000)):
