@@ -176,7 +176,7 @@ def test_a_rest_does_not_delay_a_failover(scene: Scene, leads: bool) -> None:
 def test_a_rest_does_not_delay_the_move_from_an_ineligible_holder(scene: Scene, leads: bool) -> None:
     faulty = scene.with_role(leads)
     assert faulty.address in scene.holders()
-    controller(faulty).conditions.report(Condition("interfaces", "eth0 is down", blocks_addresses=True))
+    controller(faulty).conditions.report(Condition("injected", "eth0 is down", blocks_addresses=True))
     controller(faulty).hurry()
     assert scene.seconds_until_served_without(faulty) < 0.15
 
