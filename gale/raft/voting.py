@@ -46,6 +46,8 @@ HOLDER_DELAY_MS = 300
 """A holder of floating addresses campaigns this much later, so that another load balancer wins if it can."""
 LEADER_CONTACT_S = 0.25
 """A leader that was in contact within this time counts as working. Its heartbeats come five times as often."""
+RESUME_S = 0.5
+"""After a pause of its own, a leader waits this long for replies. If all machines paused, that saves an election."""
 LISTEN_S, LISTEN_MAX_S = 1.0, 10.0
 """After its start, a replica waits so long for the hellos of others, which may show that its log is obsolete.
 
@@ -89,6 +91,7 @@ class Voter(SyncObj):
         self._may_campaign = False
         self._votes: tuple[int, set[str]] = (0, set())  # the last term in which it got votes, and their senders
         self._leader_contact: tuple[Node, float] | None = None  # the leader, and the time of its last message
+        self._resumed_s = -math.inf
         self._lacks_replies = False  # It still leads, but a majority has not replied within an election timeout.
 
     @property
@@ -191,7 +194,11 @@ class Voter(SyncObj):
 
     def _step_down_without_majority(self) -> None:
         self._lacks_replies = self.leads and not self.has_majority(self.replied_within(ELECTION_MAX_S))
-        if self.leads and (self.lacks_roster or (self._lacks_replies and not self.has_majority(self._awaited_peers()))):
+        paused_s = library_s() - self.transport.heartbeats_due_s
+        if self._lacks_replies and self.has_majority(self.replied_within(paused_s + ELECTION_MIN_S)):
+            self._resumed_s = library_s()  # They replied for as long as it asked, so it was paused itself.
+        is_overdue = self._lacks_replies and library_s() - self._resumed_s > RESUME_S
+        if self.leads and (self.lacks_roster or (is_overdue and not self.has_majority(self._awaited_peers()))):
             self.step_down()
 
     def _awaited_peers(self) -> frozenset[str]:

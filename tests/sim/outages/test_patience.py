@@ -278,3 +278,17 @@ def test_the_stand_in_keeps_the_address_when_its_partner_returns(seed, seconds):
 def test_these_tests_notice_a_missing_mechanism(seed, target, mutant, test, arguments):
     with mock.patch(f"gale.{target}", mutant), pytest.raises(AssertionError):
         test(seed, *arguments)
+
+
+@pytest.mark.parametrize("size", [2, pytest.param(3, marks=pytest.mark.release)])
+def test_load_balancers_that_pause_together_need_no_election(seed, size):
+    with site_of(size, seed) as site:
+        term = status(site).term
+        for role in site.lbs:
+            for kind in (Kind.FROZEN, Kind.PUBLIC_LINK, Kind.PRIVATE_LINK):
+                site.inject(Fault(kind, role))
+        site.wait(7)
+        site.repair()
+        unserved_s = watch(site, 3)
+        assert (status(site).term, holders(site)) == (term, [HOLDER])
+        assert size > 2 or unserved_s < SECOND_REPEAT_S
