@@ -146,7 +146,7 @@ def _snapshot(scene: Scene, *names: str) -> None:
     try:
         time.sleep(SNAPSHOT_S)
     finally:
-        scene.on_both(lambda side: side.site.resume())
+        scene.on_both(lambda side: side.site.resume(names))
 
 
 @event

@@ -19,6 +19,7 @@ from gale_lab.cluster import Lab
 from gale_lab.faults import Faults
 from gale_lab.options import LabOptions
 from gale_lab.store import LabRecord
+from gale_lab.switch_ports import DISABLED, FORWARDING
 from gale_lab.topology import Instance, InstanceRole, Link, Segment, Topology
 from gale_lab.wireguard import PORT as VPN_PORT
 from tests.support import disks
@@ -173,15 +174,21 @@ class Site(Lab):
     def pause(self, names: Sequence[str]) -> None:
         """Stop the programs and the traffic of these machines. Unlike in a real snapshot, their clocks go on."""
         self._paused = processes.in_namespaces(self.hosts[name].namespace for name in names)
+        self._set_ports(names, DISABLED)
         for process in self._paused:
             processes.send(process, signal.SIGSTOP)
-        for name in names:
-            self.faults.isolate(name)
 
-    def resume(self) -> None:
-        self.faults.repair()
+    def resume(self, names: Sequence[str]) -> None:
+        self._set_ports(names, FORWARDING)
         for process in self._paused:
             processes.send(process, signal.SIGCONT)
+
+    def _set_ports(self, names: Sequence[str], state: int) -> None:
+        """Change all switch ports of these machines with one command, so that a pause is equally long at both sites."""
+        topology = self.topology
+        ports = (topology.port(one, link.interface) for one in map(topology.instance, names) for link in one.links)
+        command = processes.namespace_command(topology.switch_namespace, ["bridge", "-batch", "-"])
+        processes.run_command(command, "".join(f"link set dev {port} state {state}\n" for port in ports))
 
     def freeze_disks(self) -> None:
         for disk in self._disks():
