@@ -45,6 +45,7 @@ def tables(weights: dict[str, int]) -> str:
     )
 
 
+@pytest.mark.release("the short day covers its usual case")
 def test_a_dead_node_is_removed_and_returns(lab: Lab) -> None:
     with lab.watch(interval_s=0.05) as watch, lab.traffic() as traffic:
         until(lambda: helpers.missing_routing(lab, watch), within_s=10)

@@ -62,6 +62,7 @@ def test_a_killed_node_is_removed_everywhere_and_returns_after_its_checks(lab: L
         until(lambda: None if "node-1" in traffic.between(gone_s).nodes else "a request to node-1", within_s=5)
 
 
+@pytest.mark.release("the short day covers its usual case")
 def test_the_leader_dies_without_a_failed_request_and_catches_up_when_it_returns(lab: Lab) -> None:
     servers = lab.topology.api_servers
     with lab.watch(interval_s=0.05) as watch, lab.traffic(rate=300) as traffic:

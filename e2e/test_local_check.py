@@ -21,7 +21,7 @@ from tests.support.labs import lenient_lab
 from tests.support.listed_nodes import edit, mismatch
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = [haproxy.NEEDS_HAPROXY, pytest.mark.thorough("a lab with HAProxy"), pytest.mark.discards]
+pytestmark = [haproxy.NEEDS_HAPROXY, pytest.mark.release, pytest.mark.discards]
 
 OPTIONS = lenient_lab(nodes=1, agentless=True, floating=True)
 PAIR = replace(OPTIONS, load_balancers=2)
@@ -122,13 +122,11 @@ def test_the_address_of_a_pair_follows_the_proxy_and_an_l4_service_is_not_distur
     follow_the_proxy(lab, proxies)
 
 
-@pytest.mark.release
 def test_the_address_of_three_follows_the_proxy_and_an_l4_service_is_not_disturbed(lab: Lab, proxies: Proxies) -> None:
     follow_the_proxy(lab, proxies)
 
 
 @pytest.mark.lab(PAIR)
-@pytest.mark.release
 def test_the_address_follows_the_proxy_without_a_quorum(lab: Lab, proxies: Proxies) -> None:
     first = wait_for_holder(lab)
     (second,) = others(lab, first)
@@ -143,7 +141,6 @@ def test_the_address_follows_the_proxy_without_a_quorum(lab: Lab, proxies: Proxi
 
 
 @pytest.mark.lab(PAIR)
-@pytest.mark.release
 def test_the_address_leaves_a_dead_proxy_even_if_no_standby_confirms_the_flows(
     lab: Lab, proxies: Proxies, faults: HostFaults
 ) -> None:
@@ -154,7 +151,6 @@ def test_the_address_leaves_a_dead_proxy_even_if_no_standby_confirms_the_flows(
 
 
 @pytest.mark.lab(PAIR)
-@pytest.mark.release
 def test_a_cluster_without_services_or_a_source_only_moves_the_address(lab: Lab, proxies: Proxies) -> None:
     names = others(lab)
     proxies.kill(*names)
@@ -192,7 +188,6 @@ def test_a_cluster_without_services_or_a_source_only_moves_the_address(lab: Lab,
 
 
 @pytest.mark.lab(lenient_lab(load_balancers=2, nodes=1, routed=True))
-@pytest.mark.release
 def test_a_route_is_withdrawn_unless_the_proxy_is_dead_everywhere(lab: Lab, proxies: Proxies) -> None:
     def announcing() -> set[str]:
         return {name for name in others(lab) if service_endpoint(lab)[0] in run(lab, name, "ip address show dev lo")}
@@ -209,7 +204,6 @@ def test_a_route_is_withdrawn_unless_the_proxy_is_dead_everywhere(lab: Lab, prox
 
 
 @pytest.mark.lab(lenient_lab(load_balancers=1, nodes=1))
-@pytest.mark.release
 def test_without_a_floating_address_a_failure_is_only_a_problem(lab: Lab, proxies: Proxies) -> None:
     proxies.kill("lb-0")
     await_status(lab, "in_doubt", "lb-0")

@@ -92,6 +92,7 @@ def test_commands_take_effect_everywhere_and_appear_as_events(lab: Lab) -> None:
     assert f"{to}:9090" in [event["after"] for event in events if event["subject"] == "leader"]
 
 
+@pytest.mark.release("the short day covers its usual case")
 def test_drain_with_wait_returns_when_the_flows_have_ended_and_fails_no_request(lab: Lab) -> None:
     ctl = Ctl.of(lab, "lb-1")
     ctl("flows kill --all")  # Earlier tests may have left flows whose ends are gone.

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.timeout(900)
 needs_bird = pytest.mark.skipif(shutil.which("bird") is None, reason="BIRD is not installed (Debian: bird2)")
 
 
-@pytest.mark.thorough("a lab of its own")
+@pytest.mark.release
 def test_no_brief_connection_is_harmed() -> None:
     assert_unharmed("floating", "power gap_then_pause drain_in_gap", BRIEF_PLANS, linger_s=1)
 

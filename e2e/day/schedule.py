@@ -34,7 +34,7 @@ def plan(minutes: float, seed: int) -> list[Step]:
         return [*" ".join(chance.sample(groups, len(groups))).split(), "wake"]
 
     if minutes <= SHORT_MINUTES:
-        return [Step(name) for name in ("quiet", "upgrade", *shuffled(SHORT_DAY))]
+        return [Step(name) for name in ("quiet", *shuffled(SHORT_DAY))]
     names = ["upgrade", "quiet"]
     rounds = max(1, int(minutes // MINUTES_PER_ROUND))
     for number in range(rounds):

@@ -248,7 +248,7 @@ def test_the_address_returns_to_the_load_balancer_that_it_prefers(lab: Lab, resu
     check(results, [load], "the address returns to the load balancer that it prefers", f"{count} connections", 0.3)
 
 
-@pytest.mark.thorough("moves a floating address")
+@pytest.mark.release("the short day covers its usual case")
 def test_an_operator_moves_the_address_and_drains_its_holder(lab: Lab, results: Results, count: int) -> None:
     name = wait_for_holder(lab)
     (address,) = lab.topology.endpoints

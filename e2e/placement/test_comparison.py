@@ -7,7 +7,6 @@ from e2e.placement.setups import SETUPS
 from e2e.placement.site import running_site
 from tests.support.labs import lab_prefix
 
-SAMPLE = pytest.mark.thorough("it starts Docker on two machines")
 
 
 def is_impossible(case: Case) -> bool:
@@ -16,9 +15,8 @@ def is_impossible(case: Case) -> bool:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=SAMPLE if name == "docker" else pytest.mark.release) for name in SETUPS]
-)
+@pytest.mark.release
+@pytest.mark.parametrize("name", SETUPS)
 def test_gale_serves_what_a_proxy_serves(name: str) -> None:
     with running_site(SETUPS[name], lab_prefix("gale-places")) as site:
         comparison = compare(site)

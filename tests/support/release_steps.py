@@ -89,7 +89,7 @@ STEPS = {
     **_tests("labs-local", _files("e2e", "address_command foreign_programs local_check"), apt="haproxy"),
     **_tests(
         "labs-operating",
-        _files("e2e", "manual_node_setup member_commands minimal_config operating reloads secrets tls"),
+        _files("e2e", "forwarding manual_node_setup member_commands minimal_config operating reloads secrets tls"),
     ),
     **_tests("labs-recovery", _files("e2e", "backup joining rebuilding recovery rejoining")),
     **_tests("labs-dataplane", "e2e/dataplane", apt="fail2ban sip-tester vsftpd"),
