@@ -64,11 +64,14 @@ class Session:
     def send(self, line: str) -> None:
         self._pipe.sendall(f"{line}\n".encode())
 
+    def read(self) -> str:
+        return self._lines.readline().strip()
+
     def ask(self, question: str = "", within_s: float = HUNG_AFTER_S) -> None:
         self._pipe.settimeout(within_s)
         if self._program.question:
             self.send(question or self._program.question)
-        answer = self._lines.readline().strip()
+        answer = self.read()
         if not re.fullmatch(self._program.answer, answer):
             raise ConnectionError(answer or "the program has ended")
         if self._first_answer not in ("", answer):
@@ -108,8 +111,11 @@ class Resolver:
             dig = Session(self._namespace, DIG)
         try:
             dig.ask()
-        except OSError:
-            dig.close()
+        except OSError as error:
+            if "communications error" in str(error) and "no servers" in dig.read():
+                self._free.append(dig)
+            else:
+                dig.close()
             raise
         self._free.append(dig)
 

@@ -1,7 +1,9 @@
 """Judges the records of a day, with pure functions."""
 
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, pairwise
 from statistics import median
 from typing import NamedTuple
 
@@ -35,10 +37,24 @@ def outages(requests: Iterable[Request]) -> Iterator[tuple[float, float]]:
         yield request.start_s, served_s
 
 
+def longest_outage_s(requests: Sequence[Request]) -> float:
+    """Count only the time in which the client kept trying, because a busy machine can stall the client itself."""
+    starts = sorted(one.start_s for one in requests if not one.connection)
+    gaps = [later - earlier for earlier, later in pairwise(starts)]
+    limit_s = 1.5 * max(REQUEST_INTERVAL_S, median(gaps or [0]))
+    tried = list(accumulate((min(gap, limit_s) for gap in gaps), initial=0.0))
+
+    def tried_until(at_s: float) -> float:
+        latest = bisect_right(starts, at_s) - 1
+        return tried[latest] + min(at_s - starts[latest], limit_s)
+
+    return max((tried_until(end_s) - tried_until(start_s) for start_s, end_s in outages(requests)), default=0.0)
+
+
 def measure(requests: Sequence[Request]) -> Cell:
     return Cell(
         len({one.connection for one in requests if one.connection and one.error}),
-        max((end_s - start_s for start_s, end_s in outages(requests)), default=0.0),
+        longest_outage_s(requests),
         sum(bool(one.error) for one in requests if not one.connection),
         max((one.end_s - one.start_s for one in requests if one.connection and not one.error), default=0.0),
     )

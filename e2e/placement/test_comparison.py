@@ -8,7 +8,6 @@ from e2e.placement.site import running_site
 from tests.support.labs import lab_prefix
 
 
-
 def is_impossible(case: Case) -> bool:
     """Return whether no proxy can serve a case. Linux answers for another interface's address only with IPv4."""
     return case.server == "container, standby" or (case.client == "macvlan, holder" and case.version == 6)

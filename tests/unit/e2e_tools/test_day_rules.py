@@ -28,6 +28,10 @@ def test_one_slow_request_is_no_outage_while_later_ones_are_answered() -> None:
     assert rules.measure([Request(GALE, "web", "", 0.5, 3.5), *requests("....")]).outage_s == 0.5
 
 
+def test_a_stall_of_the_client_is_no_outage() -> None:
+    assert rules.measure([Request(GALE, "web", "", 3, 9), *requests("...      ...")]).outage_s == 1.5
+
+
 def test_an_open_connection_either_breaks_or_stalls() -> None:
     seen = [("ssh 0", 0, 30, "timed out"), ("ssh 0", 31, 31, "reset"), ("ssh 1", 0, 4, "")]
     assert rules.measure([Request(GALE, "data", *one) for one in seen]) == Cell(broken=1, stall_s=4)
