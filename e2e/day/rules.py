@@ -61,9 +61,9 @@ def measure(requests: Sequence[Request]) -> Cell:
 
 
 def requests_by_kind(records: Records, product: str, period: Period) -> dict[str, list[Request]]:
-    found = defaultdict(list)
+    found, start_s, end_s = defaultdict(list), period.start_s, period.end_s
     for request in records.requests:
-        if period.has(request.start_s) and request.product == product:
+        if start_s <= request.start_s < end_s and request.product == product:
             found[request.kind].append(request)
     return found
 
@@ -149,7 +149,16 @@ def growth(measured: dict[Period, dict[str, float]]) -> Iterator[str]:
             yield f"{period.title}: gale-lb logged {row['log lines']} lines"
 
 
+def between_periods(records: Records) -> Iterator[str]:
+    """Yield what went wrong with gale between two periods, as while the peers' address was moved to gale's holder."""
+    failures = [request for request in records.requests if request.error and request.product == GALE]
+    for before, after in pairwise(records.periods):
+        gap = Period(f"after {before.title}", before.end_s, after.start_s)
+        if kinds := sorted({request.kind for request in failures if gap.has(request.start_s)}):
+            yield f"{gap.title}: requests failed for {', '.join(kinds)}"
+
+
 def judge(records: Records) -> list[str]:
     """Return everything that was wrong."""
     wrong = [f"{period.title}: {text}" for period in records.periods for text in judge_period(records, period)]
-    return [*wrong, *growth(levels(records)), *records.errors]
+    return [*wrong, *between_periods(records), *growth(levels(records)), *records.errors]

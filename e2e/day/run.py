@@ -39,7 +39,7 @@ def run(steps: Sequence[Step], version: str, records: Records, folder: Path) -> 
             start_s = time.time()
             scene.holder, scene.seconds, title = gale.holder, step.seconds, f"{number}. {step.event}, unfinished"
             try:
-                time.sleep(0.5)  # A request that the event interrupts must have begun in its period.
+                time.sleep(1)  # A request that the event interrupts must have begun in its period.
                 title = f"{number}. {EVENTS[step.event](scene)}"
                 scene.on_both(lambda side: side.product.await_ready())
                 recovery.await_calm()

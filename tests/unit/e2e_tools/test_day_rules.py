@@ -92,6 +92,11 @@ def test_resources_must_stay_level(leak: str) -> None:
     assert any(rules.growth(rules.levels(Records(periods=periods, resources=samples)))) == bool(leak)
 
 
+def test_a_failure_between_two_events_is_not_overlooked() -> None:
+    records = Records(requests("..-.."), [Period("reload", 0, 2), Period("reboot", 3, 5)])
+    assert rules.judge(records) == ["after reload: requests failed for web"]
+
+
 def test_stored_records_give_a_table_with_the_worse_cell_marked() -> None:
     stored = Records(requests(".---.") + requests(".-...", PEERS), [Period("reload", 0, 5)]).to_json()
     records = Records.from_json(stored)
