@@ -236,15 +236,15 @@ class Reconciler:
         """Return the state's view with the silent members that keep their flows, or None if nothing has changed."""
         if is_new:
             self._of_state = state.view()
-        before = self._silent.awaited
+        before, slots_before = self._silent.awaited, self._silent.slots
         self._silent.update(state, self._of_state, self._clock.monotonic_ms())
         awaited = self._silent.awaited
-        if not is_new and awaited == before:
+        if not is_new and (awaited, self._silent.slots) == (before, slots_before):
             return None
         if added := sorted(awaited.keys() - before.keys()):
             text = "keeping the connections of silent nodes, because no other member answers"
             log.info(text, nodes=join_some(added, 3), at_most_s=WAIT_MS // 1_000)
-        return state.view(awaited) if awaited else self._of_state
+        return self._silent.view(state) if awaited else self._of_state
 
     def _now_s(self) -> float:
         return self._clock.monotonic_ms() / 1_000

@@ -1,20 +1,21 @@
 """Keeps the connections of a member that has fallen silent, as long as its clients have nowhere else to go.
 
 A reset helps only a client that can reconnect to another member, and a silent server may just be paused for a snapshot.
-So without `on_failure`, such a member gets no new flows but keeps its open ones. They end after WAIT_MS, when another
-member is healthy, or when the member answers its check wrongly, as a demoted primary does.
+So without `on_failure`, such a member keeps its open flows. They end after WAIT_MS, when another member is healthy, or
+when the member answers its check wrongly, as a demoted primary does. For the first `checks_timeout` of that time, a
+member without gale-node also keeps its slots, so that new clients are served the moment that a short pause ends.
 
 Members that fall silent together fail one after the other. The log cannot tell that the next one is silent already, so
 each load balancer decides by its own checks, and changes only its own view.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from gale.core.checks.causes import NO_ANSWER, cause_of
 from gale.core.checks.tracker import HealthTracker
 from gale.core.on_failure import MACHINE, Awaited, member_endpoints
 from gale.core.state import DOWN, ClusterState, Node, Phase
-from gale.core.view import View
+from gale.core.view import View, ipv6_table
 
 WAIT_MS = 60_000
 REVIEWED_PER_MS = 10  # This limits the work while thousands of members are silent.
@@ -27,6 +28,9 @@ class _Wait:
     until_ms: int
     members: dict[int, tuple[str, str]] = field(default_factory=dict)  # the node's name and the check's key, by number
     were_silent: set[int] = field(default_factory=set)  # This includes members that have not failed, or are back.
+    slots: dict[str, bytes] = field(default_factory=dict)  # the service's last tables that had owners
+    slot_owners: frozenset[int] = frozenset()
+    slots_until_ms: int = 0
 
 
 class SilentMembers:
@@ -36,23 +40,35 @@ class SilentMembers:
         self._me = me
         self._health = health
         self._view: View | None = None
+        self._shared: object = None
         self._waits: dict[str, _Wait] = {}  # by service
         self._review_at_ms = 0
         self.awaited: Awaited = {}
+        self.slots: dict[str, bytes] = {}
+
+    def view(self, state: ClusterState) -> View:
+        """Return the state's view with what the silent members keep."""
+        view = state.view(self.awaited)
+        return replace(view, slots={**view.slots, **self.slots})
 
     def update(self, state: ClusterState, view: View, now_ms: int) -> None:
-        """Bring `awaited` up to date. `view` is the state's own, and is the same object until it changes."""
+        """Update `awaited` and `slots`. `view` is the state's own, and is the same object until it changes."""
         if view is not self._view:
             self._add_failed_members(state, view, now_ms)
-            self._view = view
+            for wait in self._waits.values() if state.shared is not self._shared else ():
+                wait.slots_until_ms = 0  # The owners may no longer be members.
+            self._view, self._shared = view, state.shared
         elif now_ms < self._review_at_ms:
             return
         awaited: dict[str, set[tuple[str, int]]] = {}
+        self.slots = {}
         for service, wait in list(self._waits.items()):
             self._review(state, view, service, wait, now_ms)
             if now_ms >= wait.until_ms or not wait.members:
                 del self._waits[service]
                 continue
+            if now_ms < wait.slots_until_ms and wait.slot_owners <= wait.members.keys():
+                self.slots |= {} if state.slot_owners(service) else wait.slots
             for number, (name, _) in wait.members.items():
                 awaited.setdefault(name, set()).add((service, number))
         self.awaited = awaited
@@ -79,14 +95,21 @@ class SilentMembers:
                     wait = self._waits.setdefault(name, _Wait(now_ms + WAIT_MS))
                     wait.members[number] = node.info.id, key
                     wait.were_silent.add(number)
+                    if before and node.info.agentless and not (wait.slots or state.slot_owners(name)):
+                        tables = before.slots.keys() & {name, ipv6_table(name)}
+                        wait.slots = {table: before.slots[table] for table in tables}
+                        wait.slot_owners = frozenset[int]().union(*map(before.owners, tables))
+                        wait.slots_until_ms = now_ms + state.shared.health.checks_timeout_ms
 
     def _review(self, state: ClusterState, view: View, service: str, wait: _Wait, now_ms: int) -> None:
         """Drop the members that are no longer just silent, and shorten the wait if another member serves."""
         for number, (name, key) in list(wait.members.items()):
             node = state.nodes.get(name)
-            is_gone = node is None or node.phase in (Phase.BANNED, Phase.LEFT)
+            is_gone = node is None or number not in node.numbers or node.phase in (Phase.BANNED, Phase.LEFT)
             if is_gone or view.has_flows(service, number) or (node and self._causes(node, key, now_ms) - {NO_ANSWER}):
                 del wait.members[number]
+            elif node and node.wants_drain and number in wait.slot_owners:
+                wait.slots_until_ms = 0
         owners = state.slot_owners(service)
         for member in state.members_of(state.shared.by_name[service]) if owners else ():
             if member.node is None or member.number not in owners:

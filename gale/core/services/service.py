@@ -308,7 +308,7 @@ class Service:
     closed, or that it turns a ready-made check away with an error other than a wrong `role`. If a member falls silent
     and no other one answers either, it keeps them for a minute, or until another member is healthy. If that one was
     silent too, gale waits one more `checks_timeout`. A wrong answer to the check, as from a demoted primary, ends the
-    wait at once.
+    wait at once. For the first `checks_timeout` of the wait, a member without gale-node also gets new connections.
     """
     on_recovery: str = key(one_of(KEEP, RESET), KEEP, since=(0, 5))
     """When a member with a lower `priority` number gets the new flows, gale can `"keep"` or `"reset"` those of the

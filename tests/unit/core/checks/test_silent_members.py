@@ -2,7 +2,7 @@
 
 import pytest
 
-from gale.core.commands import Ban
+from gale.core.commands import Ban, Drain
 from gale.core.state import NodeInfo
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from tests.unit.check_rig import BOTH, LONG, PASSING, SILENT, UNAVAILABLE, WEB, A, B, Rig, commit, web
@@ -38,7 +38,9 @@ def test_the_only_server_is_paused_and_later_dies(rig: Rig, site: str, quorum: b
     rig.consensus.quorum = quorum
     rig.wait(3)
     answer(rig, SILENT)
-    keeps(rig, 9, A)
+    keeps(rig, 8, A)
+    assert (rig.serving(), rig.lb.state.slot_owners("web")) == ({A}, set())
+    keeps(rig, 5, A)
     assert not rig.serving()
     answer(rig, PASSING)
     keeps(rig, 2, A)
@@ -62,7 +64,7 @@ def test_the_wait_for_a_primary_ends_at_once(rig: Rig, end: str) -> None:
     answer(rig, PASSING, UNAVAILABLE)
     rig.load(PRIMARY, 8)
     answer(rig, SILENT, UNAVAILABLE)
-    keeps(rig, 10, A)
+    keeps(rig, 7, A)
     if end == "promoted":
         answer(rig, SILENT, PASSING)
         for _ in range(700):
@@ -73,7 +75,20 @@ def test_the_wait_for_a_primary_ends_at_once(rig: Rig, end: str) -> None:
         rig.wait(2)
     else:
         commit(rig, Ban(0, A))
-    assert A not in rig.open_flows()
+    assert A not in rig.open_flows() | rig.serving()
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_silent_member_loses_its_slots_to_an_operator(rig: Rig, is_removed: bool) -> None:
+    rig.load(web(f'nodes = ["{A}"]'), 2)
+    answer(rig, SILENT, SILENT)
+    rig.wait(7)
+    assert rig.serving() == {A}
+    if is_removed:
+        rig.load(web(f'nodes = ["{B}"]'), 0.3)
+    else:
+        commit(rig, Drain(0, A, on=True))
+    assert not rig.serving()
 
 
 @pytest.mark.parametrize("returns", [True, False])
@@ -82,7 +97,7 @@ def test_servers_that_pause_together_fail_and_return_one_by_one(rig: Rig, return
     answer(rig, SILENT)
     rig.wait(0.8)
     answer(rig, SILENT, SILENT)
-    keeps(rig, 10, A, B)
+    keeps(rig, 13, A, B)
     assert not rig.serving()
     answer(rig, SILENT)
     keeps(rig, 2, A, B)
