@@ -13,10 +13,10 @@ import logging
 import os
 import sys
 import time
-from collections import deque
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from queue import SimpleQueue
+from threading import Thread
 from typing import TextIO, cast
 
 import structlog
@@ -28,27 +28,31 @@ WAITING_MAX = 5_000  # So many lines wait while standard error is blocked. Furth
 
 
 class _Stderr:
-    """_Stderr writes lines to standard error, through `thread` if there is one."""
+    """_Stderr writes lines to standard error, or to the queue `waiting` if there is one.
+
+    The garbage collector can log at any moment. A SimpleQueue allows that, whereas a thread pool would deadlock.
+    """
 
     def __init__(self) -> None:
-        self.thread: ThreadPoolExecutor | None = None
-        self._waiting = deque[str]()
+        self.waiting: SimpleQueue[str | None] | None = None
         self._dropped = 0
 
     def write(self, line: str) -> None:
-        if not (thread := self.thread):
+        if not (waiting := self.waiting):
             sys.stderr.write(line)
-        elif len(self._waiting) < WAITING_MAX:
-            self._waiting.append(line)
-            thread.submit(self._write_next)
+        elif waiting.qsize() < WAITING_MAX:
+            waiting.put(line)
         else:
             self._dropped += 1
 
-    def _write_next(self) -> None:
-        sys.stderr.write(self._waiting.popleft())
-        if not self._waiting and (dropped := self._dropped):
-            self._dropped -= dropped
-            structlog.get_logger().warning("log lines were dropped while the log could not be written", lines=dropped)
+    def write_all(self, waiting: SimpleQueue[str | None]) -> None:
+        """Write the lines of a queue until it has a None."""
+        for line in iter(waiting.get, None):
+            with suppress(OSError, ValueError):  # The disk may be full for a while.
+                sys.stderr.write(line)
+            if waiting.qsize() <= 1 and (count := self._dropped):
+                self._dropped -= count
+                structlog.get_logger().warning("log lines were dropped while the log could not be written", lines=count)
 
     def flush(self) -> None:
         """Do nothing, because standard error is flushed after each line."""
@@ -60,11 +64,15 @@ _stderr = _Stderr()
 @contextmanager
 def logging_in_background() -> Iterator[None]:
     """Let a thread write the lines, because a file or journald may wait for a disk. All are written at the end."""
-    with ThreadPoolExecutor(1, "log") as _stderr.thread:
-        try:
-            yield
-        finally:
-            _stderr.thread = None
+    waiting = _stderr.waiting = SimpleQueue[str | None]()
+    thread = Thread(target=_stderr.write_all, args=(waiting,), name="log")
+    thread.start()
+    try:
+        yield
+    finally:
+        _stderr.waiting = None
+        waiting.put(None)
+        thread.join()
 
 
 def configure(level: str = "info", form: str = "text") -> None:

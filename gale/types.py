@@ -17,7 +17,7 @@ class Stall(IntEnum):
     """A Stall says what is waiting for slow disks."""
 
     NONE = 0
-    COMMITS = 1  # Each load balancer judges the servers alone. Leases need no disk, so the addresses stay.
+    COMMITS = 1  # This load balancer judges the servers alone. Leases need no disk, so the addresses stay.
     ADDRESSES = 2  # An address needs another holder too, so all of them behave as they do without a quorum.
 
 

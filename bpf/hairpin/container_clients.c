@@ -5,9 +5,7 @@
  * machine's private address and a port from `container_ports`. From then on it is like a program of the host, and its
  * connection survives a move of the address.
  *
- * The kernel's masquerading cannot do this, because it never forwards a packet whose destination is on lo. Transit
- * clients that the kernel has masqueraded get a port here too, because it does not know which ones are taken. Their
- * interface is lo.
+ * The kernel's masquerading cannot do this, because it never forwards a packet whose destination is on lo.
  *
  * A client's port is one of CONTAINER_PROBES candidates that follow from a hash, so one table serves both directions.
  * Ports that the kernel gives to the host's own connections are never used.
@@ -115,11 +113,6 @@ long is_port_of_host(struct packet_meta *meta) {
            is_endpoint(&reply.destination, meta->nat_port, meta->protocol) || hairpin_notes.lookup(&request);
 }
 
-/* Return a transit client's first candidate. It gets that whenever it is free, and so finds it again after a reboot. */
-static __always_inline __u32 transit_port(const struct packet_meta *meta) {
-    return PORT_LOW + bpf_ntohs(meta->source_port) % (32768U - PORT_LOW);
-}
-
 /* Return true if a new client of the packet's listener may get the port `meta->nat_port`. */
 long is_container_port_free(struct packet_meta *meta) {
     if (!meta)
@@ -131,9 +124,6 @@ long is_container_port_free(struct packet_meta *meta) {
     if (!entry || (__u16)(port - UPLINK->machine_ports.first) < UPLINK->machine_ports.count ||
         is_container_port_busy(entry, read_word(&entry->word), port))
         return false;
-
-    if (!entry->word && !can_open_flow(meta) && port == transit_port(meta))
-        return true;
 
     /* A standby may still have a copy of a closed flow, but that cannot be the host's (collides_with_container). */
     if ((entry->word & TAG_MASK) == service_tag(&meta->destination, meta->destination_port, meta->protocol))
@@ -168,7 +158,7 @@ long find_container_port(struct call call) {
 
 #pragma unroll
     for (__u32 probe = 0; probe < CONTAINER_PROBES; probe++) {
-        __u32 port = !probe && ifindex == LOOPBACK_IFINDEX ? transit_port(meta) : container_candidate(hash, probe);
+        __u32 port = container_candidate(hash, probe);
         struct container_port *entry = container_port_at(port, tag);
 
         if (entry && entry->client_port == meta->source_port && entry->ifindex == ifindex &&
@@ -191,10 +181,9 @@ long claim_container_port(struct call call) {
 
 #pragma unroll
     for (__u32 probe = 0; probe < CONTAINER_PROBES; probe++) {
-        bool preferred = !probe && skb->ifindex == LOOPBACK_IFINDEX;
-        __u32 port = preferred ? transit_port(meta) : container_candidate(hash, probe);
+        __u32 port = container_candidate(hash, probe);
         struct container_port *entry = container_ports.lookup(&port);
-        __u64 word = entry && !preferred ? read_word(&entry->word) : 0;
+        __u64 word = entry ? read_word(&entry->word) : 0;
         __u64 rank = unknown_to_verifier((__u64)container_idle_time(word) << 32 | port);
 
         meta->nat_port = bpf_htons(port);
@@ -223,7 +212,7 @@ long claim_container_port(struct call call) {
 /*
  * Give the metadata of a container's packet this machine's address and the client's port. Return UNDECIDED if that has
  * worked. A packet that cannot open a flow is left to the kernel, which may have its connection, and otherwise resets
- * it. For a transit client's segment, the holder decides that.
+ * it.
  */
 enum verdict masquerade(struct call call) {
     struct __sk_buff *skb = call.ctx;
@@ -234,7 +223,7 @@ enum verdict masquerade(struct call call) {
 
     __u16 port = CALL_ON(find_container_port, skb, meta);
 
-    if (!port && !can_open_flow(meta) && (skb->ifindex != LOOPBACK_IFINDEX || meta->protocol != IPPROTO_TCP))
+    if (!port && !can_open_flow(meta))
         return NO_FLOW;
     if (!port && !(port = CALL_ON(claim_container_port, skb, meta)))
         return NO_PORT;
@@ -261,11 +250,6 @@ long collides_with_container(struct packet_meta *meta) {
         return false;
 
     __u32 port = bpf_ntohs(meta->source_port);
-    struct container_port *unused = container_port_at(port, 0);
-
-    if (unused && !unused->word) /* No transit client may take this flow for its own from before a reboot. */
-        __sync_val_compare_and_swap(&unused->word, 0, (__u32)bpf_jiffies64());
-
     struct container_port *entry =
         container_port_at(port, service_tag(&meta->destination, meta->destination_port, meta->flow_protocol));
     __u64 word = entry ? read_word(&entry->word) : 0;
@@ -294,6 +278,6 @@ long to_container(struct call call) {
     __u32 ifindex = entry->ifindex;
 
     CALL_ON(rewrite_hairpin, skb, meta);
-    return ifindex == LOOPBACK_IFINDEX ? to_transit(skb) : redirect_neigh(ifindex, NULL, 0, 0);
+    return redirect_neigh(ifindex, NULL, 0, 0);
 }
 #endif
