@@ -26,11 +26,16 @@ class _Wait:
     """A _Wait is the time for which one service keeps the flows of its silent members."""
 
     until_ms: int
+    peers: frozenset[int]  # These served together before the wait. Any other owner of slots may be a new primary.
     members: dict[int, tuple[str, str]] = field(default_factory=dict)  # the node's name and the check's key, by number
     were_silent: set[int] = field(default_factory=set)  # This includes members that have not failed, or are back.
     slots: dict[str, bytes] = field(default_factory=dict)  # the service's last tables that had owners
     slot_owners: frozenset[int] = frozenset()
     slots_until_ms: int = 0
+
+
+def _owners(view: View, tables: set[str]) -> frozenset[int]:
+    return frozenset[int]().union(*map(view.owners, tables))
 
 
 class SilentMembers:
@@ -92,13 +97,14 @@ class SilentMembers:
                     continue
                 had_flows = before.has_flows(name, number) if before else not state.slot_owners(name)
                 if had_flows and self._is_silent(node, key, now_ms):
-                    wait = self._waits.setdefault(name, _Wait(now_ms + WAIT_MS))
+                    tables = before.slots.keys() & {name, ipv6_table(name)} if before else set()
+                    wait = self._waits.get(name) or _Wait(now_ms + WAIT_MS, _owners(before or view, tables))
+                    self._waits[name] = wait
                     wait.members[number] = node.info.id, key
                     wait.were_silent.add(number)
                     if before and node.info.agentless and not (wait.slots or state.slot_owners(name)):
-                        tables = before.slots.keys() & {name, ipv6_table(name)}
                         wait.slots = {table: before.slots[table] for table in tables}
-                        wait.slot_owners = frozenset[int]().union(*map(before.owners, tables))
+                        wait.slot_owners = _owners(before, tables)
                         wait.slots_until_ms = now_ms + state.shared.health.checks_timeout_ms
 
     def _review(self, state: ClusterState, view: View, service: str, wait: _Wait, now_ms: int) -> None:
@@ -114,9 +120,9 @@ class SilentMembers:
         for member in state.members_of(state.shared.by_name[service]) if owners else ():
             if member.node is None or member.number not in owners:
                 continue
-            if self._is_silent(member.node, member.key, now_ms):
+            if member.number in wait.peers and self._is_silent(member.node, member.key, now_ms):
                 wait.were_silent.add(member.number)
-            elif member.number in wait.were_silent:  # The others are probably about to return too.
+            elif member.number in wait.peers and member.number in wait.were_silent:  # The others may return too.
                 wait.until_ms = min(wait.until_ms, now_ms + state.shared.health.checks_timeout_ms)
             else:
                 wait.until_ms = now_ms

@@ -306,9 +306,10 @@ class Service:
 
     Default: they are reset, unless the server is alive and only refuses new connections. That means that its port is
     closed, or that it turns a ready-made check away with an error other than a wrong `role`. If a member falls silent
-    and no other one answers either, it keeps them for a minute, or until another member is healthy. If that one was
-    silent too, gale waits one more `checks_timeout`. A wrong answer to the check, as from a demoted primary, ends the
-    wait at once. For the first `checks_timeout` of the wait, a member without gale-node also gets new connections.
+    and no other one answers either, it keeps them for a minute, or until another member is healthy. If the two had
+    served and fallen silent together, gale waits one more `checks_timeout`. A wrong answer to the check, as from a
+    demoted primary, ends the wait at once. For the first `checks_timeout` of the wait, a member without gale-node also
+    gets new connections.
     """
     on_recovery: str = key(one_of(KEEP, RESET), KEEP, since=(0, 5))
     """When a member with a lower `priority` number gets the new flows, gale can `"keep"` or `"reset"` those of the

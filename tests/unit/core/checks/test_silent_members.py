@@ -107,6 +107,19 @@ def test_servers_that_pause_together_fail_and_return_one_by_one(rig: Rig, return
     assert rig.open_flows() == rig.serving() == ({A, B} if returns else {B})
 
 
+def test_a_backup_never_serves_beside_the_silent_primary(rig: Rig) -> None:
+    rig.load(web(f'nodes = ["{A}", {{ node = "{B}", backup = true }}]'), 4)
+    answer(rig, SILENT)
+    rig.wait(0.8)
+    answer(rig, SILENT, SILENT)
+    rig.wait(5)
+    answer(rig, SILENT)
+    for _ in range(100):
+        rig.wait(0.1)
+        assert not (A in rig.open_flows() and B in rig.serving())
+    assert rig.serving() == {B}
+
+
 def test_only_the_service_without_another_member_waits(rig: Rig) -> None:
     rig.load(f'service = [{{ name = "web", port = 80 }}, {{ name = "db", port = 1, nodes = ["{A}"] }}]\n' + BOTH, 2)
     answer(rig, SILENT)
