@@ -200,8 +200,8 @@ def test_large_datagrams_and_resets_reach_vpn_clients(lab: Lab, vpn: Vpn, holds:
 @pytest.mark.release
 @pytest.mark.discards
 @pytest.mark.lab(TWO_ARMS)
-def test_vpn_connections_outlive_gale_lb_and_its_maps(lab: Lab, vpn: Vpn) -> None:
-    """`--detach` discards the clients' ports, as a reboot does."""
+def test_vpn_connections_outlive_gale_lb_and_never_guess_their_ports(lab: Lab, vpn: Vpn) -> None:
+    """`--detach` discards the clients' ports, as a reboot does. A guess could join the flow of another client."""
     untouched = [run(lab, holder(lab), f"ip -{version} -details rule") for version in (4, 6)]
     with ExitStack() as stack:
         kept = vpn.connect_all(stack)
@@ -213,7 +213,10 @@ def test_vpn_connections_outlive_gale_lb_and_its_maps(lab: Lab, vpn: Vpn) -> Non
         lab.start(vpn.server)
         lab.wait_routing(STARTS_WITHIN_S)
         vpn.await_rules()
-        transfer(kept)
+        for masqueraded in kept[:2]:
+            with pytest.raises(ConnectionResetError):
+                ask(masqueraded, "/")
+        transfer(kept[2:] + vpn.connect_all(stack))
 
 
 @pytest.mark.release

@@ -5,7 +5,9 @@
  * machine's private address and a port from `container_ports`. From then on it is like a program of the host, and its
  * connection survives a move of the address.
  *
- * The kernel's masquerading cannot do this, because it never forwards a packet whose destination is on lo.
+ * The kernel's masquerading cannot do this, because it never forwards a packet whose destination is on lo. Transit
+ * clients that the kernel has masqueraded get a port here too, because it does not know which ones are taken. Their
+ * interface is lo.
  *
  * A client's port is one of CONTAINER_PROBES candidates that follow from a hash, so one table serves both directions.
  * Ports that the kernel gives to the host's own connections are never used.
@@ -126,7 +128,8 @@ long is_container_port_free(struct packet_meta *meta) {
         return false;
 
     /* A standby may still have a copy of a closed flow, but that cannot be the host's (collides_with_container). */
-    if ((entry->word & TAG_MASK) == service_tag(&meta->destination, meta->destination_port, meta->protocol))
+    if (can_open_flow(meta) &&
+        (entry->word & TAG_MASK) == service_tag(&meta->destination, meta->destination_port, meta->protocol))
         return true;
 
     struct own_flow flow = {meta->nat_port, meta->listener, meta->version, meta->protocol};
@@ -212,7 +215,7 @@ long claim_container_port(struct call call) {
 /*
  * Give the metadata of a container's packet this machine's address and the client's port. Return UNDECIDED if that has
  * worked. A packet that cannot open a flow is left to the kernel, which may have its connection, and otherwise resets
- * it.
+ * it. A transit client's segment gets a port without a flow instead, so that the holder resets it.
  */
 enum verdict masquerade(struct call call) {
     struct __sk_buff *skb = call.ctx;
@@ -223,7 +226,7 @@ enum verdict masquerade(struct call call) {
 
     __u16 port = CALL_ON(find_container_port, skb, meta);
 
-    if (!port && !can_open_flow(meta))
+    if (!port && !can_open_flow(meta) && (skb->ifindex != LOOPBACK_IFINDEX || meta->protocol != IPPROTO_TCP))
         return NO_FLOW;
     if (!port && !(port = CALL_ON(claim_container_port, skb, meta)))
         return NO_PORT;
@@ -278,6 +281,6 @@ long to_container(struct call call) {
     __u32 ifindex = entry->ifindex;
 
     CALL_ON(rewrite_hairpin, skb, meta);
-    return redirect_neigh(ifindex, NULL, 0, 0);
+    return ifindex == LOOPBACK_IFINDEX ? to_transit(skb) : redirect_neigh(ifindex, NULL, 0, 0);
 }
 #endif
