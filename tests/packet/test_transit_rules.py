@@ -2,12 +2,13 @@
 
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
 
 from gale.core.shared_config import FloatingAddress
-from gale.dataplane.host.transit import remove_transit, route_transit
+from gale.dataplane.host.transit import RULES_MAX, remove_transit, route_transit
 from gale.dataplane.settings import Listener
 from gale.linux.host.routing import LoopbackAddress
 from gale.linux.host.sysctls import SYSCTL_ROOT
@@ -62,6 +63,34 @@ def test_rules_without_a_priority_get_their_usual_order() -> None:
     assert ip("rule").endswith(expected)
     remove_transit(SETTINGS.public_interface)
     assert ip("rule") == expected
+
+
+def test_no_rules_stay_where_the_local_rule_was_moved() -> None:
+    route_transit(SETTINGS, ["vpn"], [])
+    ip("rule add priority 100 table local", "rule del priority 0 table local")
+    route_transit(SETTINGS, ["vpn"], [])
+    assert ip("rule").startswith("100:")
+    assert "gale_transit" not in ip("route show table all")
+
+
+def test_two_daemons_never_lose_the_local_rule() -> None:
+    def change(public: str) -> None:
+        for interfaces in ([], ["vpn"]) * 100:
+            route_transit(replace(SETTINGS, public_interface=public), interfaces, [])
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(change, (SETTINGS.public_interface, SETTINGS.private_interface)))
+    assert ip("route get 10.8.0.1").startswith("local")
+    assert "lookup local" in ip("rule")
+
+
+def test_interfaces_beyond_the_limit_are_reported() -> None:
+    ip("tuntap add other mode tun")
+    listeners = tuple(Listener("web", VIP, 80 + 2 * n, "tcp", 80) for n in range(RULES_MAX // 2))
+    with pytest.raises(OSError, match="list the last interfaces"):
+        route_transit(replace(SETTINGS, listeners=listeners), ["vpn", "other"], [])
+    assert "gale_transit" in route_to(80)
+    assert "other" not in ip("rule")
 
 
 def test_the_local_rule_never_moves_behind_an_operators_rule() -> None:

@@ -29,6 +29,9 @@ from gale.linux.netlink.messages import attribute, number
 
 Attributes = dict[int, bytes]
 
+RULES_MAX = 400  # for each IP version. A change rewrites all of them, on the event loop.
+_TABLES = range(0x6700_0000, 0x6720_0000)
+
 # linux/fib_rules.h, rtnetlink.h, lwtunnel.h
 _HEAD = struct.Struct("=BBxxxBBB4x")  # family, prefix length, protocol, scope, and type or action
 _PROTOCOL, _IP_PROTO, _DPORT_RANGE, _DPORT_MASK = 21, 22, 24, 29
@@ -43,14 +46,20 @@ def route_transit(settings: DataplaneSettings, interfaces: Sequence[str], held: 
     public = settings.public_interface
     services, others = _tables(public)
     floating = [address for entry in settings.floating if not entry.routed for address in entry.public]
+    routes, is_too_many = [], False
     for family, sysctl in ((AF_INET, "net/ipv4/conf/{}/forwarding"), (AF_INET6, "net/ipv6/conf/all/forwarding")):
         names = [name.encode() + b"\0" for name in interfaces if read_sysctl(sysctl.format(name))]
         addresses = [address for address in floating if names and (":" in address) == (family == AF_INET6)]
         rules = [rule for address in addresses for rule in _rules_for(plain(address), settings)]
-        _set_rules(family, public, [rule | {nl.FRA_IIFNAME: name} for name in names for rule in rules])
-        for table, address in _routes_of(rules):
-            route = {nl.RTA_OIF: _u32(if_nametoindex(public))} | (_into_hairpin() if table == services else {})
-            _set_route(family, table, address, {} if table == others and address in map(plain, held) else route)
+        fitting = names[: RULES_MAX // len(rules)] if rules else names
+        is_too_many |= fitting != names
+        wanted = _set_rules(family, public, [rule | {nl.FRA_IIFNAME: name} for name in fitting for rule in rules])
+        routes += [(table == services, family, table, address) for table, address in _routes_of(wanted)]
+    for is_service, family, table, address in sorted(routes):  # Those that a kernel may not support come last.
+        route = {nl.RTA_OIF: _u32(if_nametoindex(public))} | (_into_hairpin() if is_service else {})
+        _set_route(family, table, address, {} if table == others and address in map(plain, held) else route)
+    if is_too_many:
+        raise OSError(errno.E2BIG, f"over {RULES_MAX} are needed: list the last interfaces in net_interface_public")
 
 
 def remove_transit(public: str) -> None:
@@ -60,7 +69,7 @@ def remove_transit(public: str) -> None:
 
 
 def _tables(public: str) -> tuple[bytes, bytes]:
-    first = 0x6700_0000 + 2 * (zlib.crc32(public.encode()) >> 12)
+    first = _TABLES.start + 2 * (zlib.crc32(public.encode()) >> 12)
     return _u32(first), _u32(first + 1)
 
 
@@ -81,31 +90,37 @@ def _routes_of(rules: list[Attributes]) -> set[tuple[bytes, bytes]]:
     return {(rule[nl.RTA_TABLE], rule[nl.RTA_DST]) for rule in rules}
 
 
-def _set_rules(family: int, public: str, wanted: list[Attributes]) -> None:
-    """Replace gale's rules without a gap, and remove the routes that only the previous ones used.
+def _set_rules(family: int, public: str, wanted: list[Attributes]) -> list[Attributes]:
+    """Replace gale's rules without a gap, remove the routes that only the previous ones used, and return the new ones.
 
     No priority is better than that of the rule `local`. But the kernel adds a rule behind those of the same priority,
-    and deletes the first one that matches. So `local` moves to the back if it is added again and then deleted.
+    and deletes the first one that matches. So `local` moves to the back if it is added again and then deleted. It is
+    added as often as it is deleted, so that it survives even if another gale-lb does the same at this moment.
     """
     existing = _read_rules(family)
     present = [_selectors(rule) for rule in existing if not _priority(rule)]
     own = [rule for rule in present if rule[nl.RTA_TABLE] in _tables(public)]
-    behind = existing[present.index(_LOCAL_RULE) + 1 : len(present)] if _LOCAL_RULE in present else []
-    foreign = [rule for rule in behind if _selectors(rule) not in (*own, _LOCAL_RULE)]
+    if _LOCAL_RULE in present:
+        behind = existing[present.index(_LOCAL_RULE) + 1 : len(present)]
+        behind = [rule for rule in behind if _selectors(rule) != _LOCAL_RULE]
+    else:  # It has another priority. Beside gale's rules, one that is added without any would come before it.
+        behind, wanted = [], []
+    foreign = [rule for rule in behind if number(rule.attributes[nl.RTA_TABLE]) not in _TABLES]
     if own:
         _renumber(foreign, min(filter(None, map(_priority, existing)), default=1))
     if own == wanted and not (own and behind):
-        return
+        return wanted
     local = [rule for rule in present if wanted and rule[nl.RTA_TABLE] == _LOCAL_RULE[nl.RTA_TABLE]]
     if (foreign and not own) or any(rule != _LOCAL_RULE for rule in local):
         raise OSError(errno.EEXIST, "another routing rule has priority 0: give it a higher number")
-    for kind, rules in ((nl.RTM_NEWRULE, wanted + local[:1]), (nl.RTM_DELRULE, local + own)):
+    for kind, rules in ((nl.RTM_NEWRULE, wanted + local), (nl.RTM_DELRULE, local + own)):
         for rule in rules:
             head = _HEAD.pack(family, 8 * len(rule.get(nl.RTA_DST, b"")), 0, 0, nl.FR_ACT_TO_TBL)
             origin = {_PROTOCOL: bytes([nl.RTPROT_KERNEL])} if kind == nl.RTM_NEWRULE else {}
             change(NetlinkRequest(kind, head, {nl.RTA_PRIORITY: _u32(0), **rule, **origin}))
     for table, address in _routes_of(own) - _routes_of(wanted):
         _set_route(family, table, address, {})
+    return wanted
 
 
 def _renumber(rules: list[NetlinkReply], next_priority: int) -> None:
