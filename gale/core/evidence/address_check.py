@@ -62,6 +62,7 @@ class SideCheck:
     pinged: Witness | None = None
     served_ms: float = -inf  # when TCP last showed that the public address works
     traffic_ms: float = -inf  # when clients last got answers while the probes failed
+    is_sending: bool = False  # The last sample has packets from this IP address.
     rounds: int = 0
     turn: int = 0  # This counts the searches, so that each one tries other targets.
     skipped: int = 0  # the rounds in a row in which its probes could not run
@@ -69,9 +70,9 @@ class SideCheck:
 
     @property
     def fails(self) -> bool:
-        """Return whether the address has failed. The first round of a failure has no control, and is not counted."""
+        """Return whether the address has failed. One that sends packets gets another round to show progress."""
         has_traffic = self.probed_ms - self.traffic_ms < CLIENT_EVIDENCE_MS
-        return self.failures >= ROUNDS - 1 and not (self.is_disproved or has_traffic)
+        return self.failures >= ROUNDS - 1 + self.is_sending and not (self.is_disproved or has_traffic)
 
     @property
     def is_ignored(self) -> bool:
@@ -117,11 +118,11 @@ class SideCheck:
         self.skipped = self.skipped + 1 if results and not ran else 0
         if 0 < self.skipped < ROUNDS:
             return
-        self.probed_ms, was_answered = now_ms, self.answering
+        self.probed_ms = now_ms
         self.answering = next((target for target, result in ran.items() if result.floating), None)
         ignoring = (target for target, result in ran.items() if result.control and not self.answering)
         self.ignoring = next(ignoring, None)
-        self.failures = self.failures + 1 if self.ignoring and not was_answered else 0
+        self.failures = self.failures + 1 if self.ignoring else 0
         self.is_disproved &= not self.answering
 
 

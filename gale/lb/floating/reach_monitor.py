@@ -123,6 +123,9 @@ class ReachMonitor(Feature):
         }
         owners = self._state.shared.floating_by_address if names else {}
         sample = self._network.sample(self._interface(), [ip for ip, owner in owners.items() if owner.name in names])
+        senders = {sent.source for sent in sample}
+        for side, check in self._own.addresses.sides.items():
+            check.is_sending = side.ip in senders
         if not names:
             self._traffic = Traffic()
             return {}
