@@ -234,7 +234,7 @@ def test_syns_and_datagrams_do_not_count(machine: Machine) -> None:
 
 
 @contextmanager
-def sampling(machine: Machine) -> Iterator[dict[str, bool]]:
+def sampling(machine: Machine) -> Iterator[dict[tuple[str, int], bool]]:
     """Collect the addresses that serve clients. The result is filled at the end."""
     interface, found = machine.manager.settings.public_interface, {}
     machine.public.sample(interface, [FLOATING, FLOATING6])
@@ -271,7 +271,7 @@ def test_only_answered_traffic_is_evidence(
         for _ in range(2):
             accepted.send(b"hello")
             connection.recv(5)
-    assert (unanswered, answered, connected) == ({}, {address: False}, {address: True})
+    assert (unanswered, answered, connected) == ({}, {(address, dns): False}, {(address, web): True})
 
 
 def test_silence_counts_only_against_an_address_in_a_subnet_of_the_link(machine: Machine, monkeypatch) -> None:

@@ -7,8 +7,8 @@ answered while it is not. If both go unanswered, the fault lies with the link or
 A router also gets pings, which reveal IP filters and wrong routes. But it may limit or ignore them, so lost pings are
 only reported. Each is followed at once by a control, which a rate limit would drop too.
 
-An address that serves clients does not fail. Once TCP has shown that, the probes of a public address are ignored until
-one passes. A handshake says nothing about the source, because gale itself completes those of spliced connections.
+An address that serves clients does not fail. After a handshake, the probes of a public address are ignored until one
+passes. Other traffic (traffic.py) counts only for a while, and for the source only if it has come from remote servers.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -164,21 +164,24 @@ class AddressChecks:
         return sorted(self.sides, key=urgency)[:CHECKS_PER_ROUND]
 
     def note_clients(
-        self, state: ClusterState, handshakes: Mapping[tuple[str, int], int], traffic: Mapping[str, bool], now_ms: int
+        self,
+        state: ClusterState,
+        handshakes: Mapping[tuple[str, int], int],
+        traffic: Mapping[tuple[str, int], bool],
+        now_ms: int,
     ) -> bool:
-        """Take the counters of handshakes and the result of traffic.py. Return whether TCP shows a served client."""
+        """Take the counters of handshakes and the result of traffic.py. Return whether there was a handshake."""
         before, self._handshakes = self._handshakes, handshakes
         served = {key for key, count in handshakes.items() if before is not None and count != before.get(key, 0)}
         owners = state.shared.floating_by_address
-        keys = {ip: (owners[ip].name, ip_version(ip)) for ip in traffic.keys() & owners.keys()}
-        served.update(key for ip, key in keys.items() if traffic[ip])
         for side, check in self.sides.items():
             key = side.name, ip_version(side.ip)
-            if check.failures > 1 and key in keys.values():
+            senders = [(ip, port) for ip, port in traffic if ip in owners and (owners[ip].name, ip_version(ip)) == key]
+            if check.failures > 1 and any(not side.is_source or _is_remote(state, *sender) for sender in senders):
                 check.traffic_ms = now_ms
-            if key in served and not side.is_source:
+            if not side.is_source and (key in served or any(traffic[sender] for sender in senders)):
                 check.served_ms = now_ms
-                check.is_disproved |= check.failures > 1
+                check.is_disproved |= check.failures > 1 and key in served
         return bool(served)
 
     def review(self, state: ClusterState, peers: Mapping[str, Reach], now_ms: int) -> None:
@@ -231,6 +234,15 @@ def _sides(state: ClusterState, names: Collection[str]) -> Iterator[Side]:
             public = () if address.routed else address.public or filter(None, [next(in_use, "")])
             yield from (Side(address.name, ip, False) for ip in public)
             yield from (Side(address.name, ip, True) for ip in address.source)
+
+
+def _is_remote(state: ClusterState, ip: str, port: int) -> bool:
+    """Return whether answers from this address and port can only have come from servers on other machines."""
+    own = {host_of(name) for name in state.load_balancers}
+    there = (service for service in state.shared.services if ip in service.addresses or not service.addresses)
+    services = (service for service in there if port in dict(service.all_ports()))
+    servers = {member.node.info.address for service in services for member in state.members_of(service) if member.node}
+    return bool(servers) and own.isdisjoint(servers)
 
 
 def servers_to_probe(state: ClusterState, side: Side) -> list[CheckTarget]:

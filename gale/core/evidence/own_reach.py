@@ -45,7 +45,7 @@ class OwnReach:
         self._measured_ms = now_ms
         public = self.witnesses.record(answers)
         self._spared_rounds = ROUNDS - 1 if serves_clients or sends_answers else max(0, self._spared_rounds - 1)
-        if not (serves_clients or has_contact):  # UDP answers may be lost on their way out, as the beacons are.
+        if not (serves_clients or has_contact):  # Answers may be lost on their way out, as the beacons are.
             self._spared_rounds = 0
         if serves_clients or public:
             self.reaches_public = True

@@ -116,7 +116,7 @@ class ReachMonitor(Feature):
         self._floating.reaches.reaches_public = own.reaches_public
         own.addresses.review(self._state, self._exchange.peers(), now_ms)
 
-    def _sample_traffic(self, is_link_silent: bool) -> dict[str, bool]:
+    def _sample_traffic(self, is_link_silent: bool) -> dict[tuple[str, int], bool]:
         """Look for the clients of the addresses whose probes get no answer."""
         names = {
             side.name for side, check in self._own.addresses.sides.items() if is_link_silent or check.needs_traffic

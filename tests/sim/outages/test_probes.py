@@ -42,9 +42,11 @@ def problems(site: Site) -> set[str]:
     return {problem.code for verdict in site.verdicts().values() for problem in verdict.problems}
 
 
-def send(site: Site, traffic: str, seconds: float) -> None:
+def send(site: Site, traffic: str, seconds: float, port: int = 80) -> None:
     for count in range(round(2 * seconds)):
-        site.lbs[HOLDER].public.sent.append(Sent(site.world.now_s, ADDRESS, "192.0.2.7", b"", TRAFFIC[traffic](count)))
+        site.lbs[HOLDER].public.sent.append(
+            Sent(site.world.now_s, ADDRESS, "192.0.2.7", port.to_bytes(2), TRAFFIC[traffic](count))
+        )
         site.wait(0.5)
 
 
@@ -97,6 +99,25 @@ def test_traffic_outweighs_every_probe(kind, traffic):
         assert len(site.holders) == (2 if traffic == "retransmissions" else 1)
         if traffic == "udp" or kind is Kind.SOURCE_FILTERED:
             assert problems(site), "this traffic does not prove that all is well"
+
+
+@release
+def test_a_local_program_does_not_hide_a_filtered_source():
+    site = idle_site()
+    with site.running():
+        site.inject(Fault(Kind.SOURCE_FILTERED, HOLDER))
+        send(site, "download", 8, port=22)
+        assert site.forwarder() is site.lbs[STANDBY]
+
+
+@release
+def test_a_filtered_address_moves_after_its_traffic_has_ended():
+    site = idle_site()
+    with site.running():
+        site.inject(Fault(Kind.ADDRESS_FILTERED, HOLDER))
+        send(site, "download", 6)
+        site.wait(RECOVERY_S + 3)
+        assert site.forwarder() is site.lbs[STANDBY]
 
 
 @release
