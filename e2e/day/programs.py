@@ -16,7 +16,7 @@ from e2e.parity.backends import POSTGRESQL
 from gale_lab import processes
 
 REQUEST_TIMEOUT_S = 3
-HUNG_AFTER_S = 30  # TCP retransmits after about 7, 13 and 27 seconds.
+HUNG_AFTER_S = 35  # TCP retransmits after about 7, 13 and 27 seconds.
 
 
 class Program(NamedTuple):

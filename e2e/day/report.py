@@ -51,4 +51,6 @@ def summary(records: Records, wrong: Sequence[str]) -> str:
     if levels := rules.levels(records):
         measured = ([period.title, *(f"{value:.0f}" for value in row.values())] for period, row in levels.items())
         parts.append(_table([["gale-lb", *next(iter(levels.values()))], *measured]))
-    return "\n\n".join([*parts, "\n".join(f"- WRONG {text}" for text in wrong) or "Every rule held."])
+    return "\n\n".join(
+        [*parts, "\n".join(f"- WRONG {text}" for text in wrong) or "Every rule held, or the difference is a known one."]
+    )

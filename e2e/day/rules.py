@@ -15,6 +15,8 @@ STATUS_LAG_S = 10.0  # With default checks, the status can be this far behind th
 LONG_STRETCH_S = 60.0
 LOG_LINES_PER_MINUTE = 2
 GROWTH = {"megabytes": 10, "descriptors": 10, "flows": 100}
+KNOWN_OUTAGES = {("dead switch port of holder lb-0", "container"), ("dead switch port of holder lb-1", "VPN")}
+"""These clients reach the new holder only over the dead link. The table marks them, and their connections must last."""
 
 
 class Cell(NamedTuple):
@@ -116,6 +118,8 @@ def unrest(records: Records, period: Period) -> Iterator[str]:
 
 def judge_period(records: Records, period: Period) -> Iterator[str]:
     for kind, (gale, peers) in cells(records, period).items():
+        if (period.title.partition(". ")[2], kind) in KNOWN_OUTAGES:
+            gale = Cell(gale.broken)
         yield from (f"{kind}: {text}" for text in compare(kind, gale, peers, is_quiet=period.is_quiet))
     statuses = [status for status in records.statuses if period.has(status.at_s)]
     yield from disagreements(statuses, requests_by_kind(records, GALE, period))

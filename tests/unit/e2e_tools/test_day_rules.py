@@ -97,6 +97,14 @@ def test_a_failure_between_two_events_is_not_overlooked() -> None:
     assert rules.judge(records) == ["after reload: requests failed for web"]
 
 
+@pytest.mark.parametrize(("holder", "is_known"), [("lb-0", True), ("lb-1", False)])
+def test_a_known_outage_is_marked_but_does_not_fail_the_day(holder: str, is_known: bool) -> None:
+    seen = [request._replace(kind="container") for request in requests(".---.")]
+    records = Records(seen, [Period(f"9. dead switch port of holder {holder}", 0, 5)])
+    assert bool(rules.judge(records)) != is_known
+    assert "| ! 3.0 / 0.0 |" in report.summary(records, [])
+
+
 def test_stored_records_give_a_table_with_the_worse_cell_marked() -> None:
     stored = Records(requests(".---.") + requests(".-...", PEERS), [Period("reload", 0, 5)]).to_json()
     records = Records.from_json(stored)
