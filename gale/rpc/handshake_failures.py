@@ -32,7 +32,7 @@ class HandshakeFailures:
     def called(self, peer: str) -> None:
         """Record that a call has arrived on the connection `peer`."""
         now_s = self._loop.time()
-        if peer not in self._callers:
+        if peer not in self._callers or now_s - self._callers[peer] > FORGOTTEN_S:  # Source ports are reused.
             if self._old:
                 self._old -= 1
             elif self._new:
