@@ -39,8 +39,17 @@ class NoStreams:
     def close(self) -> None: ...
 
 
+class SynchronousReplica(Replica):
+    """A SynchronousReplica has no event loop and no thread for writes, so each tick ends a batch of them itself."""
+
+    def tick(self) -> None:
+        self.journal.barrier()
+        self.journal.durable = self.journal[-1][1:]
+        super().tick()
+
+
 def started(directory: Path) -> Replica:
-    replica = Replica(
+    replica = SynchronousReplica(
         Hello(ME, (ME,), SHARED),
         Disk(directory),
         LogCodec(),

@@ -20,7 +20,7 @@ STATUS_NEEDS = {
     *("core.status", "core.status.causes", "core.status.facts", "core.status.findings"),
     *("core.status.names", "core.status.terms", "core.status.verdict"),
     *("core.container_options", "core.installation", "installation", "linux", "linux.container", "manual"),
-    *("dataplane", "dataplane.interface_lock", "errors", "net", "net.released_texts"),
+    *("dataplane", "dataplane.interface_lock", "errors", "net", "net.released_texts", "net.streams"),
 }
 """Add a module only if it is quick to import. `python -m bench.idle --case ctl` measures the result."""
 
