@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from functools import partial
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
@@ -223,13 +222,13 @@ async def test_a_node_follows_the_list_and_remembers_it(
     assert LoadBalancerList(config.load_balancers, tmp_path / "node").addresses == (second.api,)
 
 
-async def test_a_removed_load_balancer_sends_a_returning_node_to_the_others(site: Site) -> None:
+async def test_a_removed_load_balancer_sends_a_returning_node_to_the_others(site: Site, monkeypatch) -> None:
     first = await site.found()
     second = await site.join(first, 2)
     await site.remove(second, first)
     await eventually(first.knows_its_removal)
     # Whether the removal itself reaches the removed load balancer depends on timing, so give it that state.
-    first.controller.consensus = Mock(wraps=first.consensus, state=second.consensus.state)
+    monkeypatch.setattr(type(first.controller), "state", second.consensus.state)
     async with node_link(Server(first.api, site.folder.issue(Role.NODE, "web"))) as link:
         assert list((await link.get_config(gale.__version__, WAIT_S)).load_balancers) == [second.ip]
 
