@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import replace
@@ -13,6 +14,7 @@ import pytest
 from gale.core.next_proposal import next_proposal
 from gale.errors import ConsensusError
 from gale.raft.consensus import RaftConsensus
+from gale.raft.disk import Disk
 from tests.raft.trio import Trio, announce, passed
 from tests.rpc.certificates import Folder
 from tests.support.timeouts import eventually
@@ -127,14 +129,22 @@ async def test_three_become_one_and_three_again(cluster: Growing) -> None:
     await cluster.all_know("kept")
 
 
-async def test_a_list_in_force_is_known_after_a_kill(cluster: Growing) -> None:
+async def test_a_list_in_force_is_known_after_a_kill(cluster: Growing, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the first could decide alone by the previous list, while the others decide without it."""
     first, second, _ = cluster.quorum
     await started_alone(cluster, first)
+    start = Disk.start_replacement
+
+    def slowly(disk: Disk, name: str) -> None:
+        time.sleep(0.1 if disk.path == cluster.directory_of(first) else 0)
+        start(disk, name)
+
+    monkeypatch.setattr(Disk, "start_replacement", slowly)
     for address in (second, first):
         await cluster.run(address, (first, second))
     await cluster.in_force(first, second)
-    as_killed = shutil.copytree(cluster.directory_of(first), cluster.directory / "as killed")
+    unfinished = shutil.ignore_patterns("*.new")  # The disk's thread may rename such a file during the copy.
+    as_killed = shutil.copytree(cluster.directory_of(first), cluster.directory / "as killed", ignore=unfinished)
     await cluster.end(first)
     await cluster.end(second)
     shutil.rmtree(cluster.directory_of(first))

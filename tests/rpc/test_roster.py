@@ -159,7 +159,7 @@ async def test_the_backup_of_a_rolled_back_disk_has_its_last_change(site: Site, 
     first = await site.found()
     await first.operator.commit_command(BanClients(0, ("192.0.2.7/32",), on=True))
     bans = first.consensus.state.bans
-    early = shutil.copytree(first.directory, tmp_path / "early")
+    early = shutil.copytree(first.directory, tmp_path / "early", ignore=shutil.ignore_patterns("*.new"))
     await site.join(first, 2)
     await site.join(first, 3)
     await first.stop()
