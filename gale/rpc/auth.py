@@ -183,7 +183,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         """
         source = peer_address(context.peer())
         if self._handshakes and not (self._plain and _is_plain(context)):
-            self._handshakes.called(context.peer())
+            self._handshakes.called(context.peer(), dict(context.invocation_metadata() or ()).get("user-agent"))
             if reason := _forbidden(method, context):
                 await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason)
             who = caller(context)

@@ -22,17 +22,17 @@ class HandshakeFailures:
         self._new = 0
         self._old = 0
         self._report_timer: asyncio.TimerHandle | None = None
-        self._callers: dict[str, float] = {}
+        self._callers: dict[int, float] = {}
 
     def arrived(self) -> None:
         """Record that a handshake has started. Any thread may call this."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._arrived)
 
-    def called(self, peer: str) -> None:
-        """Record that a call has arrived on the connection `peer`."""
-        now_s = self._loop.time()
-        if peer not in self._callers or now_s - self._callers[peer] > FORGOTTEN_S:  # Source ports are reused.
+    def called(self, source: str, user_agent: str | bytes | None = None) -> None:
+        """Record a call. Source ports are reused, so gale's clients give each connection its own user agent."""
+        now_s, peer = self._loop.time(), hash((source, user_agent))
+        if peer not in self._callers or now_s - self._callers[peer] > FORGOTTEN_S:
             if self._old:
                 self._old -= 1
             elif self._new:

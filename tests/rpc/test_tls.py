@@ -17,6 +17,7 @@ from gale.net.tls import Credentials
 from gale.rpc.audit import author_of_call
 from gale.rpc.auth import _forbidden
 from gale.rpc.client import Server, fetch_local_status, node_link, open_channel
+from gale.rpc.handshake_failures import HandshakeFailures
 from gale.rpc.v1 import node_pb2
 from tests.rpc.certificates import Folder, HeartbeatReceiver, echo, serving
 from tests.support.timeouts import WAIT_S
@@ -145,6 +146,23 @@ async def test_failed_handshakes_are_counted_and_logged_once_a_second(
     assert {line["event"] for line in lines} == {"connection refused"}
     assert 2 <= len(lines) <= 1 + took_s
     assert lines[-1]["refused_so_far"] == 6
+
+
+async def test_connections_from_the_same_source_port_are_told_apart(
+    folder: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    called, counters = HandshakeFailures.called, set()
+
+    def from_one_port(counter: HandshakeFailures, source: str, user_agent: str) -> None:
+        counters.add(counter)
+        called(counter, "ipv4:127.0.0.1:40000", user_agent)
+
+    monkeypatch.setattr(HandshakeFailures, "called", from_one_port)
+    anna = folder.issue(Role.OPERATOR, "anna")
+    async with serving(folder.load_balancer(), echo(API, METHODS)) as address:
+        for _ in range(3):
+            await fetch_local_status(Server(address, anna), WAIT_S)
+    assert [counter._new + counter._old for counter in counters] == [0]
 
 
 async def test_using_a_certificate_with_a_server_without_tls_is_a_one_line_error(folder: Folder) -> None:
