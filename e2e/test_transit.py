@@ -47,6 +47,9 @@ FIREWALL = """table inet vpn {
         oifname PUBLIC ip saddr 10.8.0.2 masquerade; oifname PUBLIC ip6 saddr fd08::2 masquerade
     }
 }"""
+NO_ANNOUNCEMENTS = """table netdev quiet {
+    chain out { type filter hook egress device private priority 0; ether type arp meta skuid 0 drop; }
+}"""  # Only gale-lb's own frames have a socket. The replies of the packet path pass.
 
 
 @contextmanager
@@ -110,10 +113,15 @@ class Vpn:
         until(lambda: None if all("iif vpn" in rules for rules in self.rules()) else "the rules", 2 * WAIT_S)
 
     def move_to(self, name: str) -> None:
-        lab = self.lab
-        if holder(lab) != name:
-            Ctl.of(lab)(f"address move {service_addresses(lab)[0]} {lab.topology.instance(name).private}")
-            until(lambda: None if holder(lab) == name else "the move", WAIT_S)
+        """Return when only this load balancer answers for the address."""
+        ctl, private = Ctl.of(self.lab), self.lab.topology.instance(name).private
+        if holder(self.lab) != name:
+            ctl(f"address move {service_addresses(self.lab)[0]} {private}")
+
+        def answering() -> list[str]:
+            return [lb.rpartition(":")[0] for lb in ctl.json("address list", code=(0, 1))[0]["answering"]]
+
+        until(lambda: None if answering() == [str(private)] else "the move", WAIT_S)
 
 
 @pytest.fixture
@@ -217,6 +225,22 @@ def test_vpn_connections_outlive_gale_lb_and_never_guess_their_ports(lab: Lab, v
             with pytest.raises(ConnectionResetError):
                 ask(masqueraded, "/")
         transfer(kept[2:] + vpn.connect_all(stack))
+
+
+@pytest.mark.release
+@pytest.mark.discards
+@pytest.mark.lab(TWO_ARMS)
+def test_a_standby_that_has_booted_needs_no_announcement_to_find_the_holder(lab: Lab) -> None:
+    first = wait_for_holder(lab)
+    (standby,) = helpers.others(lab, first)
+    run(lab, first, "nft", NO_ANNOUNCEMENTS)
+    lab.stop(standby)
+    run(lab, standby, f"{sys.executable} -m gale.cli.lb --config {lab.store.config(standby)} --detach")
+    lab.start(standby)
+    lab.wait_routing(STARTS_WITHIN_S)
+    for client in (standby, "client") * 6:
+        with connect(lab, client, (service_addresses(lab)[0], CLIENTS_PORT)) as connection:
+            transfer([connection])
 
 
 @pytest.mark.release

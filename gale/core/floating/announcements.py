@@ -70,6 +70,7 @@ class _Timers:
     probed_ms: float = -inf
     unanswered: bool = False  # The last probe has had no reply.
     suspect: bool = False  # The holder may have failed, so a search probes this address quickly.
+    is_unknown: bool = False  # The packet path may not know the holder, so one probe is sent without the usual pause.
 
 
 class AnnouncementScheduler:
@@ -144,6 +145,11 @@ class AnnouncementScheduler:
         for target in targets:
             is_ipv6 = ":" in target.address
             self._rounds[is_ipv6].begin(target, now_ms + (PRIORITY_WINDOW_MS if scarce and not is_ipv6 else 0))
+
+    def ask_for_holder(self, number: int) -> None:
+        """Probe once for each address of a floating address, instead of waiting for the holder's next announcement."""
+        for timers in self._timers_of(number):
+            timers.is_unknown = True
 
     def prioritise(self, addresses: Iterable[str]) -> None:
         """Announce these addresses of ranges before the others, because they have clients."""
@@ -226,6 +232,8 @@ class AnnouncementScheduler:
                 timers.suspect = True
                 if is_new_search:
                     timers.unanswered = False
+        for target in self._timers.keys() - probed.keys():  # A private link that has failed misses announcements.
+            self._timers[target].is_unknown = True
         claimed, self._claimed = self._claimed, set()
         self._searched_ms = now_ms
         unknown = {target.number for target, timers in probed.items() if not timers.unanswered}
@@ -300,14 +308,19 @@ class AnnouncementScheduler:
         """Return when the next probe for this address is due."""
         if target.identifies_holder and self._is_searching(now_ms):
             return timers.probed_ms + RETRY_MS
+        if self._asks_for_holder(target, now_ms):
+            return now_ms
         return timers.probed_ms + EVERY_MS if target.identifies_holder or target.number in self.held else inf
+
+    def _asks_for_holder(self, target: AddressOnInterface, now_ms: int) -> bool:
+        return self._timers[target].is_unknown and target.number not in self.held and not self._is_searching(now_ms)
 
     def _may_probe(self, target: AddressOnInterface, now_ms: int) -> bool:
         """Return whether the port has been quiet for long enough to send another probe."""
         quiet_ms = now_ms - self._probed_ms.get((target.port, ":" in target.address), -inf)
         if self._is_searching(now_ms):
             return self._timers[target].suspect or quiet_ms >= SEARCH_PROBES_MS
-        return quiet_ms >= PROBES_MS
+        return quiet_ms >= PROBES_MS or self._asks_for_holder(target, now_ms)
 
     def _spend_budget(self, target: AddressOnInterface, urgency: Urgency, now_ms: int, in_round: bool = False) -> bool:
         """Take one frame from the port's ARP budget, and return whether it may be sent. IPv6 has no budget.
@@ -335,7 +348,7 @@ class AnnouncementScheduler:
 
     def _probe(self, target: AddressOnInterface, now_ms: int) -> FrameKind:
         timers = self._timers[target]
-        timers.probed_ms, timers.unanswered = now_ms, True
+        timers.probed_ms, timers.unanswered, timers.is_unknown = now_ms, True, False
         if not (timers.suspect and self._is_searching(now_ms)):
             self._probed_ms[target.port, ":" in target.address] = now_ms
         return FrameKind.PROBE

@@ -29,6 +29,17 @@ def test_an_address_is_announced_often_at_first_and_then_periodically() -> None:
     assert [message for *_, message in port.sent[:3]] == [FrameKind.REQUEST, FrameKind.REPLY, FrameKind.PROBE]
 
 
+def test_a_standby_asks_for_the_holders_after_a_boot_and_when_the_quorum_returns() -> None:
+    port = Port(2)
+    for number in range(2):
+        port.announcing.ask_for_holder(number)
+    port.run(20_000)
+    assert {address for at_ms, address, _ in port.sent if at_ms == 0} == {target.address for target in port.targets}
+    port.run(5_000, quorum=False, answered={0, 1})
+    port.run(20_000)
+    assert [at_ms // 1_000 for at_ms, address, _ in port.sent if address.startswith("10.")] == [0, 0, 25, 25]
+
+
 @pytest.mark.parametrize(("count", "within_ms"), [(1, 2_100), (4, 4_000), (20, 12_000)])
 def test_without_a_quorum_all_are_taken_below_the_limit_of_switches(count: int, within_ms: int) -> None:
     port = Port(count)
