@@ -24,7 +24,7 @@ from typing import Any
 from gale.codec.log import LogCodec
 from gale.core.commands import AuditInfo, BanClients, SetRoster
 from gale.core.roster import adding
-from gale.core.state import ClusterState
+from gale.core.state import ClusterState, Floating
 from gale.core.steps import at_once
 from gale.errors import ConsensusError
 from tests.sim.cluster import Cluster, Setting
@@ -312,11 +312,13 @@ class DisasterRun(Cluster):
         known = self._known_states([survivor, *answering])
         others = {other.address: other.status().log for other in answering}
         ended: list[str] = []
+        recovered: list[Floating] = []
 
         async def recover() -> None:
             try:
                 await survivor.consensus.recover(others, AuditInfo("operator"), temporary=temporary)
                 self.checker.forked = True
+                recovered.extend(survivor.consensus.state.floating.values())  # A waiting move may follow at once.
                 ended.append("")
             except ValueError as refusal:
                 ended.append(str(refusal))
@@ -330,7 +332,7 @@ class DisasterRun(Cluster):
             if lost := [state.transitions[-1] for state in known if state.transitions[-1] not in events]:
                 raise Violation(f"the recovery on {survivor.address} has lost the committed event {lost[0]}")
             if answered and not self.holders.answering(self.world.now_s) - {survivor.address}:
-                self._require_answers(survivor)
+                self._require_answers(survivor, *recovered)
             self._until(lambda: survivor.status().quorum, 2.0, "the survivor does not lead", self._describe_machines)
         return ended[0]
 
@@ -349,9 +351,7 @@ class DisasterRun(Cluster):
         if not self._recover(machine):
             raise Violation(f"{machine.address} recovers a cluster that has a quorum")
 
-    def _require_answers(self, survivor: Machine) -> None:
-        (recovered,) = survivor.consensus.state.floating.values()
-
+    def _require_answers(self, survivor: Machine, recovered: Floating) -> None:
         def answers() -> bool:
             is_moved = recovered.to or recovered not in survivor.consensus.state.floating.values()  # by an operator
             return bool(is_moved or self.holders.answering(self.world.now_s))
