@@ -77,4 +77,4 @@ def test_the_last_load_balancer_restarts_alone_and_reports_an_address_conflict(l
         run(lab, "client", f"ip address add {address} dev public", *(["nodad"] if ":" in address else []))
     conflicts = dict.fromkeys(service_addresses(lab), rival)
     until(lambda: None if listed("conflicts") == conflicts else "both conflicts", STARTS_WITHIN_S, 0.2)
-    assert f"{rival} claims" in lab.log("lb-0")
+    until(lambda: None if f"{rival} claims" in lab.log("lb-0") else "the log line", 5)

@@ -176,4 +176,4 @@ def test_a_flood_is_absorbed_and_reported(lab: Lab) -> None:
         assert f"SYN flood: many clients of service {SERVICE}" in str(Ctl.of(lab).json("cluster status"))
         assert_transfers([*before, *connect_to_each(lab, listening, stack)])
         until(lambda: "the flood is still reported" if reported() else None, STARTS_WITHIN_S, 0.1)
-        assert helpers.logged(lab, holder, "SYN flood has ended") == ended + 1
+        until(lambda: None if helpers.logged(lab, holder, "SYN flood has ended") == ended + 1 else "one log line", 5)

@@ -238,9 +238,9 @@ def test_a_standby_that_has_booted_needs_no_announcement_to_find_the_holder(lab:
     run(lab, standby, f"{sys.executable} -m gale.cli.lb --config {lab.store.config(standby)} --detach")
     lab.start(standby)
     lab.wait_routing(STARTS_WITHIN_S)
-    for client in (standby, "client") * 6:
-        with connect(lab, client, (service_addresses(lab)[0], CLIENTS_PORT)) as connection:
-            transfer([connection])
+    for _ in range(30):  # TCP would hide the fault, because its retries go to another server.
+        with connect(lab, "client", (service_addresses(lab)[0], CLIENTS_PORT), socket.SOCK_DGRAM) as client:
+            assert echoes(client, 50)
 
 
 @pytest.mark.release

@@ -327,7 +327,8 @@ def test_many_pods_come_and_go_without_moving_the_address() -> None:
         await_filters(CONTAINER_INTERFACES_MAX)
         site.sh(site.namespace(holder), "tc qdisc del dev pod7 clsact")
         await_filters(CONTAINER_INTERFACES_MAX)
-        assert "pod7: the filter gale_hairpin was not attached" in site.lab.log(holder)
+        repair = "pod7: the filter gale_hairpin was not attached"
+        until(lambda: None if repair in site.lab.log(holder) else "the log line", 5)
         change("link del pod{0}", CONTAINER_INTERFACES_MAX)
         await_problem(False)
         await_filters(2)

@@ -52,7 +52,9 @@ class Journal(pysyncobj.journal.Journal):
         self._synced = 0  # the offset up to which the file is on the disk
         self._dirty = False
         self._closed = False
-        self._meta = self._stored = Meta()  # the values in memory, and those on the disk
+        # These are the values in memory, in the latest write, and in the latest write that was not optional.
+        self._meta = self._stored = self._certain = Meta()
+        self.proposes_after = 0  # The epoch and the learner's flag are on the disk when so many writes are done.
         self._disk = disk
         self.writes = disk.writes
         self.durable = self._in_batch = (0, 0)  # the index and the term of the last entry on the disk, or on its way
@@ -173,16 +175,18 @@ class Journal(pysyncobj.journal.Journal):
         """Store and return a new epoch for proposals, which is at least `least` and greater than all previous ones."""
         self._meta = replace(self._meta, epoch=max(self._meta.epoch + 1, least))
         self._store_meta()
+        self.proposes_after = self.writes.submitted
         return self._meta.epoch
 
     def set_learner(self, learner: bool) -> None:
         self._meta = replace(self._meta, learner=learner)
         self._store_meta()
+        self.proposes_after = self.writes.submitted
 
     def store_commit_index(self) -> None:
         """Write the commit index now, after the entries that it covers."""
         self.barrier()
-        if self._meta != self._stored:
+        if self._meta != self._certain:
             self._store_meta()
 
     def onOneSecondTimer(self) -> None:
@@ -203,9 +207,7 @@ class Journal(pysyncobj.journal.Journal):
         if not self._closed:
             self._closed, self.writes.in_background = True, False
             with suppress(DiskError):
-                self.barrier()
-                if self._meta != self._stored:
-                    self._store_meta()
+                self.store_commit_index()
             self._disk.close()
 
     def _recover(self) -> None:
@@ -213,7 +215,7 @@ class Journal(pysyncobj.journal.Journal):
         directory = self._disk.path
         content, meta = self._disk.read(JOURNAL), self._disk.read(META)
         if meta is not None:
-            self._meta = self._stored = decode_meta(meta, directory / META)
+            self._meta = self._stored = self._certain = decode_meta(meta, directory / META)
         if content:
             self._load(content)
         elif meta is None:
@@ -281,4 +283,4 @@ class Journal(pysyncobj.journal.Journal):
 
     def _store_meta(self, optional: bool = False) -> None:
         self.writes.submit(partial(self._disk.replace, META, encode_meta(self._meta)), optional=optional, replaces=META)
-        self._stored = self._meta
+        self._stored, self._certain = self._meta, self._certain if optional else self._meta

@@ -128,7 +128,7 @@ async def test_a_single_load_balancer_does_not_start_on_a_damaged_snapshot(tmp_p
         alone = await cluster.leader()
         await alone.propose(announce(address))
         alone._replica.forceLogCompaction()
-        await eventually((directory / "snapshot").exists)
+        await eventually(lambda: alone._replica.journal[0][1] > 1)
         await cluster.stop(address)
         whole = (directory / "snapshot").read_bytes()
         for damaged in (b"", whole[:-1], whole[:20] + bytes([whole[20] ^ 1]) + whole[21:]):

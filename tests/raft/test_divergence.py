@@ -72,7 +72,9 @@ async def test_a_replica_backs_up_its_state_and_follows_two_that_were_rolled_bac
     async with trio(tmp_path) as cluster:
         *two, third = cluster.quorum
         await add(cluster, "common", 1)
+        await eventually(lambda: not any(replica.status().learner for replica in cluster.running.values()))
         for address in two:
+            await cluster.running[address]._writes.drain()
             shutil.copytree(cluster.directory_of(address), tmp_path / f"old-{address}")
         for number in range(2, 8 if history == "compacted and ahead" else 3):
             await add(cluster, "before", number)

@@ -87,4 +87,5 @@ async def test_nothing_is_forwarded_before_the_first_restore(backup: Path, monke
         await eventually(lambda: controller.reconciler.attached)
         services = box.consensus.state.shared.services
         assert {service.name: service.addresses for service in services} == {"web": (NEW,), "shop": (NEW,)}
-        assert (file.exists(), tuple(feature.conditions())) == (False, ())
+        await eventually(lambda: not file.exists())
+        assert not tuple(feature.conditions())

@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from functools import partial
@@ -21,6 +22,7 @@ from gale.lb.founding import may_found
 from gale.net.identities import Role
 from gale.node.agent import NodeAgent
 from gale.node.load_balancers import LoadBalancerList
+from gale.raft.journal_format import decode_meta
 from gale.rpc.client import Server, fetch_local_status, node_link
 from gale.systemd import ServiceManager
 from tests.rpc.managed_cluster import Member, Site, retried
@@ -116,7 +118,7 @@ async def test_a_survivor_recovers_and_those_that_were_given_up_stay_out(site: S
         await member.start()
     await eventually(lambda: first.knows_its_removal() and second.knows_its_removal())
     await eventually(lambda: first.consensus.status().learner and second.consensus.status().learner)
-    assert any(first.directory.glob("replaced-*.backup"))
+    await eventually(lambda: any(first.directory.glob("replaced-*.backup")))
     await refused(lambda: site.recover(first, second, third), "given up")
     await first.stop()
     again = await site.join(third, 1)
@@ -169,6 +171,30 @@ async def test_the_backup_of_a_rolled_back_disk_has_its_last_change(site: Site, 
     await eventually(lambda: first.consensus.status().replacements == 1 or any(first.directory.glob("*.backup")))
     (backup,) = first.directory.glob("replaced-*.backup")
     assert at_once(LogCodec().unpack_backup(backup.read_bytes())).state.bans == bans
+
+
+@pytest.mark.thorough("it waits for something not to happen")
+async def test_a_joiner_asks_to_vote_only_when_its_disk_says_that_it_may(site: Site) -> None:
+    """After a crash it would otherwise be a voter that does not vote, and the pair would never have a quorum."""
+    first, second = await site.found(), site.machine(2)
+    await site.admit(first, second)
+    await second.start()
+    second.consensus._start_epoch()  # It has proposed something before.
+    disk, thawed = second.consensus._recovery._disk, threading.Event()
+    replace_file = disk.replace
+
+    def stalling(name: str, content: bytes, **options: bool) -> None:
+        if name == "meta" and not decode_meta(content, Path()).learner:
+            thawed.wait(WAIT_S)
+        replace_file(name, content, **options)
+
+    disk.replace = stalling
+    await eventually(lambda: not second.consensus.status().learner)
+    await asyncio.sleep(2)
+    voters = first.consensus._replica.rosters()[-1].voters
+    thawed.set()
+    assert voters == (first.address,)
+    await eventually(lambda: second.address in first.consensus.state.roster.voters)
 
 
 async def test_a_pair_recovers_after_its_first_machine_has_lost_its_log(site: Site) -> None:
