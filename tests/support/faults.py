@@ -121,6 +121,7 @@ class HostFaults(Faults):
                 "FAKETIME_TIMESTAMP_FILE": str(self._clock(name)),
                 "FAKETIME_NO_CACHE": "1",
                 "DONT_FAKE_MONOTONIC": "1",
+                "FAKETIME_FORCE_MONOTONIC_FIX": "0",  # Otherwise threads spin while they wait for Python's lock.
             }
 
     def shift_clock(self, name: str, seconds: float) -> None:
