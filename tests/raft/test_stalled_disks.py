@@ -36,7 +36,7 @@ async def test_an_entry_is_neither_sent_nor_applied_before_its_sync_ends(
 
 @pytest.mark.thorough("it keeps a disk busy")
 async def test_a_follower_stops_although_the_leader_keeps_its_slow_disk_busy(tmp_path: Path) -> None:
-    async with trio(tmp_path) as cluster, asyncio.timeout(WAIT_S):
+    async with trio(tmp_path) as cluster:
         leader = await cluster.leader()
         address = next(address for address, replica in cluster.running.items() if replica is not leader)
         disk = cluster.running[address]._recovery._disk
@@ -44,8 +44,11 @@ async def test_a_follower_stops_although_the_leader_keeps_its_slow_disk_busy(tmp
         for _ in range(3):
             await leader.propose(Barrier(1))
         stopping = asyncio.create_task(cluster.stop(address))
-        while not (await asyncio.wait([stopping], timeout=0.05))[0]:
+        sync, batches = disk.sync, []
+        disk.sync = lambda name: (batches.append(name), sync(name))
+        while not (await asyncio.wait([stopping], timeout=0.05))[0] and len(batches) < 20:
             await leader.propose(Barrier(1))
+        assert stopping.done()
         assert disk.writes.done == disk.writes.submitted
 
 

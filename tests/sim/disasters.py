@@ -352,6 +352,9 @@ class DisasterRun(Cluster):
             raise Violation(f"{machine.address} recovers a cluster that has a quorum")
 
     def _require_answers(self, survivor: Machine, recovered: Floating) -> None:
+        if recovered.holder != survivor.address:
+            raise Violation(f"the recovery leaves the address with {recovered.holder}, although the survivor answers")
+
         def answers() -> bool:
             is_moved = recovered.to or recovered not in survivor.consensus.state.floating.values()  # by an operator
             return bool(is_moved or self.holders.answering(self.world.now_s))

@@ -34,9 +34,8 @@ class SelfDoubt:
         self.reason = ""  # REACHES_NO_SERVER, CANNOT_PROBE or nothing
         self.is_cut_off = False  # No server has answered for so long that all of them should have failed by now.
         self.unanswered = set[CheckTarget]()  # The last probe of these checks got no answer.
-        self._answered: dict[
-            CheckTarget, int
-        ] = {}  # These got one at this time, if only a refusal. The newest is last.
+        # These got one at this time, if only a refusal. The newest is last.
+        self._answered: dict[CheckTarget, int] = {}
         self.contact_ms: int | None = None  # the last heartbeat or passed check
         self.has_lost_contact = False  # That was `checks_timeout` ago, and no server answers.
         self.pace_ms = 0  # the interval of the most frequent checks or heartbeats, but at least the default one
