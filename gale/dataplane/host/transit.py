@@ -16,6 +16,7 @@ import zlib
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, suppress
+from itertools import accumulate
 from socket import AF_INET, AF_INET6, if_nametoindex
 
 from gale.core.services.ports import PORT_MAX, ranges, span
@@ -134,8 +135,11 @@ def _renumber(rules: list[NetlinkReply], next_priority: int) -> None:
 
 
 def _read_rules(family: int) -> list[NetlinkReply]:
+    """Return the rules in order. If others are added meanwhile, Linux 6.1 repeats the last ones without saying so."""
     with closing(NetlinkSocket()) as kernel, suppress(OSError):  # The kernel may have no policy routing, or no IPv6.
-        return kernel.read_list(NetlinkRequest(nl.RTM_GETRULE, _HEAD.pack(family, 0, 0, 0, 0), {}), _HEAD.size)[0]
+        rules = kernel.read_list(NetlinkRequest(nl.RTM_GETRULE, _HEAD.pack(family, 0, 0, 0, 0), {}), _HEAD.size)[0]
+        highest = accumulate(map(_priority, rules), max)
+        return [rule for rule, priority in zip(rules, highest, strict=True) if _priority(rule) == priority]
     return []
 
 
