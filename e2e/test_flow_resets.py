@@ -82,7 +82,7 @@ def test_a_server_that_was_unreachable_is_reset_when_it_is_back(lab: Lab, faults
         return sum(int(part["awaiting_server"]) for part in Ctl.of(lab).json("flows resets")["load_balancers"])
 
     with servers(lab, ["node-0"]) as listening, ExitStack() as stack:
-        set_service(lab, ["node-0"])
+        set_service(lab, ["node-0"], "--set on_failure=reset")  # By default, the last member gets a minute to return.
         connections = connect_to_each(lab, listening, stack)
         faults.unplug("node-0", "private")
         for connection in connections:
