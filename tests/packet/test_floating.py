@@ -459,8 +459,10 @@ def test_the_lease_is_written_before_announcements_to_clients_and_then_nodes(
 
     addresses = AddressAnnouncer(FLOATING, balancer.program.maps)
     monkeypatch.setattr(AnnouncementSocket, "send", send)
+    for source, _ in balancer.program.maps["source_holders"].items():  # as after a boot
+        balancer.program.maps["source_holders"].delete(source)
     addresses.begin()
-    assert announced == [(address, "not_held") for address in (VIP, SIX[VIP])], "it asks for the holder"
+    assert announced == [(address, "not_held") for address in (VIP, SIX[VIP], SOURCE, SOURCE6)], "it asks for holders"
     announced.clear()
     addresses.serve(0, FOR_EVER_MS)
     addresses.close()
