@@ -113,7 +113,7 @@ def test_a_seed_gives_the_same_run_twice(seeds: range) -> None:
     assert len({result.hash for result in once}) == len(once)
 
 
-@thorough
+@pytest.mark.release
 def test_seeds_that_once_found_defects_pass() -> None:
     broken = [f"{r.violation}\n  {command(r)}" for r in run_many(REGRESSION_SEEDS) if r.violation]
     assert not broken, "\n".join(broken)
