@@ -82,7 +82,9 @@ class HistoryReferee:
                     is_used = entry in own.used
                     near = self._around(moment.at_s, self._verdict_s)
                     agrees = any((entry in other.single.used) == is_used for other in near)
-                    if not agrees and moment.has_servers and self._knows_servers(role, moment.at_s):
+                    if agrees or not moment.has_servers or self._has_shared_source(role, moment.at_s):
+                        continue
+                    if self._knows_servers(role, moment.at_s):
                         yield moment.at_s, f"the {role} {'has' if is_used else 'lacks'} {_text(entry)}"
 
     def _outdated(self) -> Breaches:
@@ -181,6 +183,11 @@ class HistoryReferee:
     def _knows_servers(self, role: str, at_s: float) -> bool:
         """Return whether a machine has been checking the servers for long enough to have a verdict on each."""
         return all(m.paths.runs(role) and m.paths.server(role, FIRST_SERVER, False) for m in self._recent_faults(at_s))
+
+    def _has_shared_source(self, role: str, at_s: float) -> bool:
+        """Return whether a second holder has lately got the replies to this machine's probes of the data path."""
+        recent = _during(self._moments, at_s - LATE_S, at_s)
+        return any(role in m.answering and m.forwarder in m.answering.keys() - {role} for m in recent)
 
     def _has_witness(self, at_s: float) -> bool:
         """Return whether one machine served clients around this time, and kept running until it had a quorum."""
