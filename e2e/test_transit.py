@@ -6,7 +6,6 @@ import select
 import socket
 import struct
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -18,6 +17,7 @@ import pytest
 
 from gale_lab import netns, processes
 from gale_lab.cluster import Lab
+from gale_lab.faults import Faults
 from gale_lab.topology import CLIENTS_PORT
 from tests.support import helpers
 from tests.support.commands import run
@@ -215,7 +215,7 @@ def test_vpn_connections_outlive_gale_lb_and_never_guess_their_ports(lab: Lab, v
         kept = vpn.connect_all(stack)
         processes.end([lab.running(vpn.server)["lb"]], WAIT_S)
         transfer(kept + vpn.connect_all(stack))
-        run(lab, vpn.server, f"{sys.executable} -m gale.cli.lb --config {lab.store.config(vpn.server)} --detach")
+        Faults(lab).detach(vpn.server)
         assert vpn.rules() == untouched
         assert "table 17" not in run(lab, vpn.server, "ip route show table all")
         lab.start(vpn.server)
@@ -235,7 +235,7 @@ def test_a_standby_that_has_booted_needs_no_announcement_to_find_the_holder(lab:
     (standby,) = helpers.others(lab, first)
     run(lab, first, "nft", NO_ANNOUNCEMENTS)
     lab.stop(standby)
-    run(lab, standby, f"{sys.executable} -m gale.cli.lb --config {lab.store.config(standby)} --detach")
+    Faults(lab).detach(standby)
     lab.start(standby)
     lab.wait_routing(STARTS_WITHIN_S)
     for _ in range(30):  # TCP would hide the fault, because its retries go to another server.

@@ -53,8 +53,8 @@ class Journal(pysyncobj.journal.Journal):
         self._dirty = False
         self._closed = False
         # These are the values in memory, in the latest write, and in the latest write that was not optional.
-        self._meta = self._stored = self._certain = Meta()
-        self.proposes_after = 0  # The epoch and the learner's flag are on the disk when so many writes are done.
+        self._meta = self._stored = self._required = Meta()
+        self.writes_before_proposals = 0  # After so many writes, the epoch and the learner's flag are on the disk.
         self._disk = disk
         self.writes = disk.writes
         self.durable = self._in_batch = (0, 0)  # the index and the term of the last entry on the disk, or on its way
@@ -175,18 +175,18 @@ class Journal(pysyncobj.journal.Journal):
         """Store and return a new epoch for proposals, which is at least `least` and greater than all previous ones."""
         self._meta = replace(self._meta, epoch=max(self._meta.epoch + 1, least))
         self._store_meta()
-        self.proposes_after = self.writes.submitted
+        self.writes_before_proposals = self.writes.submitted
         return self._meta.epoch
 
     def set_learner(self, learner: bool) -> None:
         self._meta = replace(self._meta, learner=learner)
         self._store_meta()
-        self.proposes_after = self.writes.submitted
+        self.writes_before_proposals = self.writes.submitted
 
     def store_commit_index(self) -> None:
         """Write the commit index now, after the entries that it covers."""
         self.barrier()
-        if self._meta != self._certain:
+        if self._meta != self._required:
             self._store_meta()
 
     def onOneSecondTimer(self) -> None:
@@ -215,7 +215,7 @@ class Journal(pysyncobj.journal.Journal):
         directory = self._disk.path
         content, meta = self._disk.read(JOURNAL), self._disk.read(META)
         if meta is not None:
-            self._meta = self._stored = self._certain = decode_meta(meta, directory / META)
+            self._meta = self._stored = self._required = decode_meta(meta, directory / META)
         if content:
             self._load(content)
         elif meta is None:
@@ -283,4 +283,4 @@ class Journal(pysyncobj.journal.Journal):
 
     def _store_meta(self, optional: bool = False) -> None:
         self.writes.submit(partial(self._disk.replace, META, encode_meta(self._meta)), optional=optional, replaces=META)
-        self._stored, self._certain = self._meta, self._certain if optional else self._meta
+        self._stored, self._required = self._meta, self._required if optional else self._meta

@@ -39,13 +39,12 @@ async def test_a_follower_stops_although_the_leader_keeps_its_slow_disk_busy(tmp
     async with trio(tmp_path) as cluster:
         leader = await cluster.leader()
         address = next(address for address, replica in cluster.running.items() if replica is not leader)
-        disk = cluster.running[address]._recovery._disk
-        disk.sync = lambda name: (time.sleep(0.3), Disk.sync(disk, name))
+        disk, batches = cluster.running[address]._recovery._disk, []
+        disk.sync = lambda name: (batches.append(name), time.sleep(0.3), Disk.sync(disk, name))
         for _ in range(3):
             await leader.propose(Barrier(1))
         stopping = asyncio.create_task(cluster.stop(address))
-        sync, batches = disk.sync, []
-        disk.sync = lambda name: (batches.append(name), sync(name))
+        batches.clear()
         while not (await asyncio.wait([stopping], timeout=0.05))[0] and len(batches) < 20:
             await leader.propose(Barrier(1))
         assert stopping.done()

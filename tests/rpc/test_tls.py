@@ -148,7 +148,7 @@ async def test_failed_handshakes_are_counted_and_logged_once_a_second(
     assert lines[-1]["refused_so_far"] == 6
 
 
-async def test_connections_from_the_same_source_port_are_told_apart(
+async def test_connections_from_the_same_source_port_are_counted_separately(
     folder: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     called, counters = HandshakeFailures.called, set()

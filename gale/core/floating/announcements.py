@@ -70,7 +70,7 @@ class _Timers:
     probed_ms: float = -inf
     unanswered: bool = False  # The last probe has had no reply.
     suspect: bool = False  # The holder may have failed, so a search probes this address quickly.
-    is_unknown: bool = False  # The packet path may not know the holder, so one probe is sent without the usual pause.
+    needs_probe: bool = False  # The packet path may not know the holder, so one probe skips the usual pause.
 
 
 class AnnouncementScheduler:
@@ -149,7 +149,7 @@ class AnnouncementScheduler:
     def ask_for_holder(self, number: int) -> None:
         """Probe once for each address of a floating address, instead of waiting for the holder's next announcement."""
         for timers in self._timers_of(number):
-            timers.is_unknown = True
+            timers.needs_probe = True
 
     def prioritise(self, addresses: Iterable[str]) -> None:
         """Announce these addresses of ranges before the others, because they have clients."""
@@ -233,7 +233,7 @@ class AnnouncementScheduler:
                 if is_new_search:
                     timers.unanswered = False
         for target in self._timers.keys() - probed.keys():  # A private link that has failed misses announcements.
-            self._timers[target].is_unknown = True
+            self._timers[target].needs_probe = True
         claimed, self._claimed = self._claimed, set()
         self._searched_ms = now_ms
         unknown = {target.number for target, timers in probed.items() if not timers.unanswered}
@@ -313,7 +313,7 @@ class AnnouncementScheduler:
         return timers.probed_ms + EVERY_MS if target.identifies_holder or target.number in self.held else inf
 
     def _asks_for_holder(self, target: AddressOnInterface, now_ms: int) -> bool:
-        return self._timers[target].is_unknown and target.number not in self.held and not self._is_searching(now_ms)
+        return self._timers[target].needs_probe and target.number not in self.held and not self._is_searching(now_ms)
 
     def _may_probe(self, target: AddressOnInterface, now_ms: int) -> bool:
         """Return whether the port has been quiet for long enough to send another probe."""
@@ -348,7 +348,7 @@ class AnnouncementScheduler:
 
     def _probe(self, target: AddressOnInterface, now_ms: int) -> FrameKind:
         timers = self._timers[target]
-        timers.probed_ms, timers.unanswered, timers.is_unknown = now_ms, True, False
+        timers.probed_ms, timers.unanswered, timers.needs_probe = now_ms, True, False
         if not (timers.suspect and self._is_searching(now_ms)):
             self._probed_ms[target.port, ":" in target.address] = now_ms
         return FrameKind.PROBE
