@@ -29,6 +29,10 @@ _SIGNATURES = {
     "ipvsadm": r"^[^\S\n]*(sudo\s+)?(\S*ipvsadm\s+)?(-A|--add-service)\s",
 }
 KINDS = tuple(_SIGNATURES)
+_NGINX = (
+    r"^[^\S\n]*((stream|http|events|server|upstream\s+\S+)\s*\{(?![{%])"
+    r"|(worker_processes|load_module|include|listen|server|proxy_pass)\s[^#!;\n]*;)"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +56,7 @@ def recognise(file: str, text: str) -> str:
     """Return the format of a file, judging by the first line that is typical of one. Raises ConfigError."""
     matches = [
         (match.start(), kind)
-        for kind, signature in _SIGNATURES.items()
+        for kind, signature in {"": _NGINX, **_SIGNATURES}.items()
         if (match := re.search(signature, text, re.MULTILINE))
     ]
     if not matches:
@@ -60,7 +64,9 @@ def recognise(file: str, text: str) -> str:
             f"{file}: it is not a haproxy.cfg, a keepalived.conf or the output of ipvsadm -S -n:"
             " name its format with --from"
         )
-    return min(matches)[1]
+    if not (kind := min(matches)[1]):
+        raise ConfigError(f"{file}: nginx's files cannot be imported: write the services by hand (docs/SERVICES.md)")
+    return kind
 
 
 def read(files: Sequence[InputFile], context: ImportContext) -> list[Imported]:

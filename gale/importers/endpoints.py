@@ -10,6 +10,8 @@ from gale.core.services.keys import service_address
 from gale.importers.machine import Machine
 from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, PlanNotes, VrrpAddress
 
+_RELAY = 'use a relay (docs/reference/services.md, "Listening on loopback")'
+
 
 class _Ports:
     """_Ports holds a set of ports for each address and protocol, as a bit mask."""
@@ -68,6 +70,8 @@ class EndpointPlanner:
         for endpoint in chain.from_iterable(map(self._narrowed, distinct)):
             text = f"{endpoint.address or '*'}:{endpoint.first_port}"
             try:
+                if endpoint.address.startswith("127.") or endpoint.address in ("::1", "localhost"):
+                    raise ValueError(f"gale does not listen on loopback: bind this machine's address, and {_RELAY}")
                 endpoint = (
                     replace(endpoint, address=service_address(endpoint.address)) if endpoint.address else endpoint
                 )
@@ -83,7 +87,9 @@ class EndpointPlanner:
         for endpoint in distinct:
             if not endpoint.address and not endpoint.interface and (loopback := self._machine.loopback):
                 own = self._own[0] or "its public address"
-                advice = f"programs on the load balancer itself must connect to {own} instead of {loopback}"
+                advice = (
+                    f"programs on the load balancer itself must connect to {own} instead of {loopback}, or {_RELAY}"
+                )
                 self._notes.add(service.file, endpoint.line, f"*:{endpoint.first_port}", advice, Effect.DIFFERS)
 
     def _narrowed(self, endpoint: BoundAddress) -> list[BoundAddress]:

@@ -9,11 +9,11 @@ from typing import NamedTuple
 from gale.core.services.check import ADDRESS
 from gale.core.services.keys import duration_text
 from gale.importers import scripts
-from gale.importers.addresses import ports
+from gale.importers.addresses import is_ip, ports
 from gale.importers.checks import IN_A_ROW_MAX, TIME_MIN_MS
 from gale.importers.floating import HaproxyPorts
 from gale.importers.machine import Machine
-from gale.importers.model import Effect, PlanNotes, Tracker, VrrpAddress
+from gale.importers.model import BoundAddress, Effect, Imported, PlanNotes, Tracker, VrrpAddress
 from gale.importers.scripts import Words
 
 _TIME_MAX_MS = 3_600_000
@@ -23,6 +23,9 @@ _PROCESS = re.compile(
     r" (?:/\S+/)?(\w[\w.-]*)"
 )
 _PORT = re.compile(rf"< ?/dev/tcp/{_LOCAL}/([0-9]+)")
+_URL = re.compile(r"\bhttp(s?)://(?:[^\s/@]*@)?([\w.-]+)(?::([0-9]{1,5}))?(?![\w.:-])")
+_HOST_AND_PORT = re.compile(r"\b(localhost|[0-9]+(?:\.[0-9]+){3})(?:[:/ ]| -[pP] ?)([0-9]{1,5})\b")
+_THIS_MACHINE = re.compile(r"\[::1\]|(?<= )::1\b|\b0\.0\.0\.0|(\$\(|`)hostname( -\w)?[)`]|\$\{?HOSTNAME\b\}?")
 _NO_EFFECT = re.compile(r"( [12&]?> ?(/dev/null|&[12]))*(( && exit 0)? \|\| exit 1)?$")
 _STOPS_KEEPALIVED = re.compile(r"\b(stop|killall|pkill)( +-\S+)* +keepalived\b|\bkeepalived +stop\b")
 _JOINED = (
@@ -41,7 +44,7 @@ class _Probe(NamedTuple):
 
 
 def local_check(
-    trackers: Sequence[Tracker],
+    files: Sequence[Imported],
     moved: Collection[VrrpAddress],
     haproxy: HaproxyPorts,
     machine: Machine,
@@ -49,13 +52,15 @@ def local_check(
 ) -> dict[str, object]:
     """Return the keys of [local_check] for the addresses that gale moves, or none. Every tracker gets a note."""
     probes = []
+    trackers = [tracker for file in files for tracker in file.trackers]
+    binds = [bound for file in files for bound in (*file.proxy_ports, *file.status_ports)]
     needed = {(tracker.file, tracker.line) for tracker in trackers if any(vip in moved for vip in tracker.vips)}
     for tracker in trackers:
         words = _simplified(tracker.words)
         is_moved = any(vip in moved for vip in tracker.vips)
         if not is_moved and (tracker.file, tracker.line) in needed:
             continue  # Another instance tracks it too, and that one decides about its notes.
-        if _watches_replaced(tracker, words, haproxy, machine):
+        if haproxy.is_replaced_at(tracker.vips) and _watches_haproxy(tracker, words, binds, machine):
             advice = "gale watches itself" if is_moved else "let keepalived track gale-lb (docs/HIGH-AVAILABILITY.md)"
             notes.about(tracker, f"it watches the HAProxy that gale replaces: {advice}", Effect.DIFFERS)
         elif not is_moved:
@@ -79,22 +84,33 @@ def _simplified(words: Words) -> Words:
 
 def _inner_text(words: Words) -> str:
     """Return a command as one line, without the program's directory and without `timeout` or `sh -c` around it."""
-    if scripts.program_name(words) in ("sh", "bash") and words[1:2] == ("-c",) and len(words) == 3:
-        words = _simplified(tuple(words[2].split())) or words
-    if scripts.program_name(words) == "timeout":
-        words = words[2:] or words
-    return " ".join((re.sub(r"^/\S*/", "", words[0]), *words[1:]))
+    return re.sub(rf"^{scripts.WRAPPERS}(/\S*/)?", "", _NO_EFFECT.sub("", " ".join(" ".join(words).split())))
 
 
-def _watches_replaced(tracker: Tracker, words: Words, haproxy: HaproxyPorts, machine: Machine) -> bool:
-    """Return whether a tracker only tests an HAProxy that has no port left at the tracker's addresses."""
-    if not haproxy.is_replaced_at(tracker.vips):
-        return False
+def _asked(source: str, machine: Machine) -> list[tuple[str, int]]:
+    """Return the addresses and ports that a script connects to, as far as its text shows them."""
+    source = _THIS_MACHINE.sub("localhost", source)
+    urls = [(host, port or (443 if secure else 80)) for secure, host, port in _URL.findall(source)]
+    return [(_address(host, machine), int(port)) for host, port in (*urls, *_HOST_AND_PORT.findall(source))]
+
+
+def _address(host: str, machine: Machine) -> str:
+    host = "127.0.0.1" if host in ("localhost", "::1") else host
+    return host if not host or is_ip(host) else machine.resolve(host) or host
+
+
+def _watches_haproxy(tracker: Tracker, words: Words, binds: Sequence[BoundAddress], machine: Machine) -> bool:
+    """Return whether a tracker only tests the HAProxy that has these `bind` lines."""
     if process := _PROCESS.fullmatch(_inner_text(words)):
         return process[1] == "haproxy"
     source = scripts.source_of(words, machine)
-    if asked := re.findall(rf"{_LOCAL}[:/ ]([0-9]{{1,5}})\b", source):
-        return all(haproxy.listens_on(int(port)) for port in asked)
+    listening = [(_address(bound.address, machine), bound) for bound in binds]
+    own = {*machine.interface_with, *(vip.address for vip in tracker.vips), *(address for address, _ in listening)}
+    if asked := [(host, port) for host, port in _asked(source, machine) if host in own or host.startswith("127.")]:
+        return all(
+            any(address in ("", host) and bound.first_port <= port <= bound.last_port for address, bound in listening)
+            for host, port in asked
+        )
     return "haproxy" in f"{tracker.name} {source}".lower()
 
 
@@ -119,6 +135,8 @@ def _probe(tracker: Tracker, words: Words, haproxy: HaproxyPorts, machine: Machi
         if haproxy.is_replaced_at(tracker.vips) and re.search(_LOCAL, source):
             advice = "it asks 127.0.0.1, where gale serves nothing: delete [local_check] if HAProxy answered there"
             notes.about(tracker, advice, Effect.DIFFERS)
+        elif haproxy.is_replaced_at(tracker.vips) and any(haproxy.listens_on(p) for _, p in _asked(source, machine)):
+            notes.about(tracker, "it asks a port of HAProxy: remove that test if it means this HAProxy", Effect.DIFFERS)
         return _Probe(tracker, scripts.runnable(words, machine))
     notes.about(tracker, refusal, Effect.LOST)
     return None

@@ -26,6 +26,23 @@ def as_name(text: str) -> str:
     return re.sub(r"[^A-Za-z0-9._-]+", "-", text).lstrip("._-")[:64]
 
 
+def with_reachable_mode(service: ForeignService, machine: Machine, notes: PlanNotes) -> ForeignService:
+    """Change a service to mode l4 if the load balancers are its servers too. A sorry server is not worth that."""
+    hosts = (server.host for server in service.servers if server.check or not server.priority)
+    if service.keys.mode == "l4" or not any(host in machine.interface_with or host == "127.0.0.1" for host in hosts):
+        return service
+    advice = (
+        "it gets mode l4, because a server runs on this load balancer: the servers no longer see the client's address,"
+        " must listen on their own addresses, and must not keep the service's address on lo"
+    )
+    notes.add(service.file, service.line, service.name, advice, Effect.DIFFERS)
+    servers = tuple(  # Direct routing and tunnels use a server's port only for its check.
+        replace(server, port=None, check=server.check.on(server.port) if server.check and server.port else server.check)
+        for server in service.servers
+    )
+    return replace(service, keys=replace(service.keys, mode="l4"), servers=servers)
+
+
 def _has_ipv6_clients(service: ForeignService) -> bool:
     return any(":" in endpoint.address for endpoint in service.endpoints)
 

@@ -17,7 +17,7 @@ from gale.importers.endpoints import EndpointPlanner
 from gale.importers.floating import HaproxyPorts, floating_addresses
 from gale.importers.local_check import local_check
 from gale.importers.machine import Machine
-from gale.importers.members import MemberPlanner, as_name
+from gale.importers.members import MemberPlanner, as_name, with_reachable_mode
 from gale.importers.model import (
     NAMES_LOST,
     BoundAddress,
@@ -70,7 +70,7 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
         replace(file, services=tuple(_resolved(service, machine, notes) for service in file.services)) for file in files
     ]
     public = interface or next(filter(None, machine.public_interfaces(files)))
-    services = [service for file in files for service in file.services]
+    services = [with_reachable_mode(service, machine, notes) for file in files for service in file.services]
     _check_member_limit(sum(len(service.servers) for service in services))
     members = MemberPlanner(machine, notes, machine.address_for_nodes(files, public), services)
     usable = []
@@ -89,7 +89,7 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
     for service, servers in usable:
         planner.add(service, servers)
     haproxy = HaproxyPorts(files, planner.services, machine)
-    check = local_check([tracker for file in files for tracker in file.trackers], moved, haproxy, machine, notes)
+    check = local_check(files, moved, haproxy, machine, notes)
     haproxy.note_staying(moved, bool(check), notes)
     command = address_command([notifier for file in files for notifier in file.notifiers], [*moved], machine, notes)
 

@@ -2,7 +2,7 @@
 
 import re
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import PurePosixPath
 
 from gale.core.services.check import ADDRESS
@@ -19,6 +19,14 @@ _NEEDS_ROOT = (
     r"sudo|su|runuser|docker|podman|iptables|nft|mount|umount|reboot|shutdown|(?:kill|killall|pkill)(?! +-(?:s *)?0)"
     r"|(?:systemctl(?: +-\S+)*|service +\S+|/etc/init\.d/\S+) +(?:start|stop|restart|reload)"
 )
+_INTERPRETERS = r"(?:(?:ba|da|z)?sh|python[\d.]*|perl)"
+_OPTIONS = r"""(?: +(?:[-\d$]\S*|"\$\S+|[A-Za-z_]\w*=\S*|[A-Z_]+))*"""
+WRAPPERS = (
+    rf"(?:(?:/\S*/)?(?:{_INTERPRETERS}|timeout|env|nice|ionice|chrt|taskset|nohup|setsid|stdbuf|time|busybox|exec"
+    rf"""|flock{_OPTIONS} +/\S+){_OPTIONS} +["']?)*"""
+)
+"""This matches the programs in front of a command that only start it, with their options."""
+_COMMAND_START = r"(?:^|[;&|(`{]|(?<!#)!|\b(?:if|then|else|do|while|until|exec|sudo) )[ \t]*"
 
 
 def program_name(words: Words) -> str:
@@ -45,22 +53,29 @@ def in_shell(text: str) -> Words:
 
 
 def source_of(words: Words, machine: Machine) -> str:
-    """Return a command line and the text of its script, without comments and with numeric variables filled in."""
-    programs = filter(None, map(machine.program, _programs(words)))
-    source = re.sub(r"(?m)(^|\s)#.*", "", "\n".join([" ".join(words), *(program.text for program in programs)]))
+    """Return a command line and the scripts that it starts, without comments and with numeric variables filled in."""
+    texts, paths = [" ".join(words)], _programs(words, machine)
+    for program in filter(None, map(machine.program, paths)):
+        texts.append(re.sub(r"(?m)(^|\s)#.*", "", program.text))
+        paths.extend(path for path in _started_by(texts[-1]) if path not in paths)
+    source = "\n".join(texts)
     numbers = dict(re.findall(r"""\b(\w+)=["']?([0-9]{1,5})\b(?!\.)""", source))
     return re.sub(r"\$\{?(\w+)\}?", lambda use: numbers.get(use[1], use[0]), source)
 
 
 def obstacle(words: Words, machine: Machine) -> str:
     """Return why gale-lb cannot run a command at all, and what to do about it. The result is empty if it can."""
-    if _uses(_NEEDS_ROOT, " ".join((program_name(words), *words[1:3])), at_start=True):
+    line = " ".join((program_name(words), *words[1:]))
+    if tool := _uses("ionice|chrt", line, at_start=True):
+        return f"gale-lb.service forbids what {tool} does: leave that program out"
+    if _uses(_NEEDS_ROOT, line, at_start=True):
         return "it needs root, and gale-lb.service runs it as the user gale: make it work for that user"
-    if hidden := next((word for word in _programs(words) if word.startswith(_HIDDEN)), ""):
+    if hidden := next((word for word in _programs(words, machine) if word.startswith(_HIDDEN)), ""):
         return f"gale-lb.service hides {PurePosixPath(hidden).parent}: move the script to /usr/local/bin"
-    for path in _programs(words):
+    for path in _programs(words, machine):
         program = machine.program(path)
-        if program and not (program.is_readable and (program.is_executable or path != words[0])):
+        is_interpreted = re.search(rf"(^|[ /]){_INTERPRETERS}( -[^c ]+)* {re.escape(path)}", line)
+        if program and not (program.is_readable and (program.is_executable or is_interpreted)):
             return "the user gale may not run it: let the group gale read and run it"
     return ""
 
@@ -77,21 +92,26 @@ def warnings(words: Words, machine: Machine) -> Iterator[str]:
         yield f"it uses {tool}, which needs root and fails under gale-lb.service"
     if tool := _uses(_SEES_ADDRESSES, source):
         yield f"it uses {tool}, but gale puts a floating address on lo of every load balancer, not only the holder's"
-    if any(machine.program(path) is None for path in _programs(words)):
+    if any(machine.program(path) is None for path in _programs(words, machine)):
         yield (
             "the import cannot read it on this machine: make sure that it does not look for the floating address,"
             " which gale puts on lo of every load balancer"
         )
 
 
-def _programs(words: Words) -> Sequence[str]:
-    """Return the paths of the program, and of the script if the program is an interpreter."""
-    interprets = re.fullmatch(r"(ba|da|z)?sh|python[\d.]*|perl", program_name(words))
-    return [word for word in words[: 2 if interprets else 1] if word.startswith("/")]
+def _programs(words: Words, machine: Machine) -> list[str]:
+    """Return the paths of the programs in a command line. An argument that is a script is taken to be run too."""
+    scripts = [word for word in words[1:] if (program := machine.program(word)) and program.text.startswith("#!")]
+    started = _started_by(" ".join((program_name(words), *words[1:])))
+    return [path for path in dict.fromkeys((words[0], *started, *scripts)) if path.startswith("/")]
+
+
+def _started_by(source: str) -> list[str]:
+    return re.findall(rf"(?m){_COMMAND_START}{WRAPPERS}(/[\w./@+-]+)", source)
 
 
 def _uses(tools: str, source: str, at_start: bool = False) -> str:
     """Return the name of the first of the tools that stands where a shell expects a command."""
-    start = r"\A" if at_start else r"(?:^|[;&|(`{!]|\b(?:if|then|else|do|while|until|exec|sudo|timeout +\S+) |-c )"
-    match = re.search(rf"(?m){start}[ \t]*(?:(?:/usr)?/s?bin/)?({tools})(?![\w./=-])", source)
+    start = r"\A" if at_start else rf"(?:{_COMMAND_START}|-c +)"
+    match = re.search(rf"(?m){start}{WRAPPERS}(?:(?:/usr)?/s?bin/)?({tools})(?![\w./=-])", source)
     return match[1].split()[0] if match else ""

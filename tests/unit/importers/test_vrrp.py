@@ -153,6 +153,7 @@ def test_several_scripts_must_all_pass(first: str, second: str) -> None:
 LOOKUPS = [
     *("killall -0 nginx", "/usr/bin/pkill -0 nginx", "/usr/bin/pgrep -x nginx", "pidof /usr/sbin/nginx", "ps -C nginx"),
     *("killall -0 nginx && exit 0 || exit 1", "timeout 2 /usr/bin/killall -0 nginx", "sh -c 'pgrep nginx >/dev/null'"),
+    *("timeout -s KILL 2 pgrep nginx", "env LANG=C nice -n 5 bash -ec 'pidof nginx'"),
 ]
 
 
@@ -190,6 +191,11 @@ def test_a_test_of_a_port_needs_no_command() -> None:
         ("/opt/check", with_script("true", is_executable=False), "may not run it"),
         ("pgrep -u root -f 'a b'", MACHINE, "it uses pgrep"),
         ("/root/check", MACHINE, "hides /root"),
+        ("timeout 2 /root/check", MACHINE, "hides /root"),
+        ("timeout 2 sudo /opt/check", MACHINE, "needs root"),
+        ("nice ionice -c 3 /opt/check", MACHINE, "forbids what ionice does"),
+        ("timeout 2 /opt/check", with_script("true", is_executable=False), "may not run it"),
+        ("/opt/check", with_script('/usr/bin/timeout -k 1 "$LIMIT" pgrep nginx'), "it uses pgrep"),
         ("/usr/bin/sudo /opt/check", MACHINE, "needs root"),
         ("docker inspect proxy", MACHINE, "needs root"),
         ("[[ -f /etc/down ]] && exit 1 || exit 0", MACHINE, "gave them to a shell"),
@@ -247,6 +253,78 @@ def test_only_an_haproxy_that_stays_is_watched(command: str, text: str) -> None:
     assert not convert(tracking(command), haproxy + TLS.replace("*", "192.0.2.11"), machine).local_check
     for address in ("*", "192.0.2.100", "entry.test"):
         assert convert(tracking(command), haproxy + TLS.replace("*", address), machine).local_check
+
+
+PAGE = f"{DATABASE}listen page\n mode http\n bind :8999,:80\n monitor-uri /alive\n"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("/usr/bin/curl http://192.0.2.11:8999/alive", "curl http://192.0.2.11/alive", "nc -z 192.0.2.100 3306"),
+        *("curl http://a:b@entry.test:8999", "curl http://$(hostname -f):8999/", "curl http://[::1]:8999/"),
+        "check_tcp -H 192.0.2.11 -p 8999",
+    ],
+)
+def test_the_replaced_haproxy_is_recognised_at_any_local_address(text: str) -> None:
+    result = convert(tracking("/opt/check"), PAGE, with_script(text))
+    assert not result.local_check
+    assert says(result, "the HAProxy that gale replaces")
+
+
+def test_the_same_port_at_another_address_may_belong_to_another_program() -> None:
+    for host in ("192.0.2.11", "127.0.0.1"):
+        assert convert(tracking(f"nc -z {host} 3306"), DATABASE.replace("*", "192.0.2.100")).local_check
+    elsewhere = convert(tracking("curl http://192.0.2.12:8999/alive"), PAGE)
+    assert elsewhere.local_check
+    assert says(elsewhere, "it asks a port of HAProxy")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        *("/usr/bin/timeout 2 /opt/check", "timeout -k 1 --signal=INT 2s bash -e /opt/check", "env A=b /opt/check"),
+        *("flock -w 1 /run/a.lock /opt/check", "sh -c 'cd /opt && nice /opt/check'", "retry thrice /opt/check"),
+        "/opt/outer",
+    ],
+)
+def test_a_script_is_read_whatever_starts_it(command: str) -> None:
+    def converted(text: str) -> ImportPlan:
+        texts = {"/opt/check": text, "/opt/outer": "timeout 2 /opt/check || exec /opt/outer"}
+        programs = {path: Program(f"#!/bin/sh\n{text}\n") for path, text in texts.items()}
+        return convert(tracking(command), machine=replace(MACHINE, program=programs.get))
+
+    assert not converted("pgrep nginx").local_check
+    assert "it uses pgrep" in lost(converted("pgrep nginx"))[1]
+    assert converted("true").local_check
+
+
+def test_a_file_that_is_only_read_need_not_be_executable() -> None:
+    assert convert(tracking("timeout 2 sh -e /opt/check"), machine=with_script("true", is_executable=False)).local_check
+    data = replace(MACHINE, program={"/etc/list": Program("ps\n", is_executable=False)}.get)
+    assert convert(tracking("timeout 2 probe -c /etc/list"), machine=data).local_check
+
+
+@pytest.mark.parametrize(("kind", "own"), [("DR", "192.0.2.11"), ("TUN", "192.0.2.11"), ("DR", "127.0.0.1")])
+def test_load_balancers_that_are_servers_too_get_mode_l4(kind: str, own: str) -> None:
+    servers = "".join(f" real_server {host} 81 {{\n TCP_CHECK {{\n }}\n }}\n" for host in (own, "192.0.2.12"))
+    result = convert(instance() + f"virtual_server 192.0.2.100 80 {{\n lb_kind {kind}\n{servers}}}\n")
+    both = '[load_balancer_quorum]\naddresses = ["192.0.2.11", "192.0.2.12"]\n'
+    (service,) = parse_lb(Path("lb.toml"), lb_toml(result) + both).shared.services
+    assert (service.mode, service.target_port, service.check.tcp) == ("l4", 80, 81)
+    assert [member.name for member in service.nodes] == ["192.0.2.11", "192.0.2.12"]
+    assert says(result, "no longer see the client's address")
+
+
+def test_a_local_sorry_server_does_not_end_direct_routing() -> None:
+    text = "virtual_server 192.0.2.100 80 {\n lb_kind DR\n sorry_server 127.0.0.1 80\n real_server 192.0.2.21 80 { }\n}"
+    assert convert(text).services[0].mode == "l2"
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "127.0.0.2", "[::1]", "localhost", "*"])
+def test_a_port_on_loopback_points_to_the_relay(address: str) -> None:
+    result = convert("", DATABASE.replace("*", address), replace(MACHINE, loopback="127.0.0.1"))
+    assert says(result, "Listening on loopback")
 
 
 def test_another_program_is_watched_beside_the_services() -> None:
