@@ -2,7 +2,7 @@
 
 import re
 import socket
-from itertools import pairwise, product
+from itertools import product
 from pathlib import Path
 
 from gale_lab import netns, processes
@@ -171,8 +171,3 @@ class GalePair(Pair):
 
     def forget_kernel_state(self, name: str) -> None:
         self.faults.detach(name)
-
-    def _all_calls(self, name: str, kind: str) -> list[str]:
-        """Leave out a holder's repeated calls, which gale makes on purpose after those of other machines."""
-        calls = pairwise(["", *super()._all_calls(name, kind)])
-        return [call for before, call in calls if call != before or "master" not in call.lower()]

@@ -105,7 +105,6 @@ EVENTS = [
 ]
 DIFFERENCES = (
     "gale has one event for losing an address, whatever the cause, and runs notify_backup for it",
-    "gale repeats it on the holder",
     "gale does not move it back to a machine that has recovered",
     "if it fails on every machine, keepalived gives the address up, but gale keeps it",
 )

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from gale.core.redaction import redact_command
-from gale.core.services.keys import from_table, key, list_of, string
+from gale.core.services.keys import boolean, from_table, key, list_of, string
 
 _EXAMPLE = '["/usr/local/bin/move-address"]'
 
@@ -21,11 +21,13 @@ class AddressCommand:
 
     gained: tuple[str, ...] = key(_words, ())
     lost: tuple[str, ...] = key(_words, ())
+    repeat: bool = key(boolean, True)
 
     def __repr__(self) -> str:
         """Describe the commands without their arguments, which may be secret."""
         events = (("gained", self.gained), ("lost", self.lost))
-        return "; ".join(f"{event}: {' '.join(redact_command(words))}" for event, words in events if words)
+        text = "; ".join(f"{event}: {' '.join(redact_command(words))}" for event, words in events if words)
+        return text if self.repeat else f"{text}; not repeated"
 
 
 def read_address_command(value: object) -> AddressCommand:
@@ -34,6 +36,6 @@ def read_address_command(value: object) -> AddressCommand:
         return AddressCommand()
     if not isinstance(value, dict):
         return AddressCommand(_words(value), _words(value))
-    if not value:
+    if value.keys() <= {"repeat"}:
         raise ValueError(f"name a command for gained, lost or both, e.g. {{ gained = {_EXAMPLE} }}")
     return from_table(AddressCommand, value)

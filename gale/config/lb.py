@@ -109,7 +109,8 @@ class PublicInterface(Table, frozen=True):
     address_command: Reloadable[Any] = None
     """gale-lb runs this [command](docs/reference/failover.md#address-commands) when this machine gains or loses a
     floating address. Write the program and its arguments as a list, or a table such as
-    `{ gained = [...], lost = [...] }` with one or both of these keys.
+    `{ gained = [...], lost = [...] }` with one or both of these keys. With `repeat = false` in that table, a command
+    runs only once for each change, even if it fails.
     """
 
     @property

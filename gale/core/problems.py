@@ -50,7 +50,7 @@ LOST_OWN_ADDRESS = ProblemKind(
 PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "address command": ProblemKind(
         "A call of public_interface.address_command has failed or is slow, so clients may be sent to another machine.",
-        "gale repeats a failed call. To see its output, run the command as the user gale.",
+        "Read the file that the message names. gale repeats the call; with repeat = false, restart gale-lb for that.",
         "docs/reference/failover.md#address-commands",
         is_local=True,
     ),

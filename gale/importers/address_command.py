@@ -8,6 +8,7 @@ from gale.importers import scripts
 from gale.importers.machine import Machine
 from gale.importers.model import Effect, Notifier, PlanNotes, VrrpAddress
 from gale.importers.scripts import Words
+from gale.importers.written_files import note_written_files
 
 _LOSSES = ("BACKUP", "FAULT", "STOP")  # gale has one event for all of these. The first one with a script is used.
 
@@ -26,6 +27,7 @@ def address_command(
         for notifier in _converted(own, notes):
             for advice in _differences(notifier, vips, machine):
                 notes.about(notifier, advice, Effect.DIFFERS)
+            note_written_files(notifier, machine, notes)
             commands = events["gained" if notifier.state == "MASTER" else "lost"]
             commands.setdefault(vips[0].address, []).append(scripts.runnable(notifier.words, machine))
     return {event: _one_command(commands, len(moved) > 1) for event, commands in events.items() if commands}
@@ -50,11 +52,9 @@ def _differences(notifier: Notifier, vips: Sequence[VrrpAddress], machine: Machi
     words = notifier.words
     yield scripts.SANDBOX
     yield (
-        f"gale also runs it for the present state after each start, ends it after {TIMEOUT_S:g} s, and repeats it until"
-        " it exits with code 0"
+        f"gale runs it once for each change and after each start, and ends it after {TIMEOUT_S:g} s: if it calls a"
+        " provider's API, delete repeat = false, so that gale tries until it succeeds"
     )
-    if notifier.state == "MASTER":
-        yield "gale repeats it on the holder after another machine has started, failed or lost the address"
     if notifier.name == "notify":
         yield "it gets only the states MASTER and BACKUP, never FAULT or STOP, and always the configured priority"
     elif notifier.state in _LOSSES[1:]:

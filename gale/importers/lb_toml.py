@@ -20,7 +20,7 @@ def lb_toml(plan: ImportPlan) -> str:
     """Return the text of the file. A comment names the origin of each service."""
     private = {"net_interface_private": plan.private_interface, **_other_ports(plan.services)}
     public = {"net_interface_public": plan.public_interface, "clients_port": False}
-    public["address_command"] = plan.address_command or None
+    public["address_command"] = {**plan.address_command, "repeat": False} if plan.address_command else None
     rest: dict[str, Any] = {
         "node": [{"name": name, "address": address} for name, address in plan.nodes.items() if name != address],
         "floating_address": list(map(table_of, plan.floating)),

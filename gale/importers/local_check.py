@@ -15,6 +15,7 @@ from gale.importers.floating import HaproxyPorts
 from gale.importers.machine import Machine
 from gale.importers.model import BoundAddress, Effect, Imported, PlanNotes, Tracker, VrrpAddress
 from gale.importers.scripts import Words
+from gale.importers.written_files import note_written_files
 
 _TIME_MAX_MS = 3_600_000
 _LOCAL = r"(?:localhost|127\.0\.0\.1)"
@@ -137,6 +138,7 @@ def _probe(tracker: Tracker, words: Words, haproxy: HaproxyPorts, machine: Machi
             notes.about(tracker, advice, Effect.DIFFERS)
         elif haproxy.is_replaced_at(tracker.vips) and any(haproxy.listens_on(p) for _, p in _asked(source, machine)):
             notes.about(tracker, "it asks a port of HAProxy: remove that test if it means this HAProxy", Effect.DIFFERS)
+        note_written_files(tracker, machine, notes)
         return _Probe(tracker, scripts.runnable(words, machine))
     notes.about(tracker, refusal, Effect.LOST)
     return None

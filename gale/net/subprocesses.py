@@ -4,12 +4,13 @@ import asyncio
 import fcntl
 import os
 import signal
-from collections.abc import Awaitable, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 
 from gale.core.redaction import program_of
 
 KILLED_WITHIN_S = 0.5
+ERRORS_MAX = 16_384
 _FOR_THE_DAEMON = ("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC")  # systemd logs each notification from a child.
 
 
@@ -18,17 +19,44 @@ async def first_line(command: tuple[str, ...], timeout_s: float) -> str:
     return await _run_within(command, timeout_s, run_command(command, asyncio.subprocess.PIPE))
 
 
-async def run_action(command: tuple[str, ...], timeout_s: float, variables: Mapping[str, str]) -> None:
+async def run_action(
+    command: tuple[str, ...], timeout_s: float, variables: Mapping[str, str], errors: bytearray
+) -> None:
     """Run a command that changes something, with further environment variables. Raises ValueError if it fails.
 
     It does not outlive this process, even after SIGKILL, so it cannot overlap with a command of the next start.
+    `errors` receives the end of its error output, which may contain secrets.
     """
     theirs, ours = os.pipe()
     try:
-        await _run_within(command, timeout_s, run_command(command, variables=variables, tether=theirs))
+        with _pipe_into(errors) as pipe:
+            await _run_within(command, timeout_s, run_command(command, variables=variables, tether=theirs, errors=pipe))
     finally:
         os.close(theirs)
         os.close(ours)
+
+
+@contextmanager
+def _pipe_into(tail: bytearray) -> Iterator[int]:
+    """Yield a pipe whose last bytes are kept. A child that outlives the command may go on writing to it."""
+    loop = asyncio.get_running_loop()
+    reading, writing = os.pipe()
+    os.set_blocking(reading, False)
+
+    def read() -> None:
+        with suppress(BlockingIOError):
+            if data := os.read(reading, 1 << 16):
+                tail[:] = (tail + data)[-ERRORS_MAX:]
+            else:
+                loop.remove_reader(reading)
+                os.close(reading)
+
+    loop.add_reader(reading, read)
+    try:
+        yield writing
+    finally:
+        os.close(writing)
+        read()
 
 
 async def _run_within(command: tuple[str, ...], timeout_s: float, run: Awaitable[tuple[int, bytes]]) -> str:
@@ -52,6 +80,7 @@ async def run_command(
     output: int = asyncio.subprocess.DEVNULL,
     variables: Mapping[str, str] | None = None,
     tether: int | None = None,
+    errors: int = asyncio.subprocess.DEVNULL,
 ) -> tuple[int, bytes]:
     """Run a command, and return its exit code and the first line of its output.
 
@@ -64,7 +93,7 @@ async def run_command(
         *command,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=output,
-        stderr=asyncio.subprocess.DEVNULL,
+        stderr=errors,
         start_new_session=True,
         env={**environment, **(variables or {})},
         pass_fds=() if tether is None else (tether,),

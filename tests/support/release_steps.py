@@ -157,6 +157,7 @@ STEPS = {
     **_containers("units", _files("e2e/containers", "imported_checks units")),
     **_containers("build", "e2e/containers/test_package.py::test_what_an_operator_expects_is_installed"),
     **_containers("package", "e2e/containers/test_package.py"),
+    **_containers("imported", "e2e/containers/test_imported_scripts.py"),
     **_containers("guide", "e2e/containers/test_getting_started.py"),
     **_containers("operating", _files("e2e/containers", "operating_guide security_guide")),
     **_containers("recovery", "e2e/containers/test_recovery_guide.py"),

@@ -29,6 +29,7 @@ from gale.importers.lb_toml import lb_toml
 from gale.importers.machine import Machine
 from gale.importers.model import LINE_MAX, TEXT_MAX, Effect, Note, spans
 from gale.importers.plan import plan
+from gale.importers.written_files import sandbox_commands
 from gale.linux.netlink.interfaces import local_addresses
 from gale.manual import with_manual_paths
 
@@ -105,6 +106,7 @@ def import_(
         sys.exit(1)
     text = lb_toml(planned)
     _require_valid(text)
+    click.echo(sandbox_commands(planned.notes), err=True, nl=False)
     if planned.local_check or planned.address_command:
         click.echo(
             "the cluster does not share [local_check] and address_command: put them into every load balancer's lb.toml",

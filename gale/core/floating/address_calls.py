@@ -35,6 +35,7 @@ class Call(NamedTuple):
     event: str
     words: tuple[str, ...]
     variables: Mapping[str, str]
+    repeat: bool = True  # Without this, neither a failure nor a peer causes a second run.
 
 
 def variables_of(event: str, address: FloatingAddress) -> dict[str, str]:
@@ -105,7 +106,7 @@ class AddressCalls:
             if peer in stamps or now_ms - since_ms >= SILENT_PEER_MS + quorum * LAST_WORD_MS:
                 must_repeat |= peer not in stamps
                 del self._silent_since_ms[peer]
-        if must_repeat and self.wanted and self.wanted.event == GAINED:
+        if must_repeat and self.wanted and self.wanted.event == GAINED and self.wanted.repeat:
             self._due_since_ms = now_ms if self.is_settled else self._due_since_ms
             self._is_due = True
 
@@ -127,13 +128,13 @@ class AddressCalls:
         if call != self.wanted:
             return
         self.failure, self._attempts = failure, self._attempts + 1 if failure else 0
-        if failure:
+        if failure and call and call.repeat:
             self._is_due = True
             self._retry_ms = now_ms + round(1_000 * backoff_s(self._attempts - 1, (1 + chance) / 2, 1.0, RETRY_MAX_S))
 
     @property
     def is_settled(self) -> bool:
-        return not (self._is_due or self.running)
+        return not (self._is_due or self.running or self.failure)
 
     @property
     def is_arriving(self) -> bool:

@@ -9,24 +9,29 @@ import random
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import structlog
 
 from gale.config.address_command import AddressCommand
+from gale.config.text import printable
 from gale.core.conditions import Condition
 from gale.core.floating.address_calls import GAINED, LOST, TIMEOUT_S, AddressCalls, Call, Possession, variables_of
 from gale.core.shared_config import FloatingAddress
 from gale.core.state import Floating
+from gale.files import write_durably
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.reach_monitor import ReachMonitor
 from gale.net.subprocesses import run_action
+from gale.runner import on_disk
 
 log = structlog.get_logger()
 
 ADDRESS_COMMAND = Condition("address command")
 STOP_S = 4.0  # A planned stop waits this long for its calls. The unit's TimeoutStopSec must leave room for that.
+SAVE_S = 1.0  # A slow disk delays the call after a failed one by at most this long.
 RUNNING_MAX = 16
 START_GAP_MS = 20  # Starting a process blocks the event loop, which must get its turn between two starts.
 
@@ -36,6 +41,18 @@ class _Followed:
     address: FloatingAddress
     possession: Possession
     calls: AddressCalls = field(default_factory=AddressCalls)
+
+
+async def save_errors(errors: bytearray, file: Path) -> str:
+    """Save a command's error output, and say where. It stays out of the log, because logs leave the machine."""
+    if not errors:
+        return "it has no error output"
+    text = "".join(f"{printable(line)}\n" for line in errors.decode(errors="replace").expandtabs().splitlines())
+    try:
+        await asyncio.wait_for(on_disk(write_durably, file, text.encode()), SAVE_S)
+    except OSError as error:
+        return f"its error output may be missing from {file}: {error.strerror or 'the disk is slow'}"
+    return f"its error output is in {file}"
 
 
 class AddressCommands(Feature):
@@ -49,12 +66,14 @@ class AddressCommands(Feature):
         floating: FloatingAddresses,
         monitor: ReachMonitor,
         config: Callable[[], AddressCommand],
+        directory: Path,
     ) -> None:
         super().__init__(controller.clock)
         self._controller = controller
         self._floating = floating
         self._monitor = monitor
         self._config = config
+        self._directory = directory
         self._followed: dict[str, _Followed] = {}
         self._tasks = set[asyncio.Task[None]]()
         self._next_start_ms = 0
@@ -78,7 +97,7 @@ class AddressCommands(Feature):
         for name, followed in list(self._followed.items()):
             if event := self._event(followed, name in held, now_ms) if name in present else LOST:
                 words = command.gained if event == GAINED else command.lost
-                followed.calls.want(Call(event, words, variables_of(event, followed.address)), now_ms)
+                followed.calls.want(Call(event, words, variables_of(event, followed.address), command.repeat), now_ms)
             if name not in present and followed.calls.is_settled:
                 del self._followed[name]
         self._exchange_stamps(present, now_ms)
@@ -124,14 +143,15 @@ class AddressCommands(Feature):
             task.add_done_callback(self._tasks.discard)
 
     async def _run(self, name: str, calls: AddressCalls, call: Call) -> None:
-        failure = "it was interrupted"
+        failure, errors = "it was interrupted", bytearray()
         try:
             if call.words:
-                await run_action(call.words, TIMEOUT_S, call.variables)
+                await run_action(call.words, TIMEOUT_S, call.variables, errors)
                 log.info("the address command has succeeded", address=name, change=call.event)
             failure = ""
         except ValueError as error:
-            failure = str(error)
+            file = self._directory / f"{call.event}-{name.replace('/', '_')}.stderr"
+            failure = f"{error}; {await save_errors(errors, file)}"
         finally:
             calls.end(failure, self._clock.monotonic_ms(), self._clock.wall_ms(), random.random())
             self._controller.wake()

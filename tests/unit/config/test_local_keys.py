@@ -27,6 +27,7 @@ def test_a_file_may_only_move_an_address_to_a_local_program() -> None:
         ('["a", "b c"]', AddressCommand(("a", "b c"), ("a", "b c"))),
         ('{ gained = ["a"], lost = ["b"] }', AddressCommand(("a",), ("b",))),
         ('{ lost = ["b"] }', AddressCommand((), ("b",))),
+        ('{ lost = ["b"], repeat = false }', AddressCommand((), ("b",), repeat=False)),
     ],
 )
 def test_an_address_command_is_a_list_or_a_table(value: str, command: AddressCommand) -> None:
@@ -46,6 +47,7 @@ def test_neither_key_is_shared_or_shown_with_its_secrets() -> None:
     [
         ('address_command = "curl Sesame"', 'address_command = "curl ***": write the program and its arguments'),
         ("address_command = []", "address_command = []: write the program"),
+        ("address_command = { repeat = false }", "name a command for gained, lost or both"),
         ("address_command = {}", "name a command for gained, lost or both"),
         ('address_command = ["curl", "Sesame", 1]', 'address_command[2] = "***": must be text'),
         ('address_command = { gained = "curl Sesame" }', 'address_command.gained = "curl ***": write the program'),

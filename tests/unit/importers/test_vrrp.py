@@ -20,6 +20,7 @@ from gale.importers.lb_toml import lb_toml
 from gale.importers.machine import Machine, Program
 from gale.importers.model import Effect
 from gale.importers.plan import ImportPlan, plan
+from gale.importers.written_files import sandbox_commands
 from tests.support.keepalived_words import SPLIT
 from tests.unit.importing import imported, lost, silent
 
@@ -95,7 +96,7 @@ def test_timing(lines: str, timing: tuple[object, ...]) -> None:
 def test_commands_are_split_as_keepalived_does_it(written: str, words: list[str]) -> None:
     text = f"vrrp_script a {{\n script {written}\n}}\n" + instance(f"track_script {{ a }}\n notify_master {written}")
     tables = tomllib.loads(lb_toml(convert(text.replace("PROGRAM", "/opt/a"))))
-    assert tables["public_interface"]["address_command"] == {"gained": ["/opt/a", *words]}
+    assert tables["public_interface"]["address_command"] == {"gained": ["/opt/a", *words], "repeat": False}
     assert tables["local_check"]["command"] == ["/opt/a", *words]
 
 
@@ -383,6 +384,39 @@ def test_notify_scripts() -> None:
     assert says(only_fault, "whatever the cause")
     assert says(convert(instance("notify_master /a up")), "only the words inside the command's quotes")
     assert says(convert(instance('notify_master "systemctl start nginx"')), "it will fail: it needs root")
+
+
+@pytest.mark.parametrize(
+    ("text", "files", "directories"),
+    [
+        ("echo $3 > /var/run/state 2>/dev/null", "/run/state", "-/run"),
+        ('NAME=$2; FILE="/run/a/$1.${NAME}"\necho $3 >"$FILE"', "/run/a/INSTANCE.entry", "-/run/a"),
+        ("date | tee -a /var/log/a.log >>/run/$3", "/run/BACKUP /run/MASTER /var/log/a.log", "-/run -/var/log"),
+    ],
+)
+def test_the_sandbox_is_opened_for_written_files(text: str, files: str, directories: str) -> None:
+    """e2e/containers/test_imported_scripts.py runs these commands."""
+    commands = sandbox_commands(convert(instance('notify "timeout 9 /opt/check"'), machine=with_script(text)).notes)
+    assert f"' {files} |" in commands
+    assert f"ReadWritePaths={directories}\\n" in commands
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("touch /run/a", "rm -f /run/a; date >/run/a", "cp a /etc/a", "date >/run/a.$(date +%F)", "date >/tmp/a"),
+        *("echo 1 >/proc/sys/a", "date >/run/../a", "date >/run/`id`"),
+    ],
+)
+def test_files_for_which_ownership_is_not_enough(text: str) -> None:
+    result = convert(tracking("/opt/check"), machine=with_script(text))
+    assert says(result, "Scripts that write files")
+    assert not sandbox_commands(result.notes)
+
+
+def test_reading_and_allowed_writes_get_no_note() -> None:
+    text = "cat /etc/a >/dev/null 2>&1; cp -f /etc/a /var/lib/gale/a # >/run/a"
+    assert not says(convert(tracking("/opt/check"), machine=with_script(text)), "this file")
 
 
 def test_all_scripts_of_an_event_run_with_the_arguments_of_keepalived() -> None:

@@ -66,6 +66,16 @@ def test_a_failed_call_is_repeated_ever_later_until_a_newer_event_replaces_it() 
     assert (calls.wait_ms(0), calls.problem(0), calls.begin()) == (0, "", LOSE)
 
 
+@pytest.mark.parametrize("failure", ["", "code 1"])
+def test_without_repeat_a_call_runs_once_and_its_failure_stays(failure: str) -> None:
+    calls = finished(GAIN._replace(repeat=False), failure)
+    for stamps, now_ms in (({"peer": 1}, 0), ({}, 1), ({}, 10 * SILENT_PEER_MS)):
+        calls.follow_peers(stamps, True, now_ms)
+        assert (calls.wait_ms(now_ms), calls.problem(now_ms), calls.is_settled) == (None, failure, not failure)
+    calls.want(LOSE, 0)
+    assert (calls.wait_ms(0), calls.problem(0)) == (0, "")
+
+
 def test_a_slow_call_is_a_problem_and_the_next_one_waits_for_it() -> None:
     calls = AddressCalls()
     calls.want(GAIN, 0)
