@@ -458,6 +458,8 @@ long at_entrance(struct __sk_buff *skb) {
     if (role == FROM_CLIENT && entrance->bare && CALL_ON(is_routed_to_holder, skb, meta))
         return TC_ACT_UNSPEC;
 #endif
+    if (role == FROM_CLIENT && takes_bypass(meta))
+        return TC_ACT_UNSPEC;
     if (role == UNRELATED)
         return local ? CALL_ON(from_this_machine, skb, meta) : TC_ACT_UNSPEC;
     meta->mtu = HAIRPIN->pair_mtu;

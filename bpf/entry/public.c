@@ -142,6 +142,8 @@ static __always_inline enum verdict public_verdict(struct xdp_md *ctx, struct pa
     if (listener->mode == L4 && (verdict = CALL_ON(leave_to_holder, ctx, meta)) != UNDECIDED)
         return verdict;
 #endif
+    if (takes_bypass(meta))
+        return !WITH_FLOATING || (verdict = CALL_ON(nat_admit, ctx, meta)) == OPENED ? NO_FLOW : verdict;
     /* After a change of mode, either listener may be the one that splices. */
     if (SPLICING && meta->flow_protocol == IPPROTO_TCP && (opens_in_l4 || listener->mode == L4)) {
         verdict = CALL_ON(splice_from_client, ctx, meta);

@@ -65,6 +65,12 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "docs/reference/failover.md#choosing-a-holder",
         is_harmless=True,
     ),
+    "address on interface": ProblemKind(
+        "Another program has put a floating address on an interface, so gale prefers this load balancer as its holder.",
+        "Stop and disable keepalived, last on this machine. Otherwise remove the address from the network settings.",
+        "docs/MIGRATING.md#replacing-keepalived-in-front-of-a-local-program",
+        is_harmless=True,
+    ),
     "answers": ProblemKind(
         "A service's new flows get no answer from its members.",
         "Follow a client's packets to a member and back, beginning with the cause in the message.",
@@ -75,6 +81,18 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "A new cluster cannot restore its start.backup, and forwards nothing meanwhile.",
         "Remove the obstacle in the message, or delete the file.",
         "docs/RECOVERY.md#all-load-balancers-are-lost",
+    ),
+    "bypass": ProblemKind(
+        "A service's new connections go to another program on the load balancer.",
+        "Check its members with gale-ctl service list. When they are healthy, remove the service's bypass key, if any.",
+        "docs/MIGRATING.md#switching-over",
+        is_harmless=True,
+    ),
+    "bypass without listener": ProblemKind(
+        "A service is bypassed, so its clients are refused unless IPVS, a NAT rule or a local member takes them.",
+        "Remove the service's bypass key, or start the other program.",
+        "docs/MIGRATING.md#switching-over",
+        is_local=True,
     ),
     "certificate": ProblemKind(
         "gale-lb cannot renew its certificate.",

@@ -30,6 +30,7 @@ _CHAINS, _FACTOR = 1 << 16, 0x9E3779B97F4A7C15
 _DENY_ALL = 8  # No access list has this digest, so it admits no client.
 _FULL_PATH_OPENS, _FULL_PATH_TRACKS = 32, 64  # These are bits of enum listener_option in bpf/abi.h.
 _FULL_PATH = _FULL_PATH_OPENS | _FULL_PATH_TRACKS
+_BYPASSED = 32  # This is a bit of enum splicing_option.
 _TRACKING_OPTIONS = int(ListenerOption.PROXY_PROTOCOL | ListenerOption.LOGGED)
 _BALANCING_OPTIONS = int(ListenerOption.LEAST_CONNECTIONS | ListenerOption.ROUND_ROBIN)
 _PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
@@ -82,7 +83,8 @@ def read(leaf: Any, now: int = 0) -> Directory:
             options=ListenerOption(getattr(entry, "options", 0) & ~_FULL_PATH),
             access=getattr(entry, "access", 0),
             idle_timeout_s=max(0, getattr(entry, "idle_timeout", 0) // ticks_per_s - STAMP_LAG_S),
-            splicing=Splicing(getattr(entry, "splicing", 0)),
+            splicing=Splicing(getattr(entry, "splicing", 0) & ~_BYPASSED),
+            bypass=bool(getattr(entry, "splicing", 0) & _BYPASSED),
         )
     # If gale-lb was killed in the middle of a change, a chain may have the same destination twice. Packets find the
     # first one.
@@ -103,7 +105,7 @@ def stored_options(entry: ListenerEntry) -> int:
     options = int(entry.options)
     if options & _TRACKING_OPTIONS or entry.splicing or entry.previous:
         return options | _FULL_PATH_OPENS | _FULL_PATH_TRACKS
-    return options | _FULL_PATH_OPENS if options & _BALANCING_OPTIONS else options
+    return options | _FULL_PATH_OPENS if options & _BALANCING_OPTIONS or entry.bypass else options
 
 
 def chain_of(address: str, port: int) -> int:
@@ -182,10 +184,10 @@ class _Value:
         target.mode = MODES[entry.mode]
         target.protocol = PROTOCOLS[entry.protocol]
         # The dispatcher's list must not hold for the other services of the port for a moment.
-        target.splicing = entry.splicing | (target.splicing & Splicing.OWN_LIST)
+        target.splicing = entry.splicing | (target.splicing & (Splicing.OWN_LIST | _BYPASSED))
         target.access = entry.access
         target.rest = number if entry.chained and not entry.is_placeholder else NO_LISTENER
-        target.splicing = entry.splicing
+        target.splicing = entry.splicing | entry.bypass * _BYPASSED
         target.options = options
 
     def link(self, number: int, entry: ListenerEntry) -> None:

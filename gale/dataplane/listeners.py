@@ -84,6 +84,7 @@ class ListenerEntry:
     splicing: Splicing = Splicing.NONE
     server_names: tuple[str, ...] = field(default=(), repr=False)
     """These are the names of a named listener. The map `directory` does not have them."""
+    bypass: bool = False
 
     @property
     def key(self) -> Key:
@@ -284,7 +285,8 @@ class Directory:
             lists.setdefault(self.entries[number].key, set()).add(self.entries[number].access)
         if not lists and not self.dispatchers:
             return self
-        changed = {}
+        changed, named = {}, (self.entries[number] for number in self.named)
+        active = {entry.key for entry in named if entry.served and not entry.bypass}
         for number, entry in self.entries.items():
             if (entry.key in lists or entry.splicing) and entry.chained and entry.mode == "l4":
                 shared = lists.get(entry.key, set())
@@ -294,8 +296,9 @@ class Directory:
                 if shared:
                     # A list that all services have also keeps their denied clients from getting a handshake.
                     splicing |= Splicing.READS_NAMES | (Splicing.NONE if shared == {access} else Splicing.OWN_LIST)
-                if (splicing, access) != (entry.splicing, entry.access):
-                    changed[number] = replace(entry, splicing=splicing, access=access)
+                bypass = entry.key not in active if entry.is_placeholder else entry.bypass
+                if (splicing, access, bypass) != (entry.splicing, entry.access, entry.bypass):
+                    changed[number] = replace(entry, splicing=splicing, access=access, bypass=bypass)
         return replace(self, entries={**self.entries, **changed}) if changed else self
 
     @cached_property
@@ -618,4 +621,5 @@ def _entry(listener: Listener, services: Mapping[str, int], floating: Mapping[st
         idle_timeout_s=listener.idle_timeout_s,
         splicing=Splicing.NAMED if listener.server_names else listener.cookies,
         server_names=listener.server_names,
+        bypass=listener.bypass,
     )

@@ -129,7 +129,7 @@ def conflicts(listeners: Iterable[Listener]) -> Iterator[str]:
     handed_out = defaultdict[str, set[int]](set)
     bound = {port for _, port, _ in sockets}
     for listener in _on_machine(listeners):
-        if listener.port in bound and sockets & _sockets_for(listener):
+        if listener.port in bound and not listener.bypass and sockets & _sockets_for(listener):
             taken[listener.service, listener.protocol].add(listener.port)
         if listener.port in ephemeral:
             handed_out[listener.service].add(listener.port)

@@ -194,6 +194,7 @@ def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], in
             options=_options(service, port),
             cookies=_cookies(service, protocol),
             server_names=service.server_names,
+            bypass=service.bypass,
         )
         for service in services
         for address in service.addresses or public_addresses
@@ -209,9 +210,10 @@ def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], in
 
 
 def require_unassigned(floating: Sequence[FloatingAddress], *interfaces: str) -> None:
-    """Raise HostError if one of these interfaces has a floating address, which the kernel would always answer for.
+    """Raise HostError if one of these interfaces has a floating address as its own, or has one of the ranges.
 
-    It is also raised if the interfaces differ, and an address is meant for both sides.
+    A further address on the interface is allowed, because keepalived may still be moving it. The error is also raised
+    if the interfaces differ, and an address is meant for both sides.
     """
     for address in (address for floating_address in floating for address in floating_address.own_sources):
         if len(set(interfaces)) > 1:
@@ -223,14 +225,15 @@ def require_unassigned(floating: Sequence[FloatingAddress], *interfaces: str) ->
         address for floating_address in floating for address in (*floating_address.public, *floating_address.source)
     ]
     for interface in dict.fromkeys(interfaces if floating else ()):
-        present = (*interface_addresses(interface), *interface_addresses(interface, 6))
-        for address in in_ranges(floating, present):
+        present, present6 = interface_addresses(interface), interface_addresses(interface, 6)
+        own = (*present[:1], *(present6 if set(present6) <= set(wanted) else ()))
+        for address in in_ranges(floating, (*present, *present6)):
             raise HostError(
                 f"floating_address: {interface} has {address}, which lies in `ranges`: leave it out of the ranges"
             )
         for address in wanted:
-            if address in present:
+            if address in own:
                 raise HostError(
-                    f"floating_address: {interface} has {address}, and this machine would answer for it even while"
-                    f" another load balancer holds it: remove it from {interface}"
+                    f"floating_address: {interface} has {address} as its first or only address, which must not move"
+                    f" to another machine: choose an unused one, or remove it from {interface}"
                 )

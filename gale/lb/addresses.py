@@ -1,7 +1,7 @@
 """Finds this machine's addresses, and derives the listen addresses and the data plane's settings from them."""
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -52,11 +52,14 @@ def unlisted_remedy(config: LbConfig) -> str:
     return "if those are your machines, list this load balancer too, by its private address"
 
 
-def own_public_addresses(config: LbConfig) -> tuple[str, ...]:
-    """Return the IPv4 addresses of all public interfaces. Only the first interface has to exist."""
+def own_public_addresses(config: LbConfig, floating: Container[str] | None = None) -> tuple[str, ...]:
+    """Return the IPv4 addresses of all public interfaces, except floating ones. Only the first one has to exist."""
+    floating = config.shared.floating_by_address if floating is None else floating
     present = local_addresses() if config.more_public else {}
     more = (address for name in config.more_public for address in present.get(name, ()))
-    return tuple(dict.fromkeys((*interface_addresses(config.public_interface), *more)))
+    return tuple(
+        dict.fromkeys(ip for ip in (*interface_addresses(config.public_interface), *more) if ip not in floating)
+    )
 
 
 def node_listen_addresses(config: LbConfig, ip: str) -> list[str]:
@@ -106,7 +109,8 @@ def current_settings(config: LbConfig, running: DataplaneSettings) -> DataplaneS
             f"{config.private_interface} has lost {running.source_address}, {KNOWN_BY}",
             remedy="add the address again",
         )
-    private6 = interface_addresses(config.private_interface, 6)
+    floating = {ip for address in running.floating for ip in address.public}
+    private6 = [ip for ip in interface_addresses(config.private_interface, 6) if ip not in floating]
     if not private6 and any(listener.mode == "l4" and ":" in listener.address for listener in running.listeners):
         raise HostError(
             f"{config.private_interface} has lost its IPv6 address, to which nodes answer in mode l4",
@@ -115,7 +119,7 @@ def current_settings(config: LbConfig, running: DataplaneSettings) -> DataplaneS
     source_address6 = running.source_address6
     if private6 and source_address6 not in private6:
         source_address6 = private6[0]
-    public = own_public_addresses(config)
+    public = own_public_addresses(config, floating)
     return replace(running, source_address6=source_address6, public_addresses=public)
 
 

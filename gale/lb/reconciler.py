@@ -24,7 +24,7 @@ from gale.core.member_replacement import view_during_replacement
 from gale.core.plan import SetServices, Write, plan
 from gale.core.problems import LOADING
 from gale.core.round_robin import with_weights
-from gale.core.shared_config import FloatingAddress, HealthPolicy, SharedConfig
+from gale.core.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
 from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.core.view import View
@@ -81,6 +81,9 @@ class Reconciler:
         """This is true once this process's programs forward. Their maps held the committed view by then."""
         self.held_back = False
         """While this is true, the programs are not attached for the first time (first_restore.py)."""
+        # machine/bypasses.py replaces these. They return the services to write, and what attaching must wait for.
+        self.services_for: Callable[[ClusterState, SharedConfig], tuple[Service, ...]] = lambda _, own: own.services
+        self.awaited: Callable[[ClusterState], str] = lambda state: ""
         self.floating: tuple[FloatingAddress, ...] | None = None
         """These are the floating addresses in the order that the data plane uses, or None until they are written."""
         self.repairs = 0
@@ -159,7 +162,7 @@ class Reconciler:
             with self._conditions.catching(CHANGE_PENDING):
                 self._dataplane.apply_service_changes()
             policy = (state.shared if state.reference else shared).health
-            if not self.attached and not self._dataplane.loading and self._may_attach(policy, now_ms):
+            if not self.attached and not self._dataplane.loading and self._may_attach(state, policy, now_ms):
                 self._dataplane.attach()
                 self.attached = True
                 log.info("forwarding", generation=self.generation, **self._dataplane.inspection.attachments)
@@ -178,17 +181,18 @@ class Reconciler:
             if self._next_hop_lines.allows(self._clock.monotonic_ms()):
                 log.info("next hop changed", change=str(change))
 
-    def _may_attach(self, policy: HealthPolicy, now_ms: int) -> bool:
+    def _may_attach(self, state: ClusterState, policy: HealthPolicy, now_ms: int) -> bool:
         """Decide whether to attach the programs now.
 
         While the programs of the previous gale-lb forward, this one waits until next hops are known and nodes are
-        prepared. It waits no longer than `checks_timeout` or ATTACH_MS, whichever is longer.
+        prepared. A first start waits for the first checks. The limit is `checks_timeout`, or ATTACH_MS if that is more.
         """
         if self.held_back:
             return False
         if self._complete_since_ms is None:
             self._complete_since_ms = now_ms
         waits_for = self._dataplane.inspection.missing_preparation(self._health.detector.seen_addresses())
+        waits_for = waits_for or self.awaited(state)
         if waits_for and now_ms - self._complete_since_ms < max(ATTACH_MS, policy.checks_timeout_ms):
             self._dataplane.refresh_neighbours()
             return False
@@ -213,9 +217,10 @@ class Reconciler:
 
     def _write(self, state: ClusterState, shared: SharedConfig) -> bool:
         """Perform the next writes, and return whether none is left. A plan is finished before the next one is made."""
-        inputs = state.generation, shared
+        services = self.services_for(state, shared)
+        inputs = state.generation, shared, services
         if not self._writes and (view := self._next_view(state, is_new=inputs != self._planned)):
-            view = replace(view, services=shared.services, floating=shared.floating)
+            view = replace(view, services=services, floating=shared.floating)
             view = with_weights(state, view_during_replacement(state, view), self._dataplane.view)
             self._wanted = view
             self._writes = deque(plan(self._dataplane.view, view))

@@ -2,6 +2,7 @@
 
 import socket
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from itertools import combinations
 
 from gale.cli.setup.probing import find_owner
 from gale.errors import ConfigError, HostError
@@ -22,12 +23,22 @@ def own_addresses() -> list[tuple[str, IPv4Interface]]:
     ]
 
 
+def is_further_address(address: str) -> bool:
+    """Return whether this machine has an address after its own on that interface or network, as keepalived adds it."""
+    return any(
+        str(own.ip) == address and (name == first_name or own.ip in first.network)
+        for (first_name, first), (name, own) in combinations(own_addresses(), 2)
+    )
+
+
 def place_of(address: str, interface: str | None, option: str) -> tuple[str, str]:
     """Return the interface whose network has an address, and this machine's own address on it. Raises ConfigError.
 
     If the operator has named an `interface` with `option`, its network need not have the address.
     """
     present = own_addresses()
+    if is_further_address(address):
+        present = [(name, own) for name, own in present if str(own.ip) != address]
     candidates = [(name, own) for name, own in present if interface in (None, name)]
     in_network = [(name, own) for name, own in candidates if IPv4Address(address) in own.network]
     for _, own in in_network:
@@ -51,7 +62,7 @@ def other_networks(interface: str) -> str:
         f"{own.network} on {name}"
         for name, own in own_addresses()
         if name != interface and not name.startswith(_CONTAINER_BRIDGES)
-        if own.network.prefixlen < 32 and not own.is_link_local
+        if own.network.prefixlen < 32 and not own.is_link_local and not is_further_address(str(own.ip))
     )
 
 
@@ -75,11 +86,12 @@ def place_towards(ip: str) -> tuple[str, str]:
 
 
 def require_unused(address: str, interface: str) -> None:
-    """Raise HostError if this machine has an address, or if another one answers ARP for it.
+    """Raise HostError if an address is this machine's own, or if another machine answers ARP for it.
 
     gale would announce the address as its own, and so take it away from that machine.
     """
-    if any(str(own.ip) == address for _, own in own_addresses()):
+    if any(str(own.ip) == address for _, own in own_addresses()) and not is_further_address(address):
         raise HostError(f"{address} is this machine's own address: choose one that no machine has, so that it can move")
     if owner := find_owner([address], [interface], PROBES):
-        raise HostError(f"{address} is in use by the machine with the MAC address {owner}: choose another")
+        remedy = "choose another, or run this on that machine if it is keepalived's master"
+        raise HostError(f"{address} is in use by the machine with the MAC address {owner}: {remedy}")

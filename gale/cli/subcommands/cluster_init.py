@@ -40,8 +40,8 @@ def _ipv4(context: click.Context, parameter: click.Parameter, value: str | None)
     "--address",
     metavar="IP",
     callback=_ipv4,
-    help="Unused IPv4 address that clients will connect to. It moves to another load balancer when its holder fails."
-    " It is required, unless it comes from the backup.",
+    help="IPv4 address that clients will connect to: an unused one, or one that keepalived has on this machine. It"
+    " moves to another load balancer when its holder fails. It is required, unless it comes from the backup.",
 )
 @click.option(
     "--source",
@@ -116,6 +116,8 @@ def init(
     LB.write(LB.config, text.encode(), replace=True)
     click.echo(f"{LB.config}: load balancer {own_ip} on {private}, with the floating address {address} on {public}")
     click.echo(f"{LB.directory}: its certificate, and the authority's key, which every load balancer will get")
+    if network.is_further_address(address):
+        click.echo(f"{address}: is on this machine already, and stays here until you stop keepalived or remove it")
     if saved:
         click.echo(saved.advice(own_ip))
         click.echo(f"{directory / START_BACKUP}: gale-lb restores it before it answers for any address")

@@ -64,7 +64,9 @@ def describe(service: pb.ServiceStatus, floating: list[pb.AddressStatus]) -> Ser
     ]
     if unheld:
         reasons.append(f"no load balancer answers for {join_some(unheld)}: see gale-ctl address list")
-    works = bool(healthy and service.routing) and not unheld
+    if service.bypass:
+        reasons.append(f"it has bypass = true, and {healthy} of {len(service.shares)} members are healthy")
+    works = bool(healthy and service.routing) and not unheld and not service.bypass
     summary = f"is ready, with {healthy} of {len(service.shares)} members healthy"
     if unchecked := [share.member or share.node for share in service.shares if share.unchecked]:
         summary += f", but only gale-node reports on {join_some(unchecked)}: give the service a check of its port"

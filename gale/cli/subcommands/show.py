@@ -149,6 +149,8 @@ def _mode(service: Plain) -> str:
         text += f", syn_cookies {service['syn_cookies']}"
     if service["log"]:
         text += ", log"
+    if service["bypass"]:
+        text += ", bypass"
     return text
 
 

@@ -211,7 +211,7 @@ def conflicts(state: ClusterState, after: SharedConfig, hosts: Sequence[Host]) -
             taken.update(_shadowed(service, host, bound))
             yield
         for service in services:
-            if shadowed := set(_shadowed(service, host, bound)) - taken:
+            if not service.bypass and (shadowed := set(_shadowed(service, host, bound)) - taken):
                 # A server on the load balancer may be a member at the service's own port, and keeps its clients.
                 own = {port or service.target_port for ip, port in nodes.members(service) if ip in host.addresses}
                 own |= _ports(service) - {service.port} if own else set()

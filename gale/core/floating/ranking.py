@@ -8,6 +8,8 @@ left. If the address fails everywhere, the machine where it failed first ranks b
 
 A failed [local_check] counts only while the address could go to a load balancer whose check passes. Otherwise the
 ranking is as without the check, so a program that is dead everywhere does not affect gale's own services.
+
+While keepalived still moves an address, gale follows it to the machine that has it on an interface, if that can serve.
 """
 
 from collections.abc import Iterator, Sequence
@@ -20,6 +22,7 @@ from gale.core.floating.reach import Failure, Reach
 FLOWS_LAG_MAX_MS = 1_000
 """A load balancer lacks flows if its copies lag further behind than this."""
 PROGRAM_FAILS = "its local check fails"
+ON_OTHER_INTERFACE = "another load balancer has the address on an interface, as keepalived's master does"
 
 
 class Impairment(IntEnum):
@@ -29,14 +32,15 @@ class Impairment(IntEnum):
     FEWER_SERVERS = 1
     NO_CONTACT = 2
     DRAINED = 3
-    FAILED_LONG_AGO = 4
+    ON_OTHER_INTERFACE = 4
+    FAILED_LONG_AGO = 5
     # From here on, some or all clients are not expected to be served.
-    PROGRAM_FAILS = 5
-    ADDRESS_FAILS = 6
-    SOURCE_FAILS = 7
-    CUT_OFF = 8
-    INELIGIBLE = 9
-    EXCLUDED = 10  # Only this one rules a candidate out.
+    PROGRAM_FAILS = 6
+    ADDRESS_FAILS = 7
+    SOURCE_FAILS = 8
+    CUT_OFF = 9
+    INELIGIBLE = 10
+    EXCLUDED = 11  # Only this one rules a candidate out.
 
 
 class Candidate(NamedTuple):
@@ -55,6 +59,7 @@ class Candidate(NamedTuple):
     is_preferred: bool = False
     is_holder: bool = False
     is_leader: bool = False  # Its death would need an election before the failover (leader_placement.py).
+    is_on_interface: bool = False  # Another program has put the address on one of its interfaces.
 
 
 class Standing(NamedTuple):
@@ -72,7 +77,8 @@ class Standing(NamedTuple):
     @property
     def refuses_move(self) -> bool:
         """Return whether an operator's move to this candidate would be undone at once."""
-        return self.impairment in (Impairment.PROGRAM_FAILS, Impairment.CUT_OFF, Impairment.INELIGIBLE)
+        undone = Impairment.ON_OTHER_INTERFACE, Impairment.PROGRAM_FAILS, Impairment.CUT_OFF, Impairment.INELIGIBLE
+        return self.impairment in undone
 
     def beats(self, other: "Standing") -> bool:
         """Return whether this candidate is so much better that the address should move from the other one."""
@@ -100,7 +106,12 @@ def rank(candidates: Sequence[Candidate]) -> list[Standing]:
         )
 
     reaches = [candidate.reach for candidate in candidates]
-    return sorted(_with_programs([judge(candidate, reaches) for candidate in candidates]), key=order)
+    standings = list(_with_programs([judge(candidate, reaches) for candidate in candidates]))
+    if any(own.candidate.is_on_interface and own.impairment < Impairment.DRAINED for own in standings):
+        for index, (candidate, impairment, *_) in enumerate(standings):
+            if not candidate.is_on_interface and impairment < Impairment.ON_OTHER_INTERFACE:
+                standings[index] = Standing(candidate, Impairment.ON_OTHER_INTERFACE, ON_OTHER_INTERFACE)
+    return sorted(standings, key=order)
 
 
 def _with_programs(standings: Sequence[Standing]) -> Iterator[Standing]:

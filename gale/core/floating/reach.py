@@ -82,6 +82,7 @@ class Reach:
     # With an `address_command`, this has a stamp for each address, in the order of the configuration. It changes when a
     # call ends while the address is not held there (address_calls.py).
     calls: tuple[int, ...] = ()
+    on_interface: tuple[int, ...] = ()  # Another program has put the addresses at these positions on its interfaces.
 
     def failure_of(self, number: int) -> Failure | None:
         return next((failure for failure in self.failures if failure.number == number), None)

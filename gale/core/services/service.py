@@ -359,6 +359,17 @@ class Service:
     """In `l4`, gale answers TCP handshakes itself `"always"`, with `"auto"` during a [SYN
     flood](docs/SECURITY.md#syn-floods), or with `"off"` never. At a port with `server_names`, it always does.
     """
+    bypass: bool = key(boolean, False, since=(0, 8))
+    """With `true`, gale checks the members but leaves new connections to the load balancer's own programs, such as the
+    HAProxy that you [are replacing](docs/MIGRATING.md#switching-over). It needs mode `l4`. Access lists and bans still
+    apply on the first public interface. A port with `server_names` is bypassed only if all its services are.
+
+    Open TCP connections stay where they are when you change this key, unless their clients use the load balancer as
+    their router, as with a VPN. UDP clients of the other program move to gale at once.
+
+    Default: `false`. A new service still leaves its ports to a program that listens there and is not its member, but
+    only until it first has a healthy member.
+    """
 
     def validated(self) -> "Service":
         """Check the rules between the keys, and return the service with its ports filled in and its lists sorted."""
@@ -414,6 +425,7 @@ class Service:
         """Check the keys that end flows, which only mode l4 keeps."""
         rule = f"{self.mode} does not track connections: leave it out, or use mode l4"
         require(self.on_recovery == KEEP or self.mode == "l4", "on_recovery", self.on_recovery, rule)
+        require(not self.bypass or self.mode == "l4", "bypass", True, rule)
         if idle_ms := self.idle_timeout_ms:
             written = duration_text(idle_ms)
             require(self.mode == "l4", "idle_timeout", written, rule)

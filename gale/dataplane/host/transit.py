@@ -78,7 +78,8 @@ def _rules_for(address: bytes, settings: DataplaneSettings) -> Iterator[Attribut
     services, others = _tables(settings.public_interface)
     ports = defaultdict[int, list[int]](list)
     for listener in settings.listeners:  # The kernel refuses a rule for the last port.
-        if listener.mode == "l4" and listener.port < PORT_MAX and plain(listener.address) == address:
+        is_translated = listener.mode == "l4" and not listener.bypass
+        if is_translated and listener.port < PORT_MAX and plain(listener.address) == address:
             ports[PROTOCOLS[listener.protocol]].append(listener.port)
     for protocol in sorted(ports):
         for run in map(span, ranges(ports[protocol])):

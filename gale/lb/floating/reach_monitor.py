@@ -7,6 +7,7 @@ import asyncio
 import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
+from typing import Any
 
 from gale.core.checks.tally import CheckTarget
 from gale.core.evidence import reach_conditions
@@ -15,7 +16,6 @@ from gale.core.evidence.own_reach import OwnReach
 from gale.core.evidence.server_reach import count_servers
 from gale.core.evidence.traffic import Traffic
 from gale.core.floating.link_check import ROUND_MS
-from gale.core.floating.local_program import Program
 from gale.core.floating.reach import PROBE_ROUND_MS, Reach, Witness
 from gale.dataplane.floating.beacon_socket import BeaconSocket
 from gale.dataplane.floating.public_network import PublicNetwork
@@ -59,7 +59,7 @@ class ReachMonitor(Feature):
         self._servers: dict[Side, list[CheckTarget]] = {}
         self._servers_view: object = None
         self._local_error = ""
-        self._published = Reach()  # This has the fields that other features supply.
+        self._published: dict[str, Any] = {}  # This has the fields of the Reach that other features supply.
         self.arriving: Collection[str] = ()
         """These addresses are not probed, because the command that routes them here has not finished yet."""
         controller.consensus.leases.link_report_changed = self._follow_peers
@@ -203,22 +203,20 @@ class ReachMonitor(Feature):
         if known.by_name != before:
             controller.hurry()
 
-    def publish(self, program: Program | None = None, calls: tuple[int, ...] | None = None) -> None:
+    def publish(self, **fields: Any) -> None:
         """Set fields of the own Reach. A change is sent at once, because clients may be waiting for its effect."""
-        before, known, me = self._published, self._floating.reaches, self._controller.address
-        program, calls = before.program if program is None else program, before.calls if calls is None else calls
-        if (program, calls) == (before.program, before.calls):
+        known, me = self._floating.reaches, self._controller.address
+        if fields.items() <= self._published.items():
             return
-        self._published = Reach(program=program, calls=calls)
+        self._published |= fields
         if me in known.by_name:
             known.by_name = {**known.by_name, me: self._with_published(known.by_name[me])}
             self._exchange.send_change(known.by_name[me])
             self._controller.hurry()
 
     def _with_published(self, own: Reach) -> Reach:
-        if (own.program, own.calls) == (self._published.program, self._published.calls):
-            return own
-        return replace(own, program=self._published.program, calls=self._published.calls)
+        changed = {name: value for name, value in self._published.items() if getattr(own, name) != value}
+        return replace(own, **changed) if changed else own
 
     def _follow_peers(self) -> None:
         known, me = self._floating.reaches, self._controller.address

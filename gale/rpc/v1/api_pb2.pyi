@@ -2006,6 +2006,7 @@ class ServiceStatus(_message.Message):
     LOG_FIELD_NUMBER: _builtins.int
     SERVER_NAMES_FIELD_NUMBER: _builtins.int
     SYN_COOKIES_FIELD_NUMBER: _builtins.int
+    BYPASS_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     mode: _builtins.str
@@ -2040,6 +2041,8 @@ class ServiceStatus(_message.Message):
     """If set, each connection leaves a record in the connection log."""
     syn_cookies: _builtins.str
     """This says when gale answers TCP handshakes itself: "auto" during a SYN flood, "always" or "off"."""
+    bypass: _builtins.bool
+    """New connections go to the load balancers' own programs."""
     owner: _builtins.str
     """This is "lb.toml", "operator", or the owner name that the service was applied with."""
     @_builtins.property
@@ -2103,11 +2106,12 @@ class ServiceStatus(_message.Message):
         log: _builtins.bool = ...,
         server_names: _abc.Iterable[_builtins.str] | None = ...,
         syn_cookies: _builtins.str = ...,
+        bypass: _builtins.bool = ...,
         owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "check_summary", b"check_summary", "deny", b"deny", "failed", b"failed", "failures", b"failures", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "server_names", b"server_names", "shares", b"shares", "slots", b"slots", "states", b"states", "syn_cookies", b"syn_cookies", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "bypass", b"bypass", "check_summary", b"check_summary", "deny", b"deny", "failed", b"failed", "failures", b"failures", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "server_names", b"server_names", "shares", b"shares", "slots", b"slots", "states", b"states", "syn_cookies", b"syn_cookies", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

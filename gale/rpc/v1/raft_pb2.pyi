@@ -697,6 +697,7 @@ class Reach(_message.Message):
     LOAD_BALANCER_FIELD_NUMBER: _builtins.int
     PROGRAM_FIELD_NUMBER: _builtins.int
     CALLS_FIELD_NUMBER: _builtins.int
+    ON_INTERFACE_FIELD_NUMBER: _builtins.int
     witness: _builtins.str
     witness_is_router: _builtins.bool
     takes_over: _builtins.bool
@@ -714,6 +715,8 @@ class Reach(_message.Message):
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reach.Failure]: ...
     @_builtins.property
     def calls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def on_interface(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
@@ -728,10 +731,11 @@ class Reach(_message.Message):
         load_balancer: _builtins.str = ...,
         program: _builtins.int = ...,
         calls: _abc.Iterable[_builtins.int] | None = ...,
+        on_interface: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["any_server", b"any_server", "peers", b"peers", "public", b"public", "servers", b"servers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_server", b"any_server", "calls", b"calls", "failures", b"failures", "load_balancer", b"load_balancer", "peers", b"peers", "program", b"program", "public", b"public", "servers", b"servers", "takes_over", b"takes_over", "witness", b"witness", "witness_is_router", b"witness_is_router"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_server", b"any_server", "calls", b"calls", "failures", b"failures", "load_balancer", b"load_balancer", "on_interface", b"on_interface", "peers", b"peers", "program", b"program", "public", b"public", "servers", b"servers", "takes_over", b"takes_over", "witness", b"witness", "witness_is_router", b"witness_is_router"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
