@@ -2,7 +2,7 @@
 
 import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from e2e.containers.base import ROOT
@@ -20,8 +20,8 @@ class Procedure:
     text: str
 
     @staticmethod
-    def named(title: str) -> "Procedure":
-        (found,) = (section for section in _sections() if section.title == title)
+    def named(title: str, guides: Sequence[str] = GUIDES) -> "Procedure":
+        (found,) = (section for section in _sections(guides) if section.title == title)
         return found
 
     @property
@@ -35,8 +35,8 @@ class Procedure:
         return command
 
 
-def _sections() -> Iterator[Procedure]:
-    for guide in GUIDES:
+def _sections(guides: Sequence[str] = GUIDES) -> Iterator[Procedure]:
+    for guide in guides:
         _, *parts = _HEADING.split((ROOT / "docs" / guide).read_text())
         yield from map(Procedure, parts[::2], parts[1::2])
 

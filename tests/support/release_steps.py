@@ -155,6 +155,7 @@ STEPS = {
     **_kernel("cards-13-3", "cards --part 3", "DEBIAN=13"),
     # Most of these tests run once for each Debian release.
     **_containers("units", _files("e2e/containers", "imported_checks units")),
+    **_containers("migrating", "e2e/containers/test_migrating_guide.py"),
     **_containers("build", "e2e/containers/test_package.py::test_what_an_operator_expects_is_installed"),
     **_containers("package", "e2e/containers/test_package.py"),
     **_containers("imported", "e2e/containers/test_imported_scripts.py"),
