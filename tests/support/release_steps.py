@@ -91,6 +91,7 @@ STEPS = {
         "labs-operating",
         _files("e2e", "forwarding manual_node_setup member_commands minimal_config operating reloads secrets tls"),
     ),
+    **_tests("labs-switching", "e2e/test_switching.py", apt="haproxy keepalived"),
     **_tests("labs-recovery", _files("e2e", "backup joining rebuilding recovery rejoining")),
     **_tests("labs-dataplane", "e2e/dataplane", apt="fail2ban sip-tester vsftpd"),
     **_tests(

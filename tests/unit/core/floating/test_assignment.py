@@ -16,8 +16,8 @@ from gale.core.commands import (
     SetAlive,
     ShareSecret,
 )
-from gale.core.floating.assignment import SETTLED_MS, STARTUP_GRACE_MS, LoadBalancerReadiness
-from gale.core.floating.confirmation import STOPS, STOPS_UNCONFIRMED, Confirmation, Move, must_confirm
+from gale.core.floating.assignment import REPORTS_MS, SETTLED_MS, STARTUP_GRACE_MS, LoadBalancerReadiness
+from gale.core.floating.confirmation import STARTS, STOPS, STOPS_UNCONFIRMED, Confirmation, Move, must_confirm
 from gale.core.floating.reach import Failure, Reach, Span
 from gale.core.next_proposal import next_proposal
 from gale.core.outcome import Applied, Rejected
@@ -120,10 +120,10 @@ def test_a_floating_address_with_changed_ip_addresses_is_a_new_one() -> None:
 
 def test_the_leader_gives_new_addresses_to_those_with_the_fewest() -> None:
     log = Log()
-    everybody = LoadBalancerReadiness(eligible(*ALL), ended_ms={ONE.name: 610, TWO.name: 610})
+    everybody = LoadBalancerReadiness(eligible(*ALL), ended_ms={ONE.name: REPORTS_MS, TWO.name: REPORTS_MS})
     assert log.decide(everybody) == (ONE.name, A, True, "it is new")
     log.give(ONE, A)
-    assert log.decide(replace(everybody, ended_ms={TWO.name: 610})) == (TWO.name, B, True, "it is new")
+    assert log.decide(replace(everybody, ended_ms={TWO.name: REPORTS_MS})) == (TWO.name, B, True, "it is new")
 
 
 def test_new_addresses_wait_for_load_balancers_that_start() -> None:
@@ -262,7 +262,7 @@ def test_the_leader_chooses_one_secret_before_it_gives_addresses_away() -> None:
     def proposal_for(state: ClusterState, secret: bytes = SECRET, *, leads: bool = True) -> Command | None:
         return next_proposal(state, me, leads=leads, connected=set(ALL), time_ms=5, secret=secret)
 
-    ready = LoadBalancerReadiness(eligible(*ALL), ended_ms={ONE.name: 0, TWO.name: 0})
+    ready = LoadBalancerReadiness(eligible(*ALL), ended_ms={ONE.name: REPORTS_MS, TWO.name: REPORTS_MS})
     assert log.decide(ready) is None
     assert proposal_for(log.state, leads=False) is None
     command = proposal_for(log.state)
@@ -385,3 +385,20 @@ def test_the_best_candidate_replaces_a_dead_holder_even_if_all_are_impaired() ->
     assert log.decide(ready)[1] == C
     assert log.decide(replace(ready, eligible_ms={}))[1] == B
     assert log.decide(replace(ready, eligible_ms={}, without_grants={B})) is None
+
+
+def test_a_new_address_waits_for_the_machine_on_which_keepalived_has_it() -> None:
+    log, master = Log(), Reach(C, on_interface=(0,))
+    assert log.decide(LoadBalancerReadiness(eligible(*ALL), ended_ms={ONE.name: REPORTS_MS - 1})) is None
+    waited = LoadBalancerReadiness(eligible(A, B, ms=SETTLED_MS), {C: STARTS}, ended_ms={ONE.name: SETTLED_MS})
+    assert log.decide(waited, master) is None
+    assert log.decide(replace(waited, ineligible={C: "eth0 is down"}), master)[1] == A
+    assert log.decide(replace(waited, eligible_ms=eligible(*ALL), ineligible={}), master)[1] == C
+
+
+def test_an_address_follows_keepalived_only_to_a_machine_that_can_serve() -> None:
+    log, master, everybody = held(), Reach(C, on_interface=(0,)), LoadBalancerReadiness(eligible(*ALL))
+    assert log.decide(everybody, master)[:3] == (ONE.name, C, False)
+    assert log.decide(everybody, master, Reach(A, on_interface=(0,))) is None
+    assert log.decide(everybody, replace(master, any_server=Span(0, 0)), Reach(A, any_server=Span(1, 1))) is None
+    assert log.decide(LoadBalancerReadiness(eligible(A, B), {C: "eth0 is down"}), master) is None
