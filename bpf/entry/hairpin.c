@@ -48,16 +48,35 @@ long other_holder(union address *source) {
     return number && mac && !may_open(number, bpf_ktime_get_ns()) ? *mac : 0;
 }
 
-/* Send a frame to the holder's MAC address, through the interface of the given side. */
-static __always_inline int redirect_to_holder(struct __sk_buff *skb, __u64 holder, const enum side side) {
+/* Send a frame to the holder's MAC address, through an interface that has the address `own`. */
+static __always_inline int redirect_to_holder(struct __sk_buff *skb, __u64 holder, __u32 ifindex, __u64 own) {
     struct ethhdr *eth = FRAME(skb);
 
     if ((void *)(eth + 1) > FRAME_END(skb))
         return TC_ACT_SHOT;
     write_mac(eth->h_dest, holder);
-    write_mac(eth->h_source, side == PUBLIC_SIDE ? UPLINK->mac : UPLINK->private);
+    write_mac(eth->h_source, own);
     count(TO_HOLDER);
-    return bpf_redirect(side == PUBLIC_SIDE ? PUBLIC_IFINDEX : HAIRPIN->private, 0);
+    return bpf_redirect(ifindex, 0);
+}
+
+/* Send a client's packet to the holder on a public or further interface. Return NO_ACTION if none is known. */
+long to_public_holder(struct call call) {
+    struct __sk_buff *skb = call.ctx;
+    const struct packet_meta *meta = call.values;
+
+    if (!meta)
+        return NO_ACTION;
+
+    union address address = listener_at(meta->listener)->address;
+    __u32 number = listener_at(meta->listener)->floating;
+    const struct floating *floating = floating_addresses.lookup(&address);
+    const __u64 *further = source_holders.lookup(&address), *public = holders.lookup(&number);
+    bool knows_public = public && *public > UNKNOWN_MAC;
+
+    if (floating && floating->side == FURTHER_SIDE && further && (floating->link == skb->ifindex || !knows_public))
+        return redirect_to_holder(skb, *further, floating->link, floating->mac);
+    return knows_public ? redirect_to_holder(skb, *public, PUBLIC_IFINDEX, UPLINK->mac) : NO_ACTION;
 }
 #else
 #define source_number(address) NOT_FLOATING
@@ -260,17 +279,22 @@ static __always_inline int from_client(struct __sk_buff *skb, struct packet_meta
     if (local && meta->protocol == IPPROTO_UDP)
         CALL(note_udp_request, meta);
 #if WITH_FLOATING
-    if (listener->floating && (entrance <= PRIVATE_ENTRANCE || entrance == TRANSIT_ENTRANCE)) {
-        __u32 number = listener->floating;
-        __u64 holder = CALL(other_holder, (union address *)&listener->source), *public = holders.lookup(&number);
+    const struct floating *floating = listener->floating ? floating_at(&listener->address) : NULL;
+    bool at_home = floating && floating->side == FURTHER_SIDE && floating->link == skb->ifindex;
+
+    if (listener->floating && (entrance <= PRIVATE_ENTRANCE || entrance == TRANSIT_ENTRANCE || at_home)) {
+        __u64 holder = CALL(other_holder, (union address *)&listener->source);
 
         if (meta->ttl <= 1)
             return finish_tc(TTL_EXPIRED); /* This prevents forwarding loops. */
         CALL_ON(rewrite_hairpin, skb, meta);
         if (holder && entrance == PRIVATE_ENTRANCE)
-            return redirect_to_holder(skb, holder, PRIVATE_SIDE);
-        if (holder && public && *public)
-            return redirect_to_holder(skb, *public, PUBLIC_SIDE);
+            return redirect_to_holder(skb, holder, HAIRPIN->private, UPLINK->private);
+
+        long action = holder ? CALL_ON(to_public_holder, skb, meta) : NO_ACTION;
+
+        if (action != NO_ACTION)
+            return action;
     }
 #endif
     if (!set_hairpin_macs(skb, FOR_PUBLIC_SIDE, entrance))
@@ -290,7 +314,7 @@ static __always_inline int from_server(struct __sk_buff *skb, struct packet_meta
     __u64 holder = CALL(other_holder, &meta->destination);
 
     if (holder)
-        return redirect_to_holder(skb, holder, PRIVATE_SIDE);
+        return redirect_to_holder(skb, holder, HAIRPIN->private, UPLINK->private);
 #endif
     return set_hairpin_macs(skb, FOR_PRIVATE_SIDE, THIS_MACHINE) ? bpf_redirect(HAIRPIN->far, BPF_F_INGRESS)
                                                                  : TC_ACT_SHOT;
@@ -422,6 +446,17 @@ long from_this_machine(struct call call) {
     return meta->tcp_flags & TCP_RST ? CALL_ON(to_local_server, call.ctx, meta) : TC_ACT_UNSPEC;
 }
 
+/* Handle a frame that belongs to no flow. It may ask for a floating address on this interface, or announce one. */
+long further_neighbour(struct __sk_buff *skb) {
+#if WITH_FLOATING && !WITH_ROUTED
+    enum verdict verdict = handle_neighbour_tc(skb, FURTHER_SIDE, UNDECIDED);
+
+    if (verdict != UNDECIDED)
+        return finish_tc(verdict);
+#endif
+    return TC_ACT_UNSPEC;
+}
+
 /* Handle a packet that arrives on an entrance. */
 long at_entrance(struct __sk_buff *skb) {
     __u32 ifindex = skb->ifindex;
@@ -438,8 +473,10 @@ long at_entrance(struct __sk_buff *skb) {
         return bpf_redirect(ifindex, 0);
     if (!remove_priority_tags(skb))
         return finish_tc(MALFORMED);
-    if (skb->vlan_present || (entrance->bare && !add_ethernet(skb)) || !CALL_ON(parse_for_hairpin, skb, meta))
+    if (skb->vlan_present || (entrance->bare && !add_ethernet(skb)))
         return TC_ACT_UNSPEC;
+    if (!CALL_ON(parse_for_hairpin, skb, meta))
+        return CALL_CTX(further_neighbour, skb);
     if (skb->pkt_type != PACKET_HOST && skb->pkt_type != PACKET_OTHERHOST)
         return filter_multicast_frame(meta);
 

@@ -26,6 +26,7 @@
 #define LEASE_GRACE (2 * SECOND)
 #define AWAIT_PERIOD (2 * SECOND)
 #define FRESH_LEASE (SECOND / 5) /* A lease that is renewed on time always has this much left. */
+#define UNKNOWN_MAC 1            /* In `holders`, this is a holder that has only been heard on a further interface. */
 
 /* A frame with one of these verdicts may be ARP or neighbour discovery, and gets a second look. */
 #define NEIGHBOUR_VERDICTS (1ULL << OTHER_HOST | 1ULL << NOT_IP | 1ULL << OTHER_PROTOCOL | 1ULL << NOT_A_REPLY)
@@ -59,7 +60,7 @@ struct neighbour_event {
     __u8 claims;    /* The sender says that it has the address. */
     __u8 marked;    /* The message carries PEER_MARK. */
     __u8 announces; /* The message has the form of a load balancer's announcement. */
-    __u8 zero[4];
+    __u32 link;     /* This says where the message has arrived, as in struct floating. */
 };
 
 /*
@@ -73,7 +74,7 @@ struct neighbour_event {
 long learn_neighbour(struct neighbour_event *event) {
     const struct floating *floating = event ? floating_at(&event->claim.address) : NULL;
 
-    if (!floating || floating->side != event->side)
+    if (!floating || floating->side != event->side || (event->side == FURTHER_SIDE && floating->link != event->link))
         return 0;
 
     __u32 number = floating->number;
@@ -95,16 +96,18 @@ long learn_neighbour(struct neighbour_event *event) {
     if (!event->claims)
         return 0;
     if (load_balancer_at(mac)) {
+        __u64 *holder = holders.lookup(&number);
+
         event->claim.of_load_balancer = 1;
-        if (floating->tells)
-            holders.update(&number, &mac);
+        if (holder && (floating->tells || (event->side == FURTHER_SIDE && !*holder)))
+            *holder = floating->tells ? mac : UNKNOWN_MAC;
         if (open_ended)
             lease->until = 0;
     }
 
     struct claim claim = event->claim; /* Linux 6.1 does not accept a map key in a parameter. */
 
-    if (claim.of_load_balancer && event->side == PRIVATE_SIDE)
+    if (claim.of_load_balancer && event->side != PUBLIC_SIDE)
         source_holders.update(&claim.address, &mac);
     claims.update(&claim, &one);
     return 0;
@@ -126,6 +129,8 @@ static __always_inline void report_neighbour(struct neighbour_event *event, cons
  */
 static __always_inline enum verdict claim_verdict(const struct floating *floating, const struct ethhdr *eth,
                                                   const enum side side, enum verdict verdict) {
+    if (side == FURTHER_SIDE || floating->side == FURTHER_SIDE) /* The hairpin's program runs last. */
+        return floating->side == side ? ADDRESS_CLAIMED : verdict;
     if (GLOBALS->has_macvlans && mac_number(eth->h_dest) != (side == PUBLIC_SIDE ? UPLINK->mac : UPLINK->private))
         return verdict;
     return side == PUBLIC_SIDE && floating->side != side && UPLINK->mac == UPLINK->private ? verdict : ADDRESS_CLAIMED;
@@ -137,17 +142,17 @@ static __always_inline enum verdict claim_verdict(const struct floating *floatin
  * otherwise return `verdict` unchanged.
  */
 static __always_inline enum verdict may_answer_for(const union address *address, const struct ethhdr *eth,
-                                                   const enum side side, enum verdict verdict, __u64 *mac) {
+                                                   const enum side side, __u32 link, enum verdict verdict, __u64 *mac) {
     const struct floating *floating = floating_at(address);
 
-    if (!floating || floating->side != side)
+    if (!floating || floating->side != side || (floating->link && floating->link != link))
         return verdict;
 
     const struct lease *lease = lease_of(floating->number);
 
     if (!lease || bpf_ktime_get_ns() >= lease->until)
         return NOT_HELD;
-    *mac = side == PUBLIC_SIDE ? UPLINK->mac : UPLINK->private;
+    *mac = side == FURTHER_SIDE ? floating->mac : side == PUBLIC_SIDE ? UPLINK->mac : UPLINK->private;
     /*
      * A reply to a unicast request only confirms what the neighbour knows, so it cannot draw it away from another
      * holder.
@@ -161,7 +166,7 @@ static __always_inline enum verdict may_answer_for(const union address *address,
  * Learn from an ARP packet, and turn it into a reply if it asks for an address that is held here. `verdict` is the
  * result for a packet that has nothing to do with floating addresses.
  */
-static __always_inline enum verdict handle_arp(const struct packet *packet, const enum side side,
+static __always_inline enum verdict handle_arp(const struct packet *packet, const enum side side, __u32 link,
                                                enum verdict verdict) {
     struct arp *arp = (void *)packet->ip;
     __u64 mac = 0;
@@ -177,6 +182,7 @@ static __always_inline enum verdict handle_arp(const struct packet *packet, cons
         .claims = !!arp->sender,
         .marked = is_request && mac_number(arp->target_mac) == PEER_MARK,
         .announces = !is_request && gratuitous && mac_number(arp->target_mac) == BROADCAST_MAC,
+        .link = link,
     };
 
     report_neighbour(&event, packet->eth, side);
@@ -184,7 +190,7 @@ static __always_inline enum verdict handle_arp(const struct packet *packet, cons
         return verdict;
     if (claimed)
         return claim_verdict(claimed, packet->eth, side, verdict);
-    verdict = may_answer_for(&target, packet->eth, side, verdict, &mac);
+    verdict = may_answer_for(&target, packet->eth, side, link, verdict, &mac);
     if (verdict == ADDRESS_ANSWERED)
         write_arp_reply(packet->eth, arp, mac);
     return verdict;
@@ -208,7 +214,7 @@ static __always_inline enum verdict advertise(void *frame, const void *end, __u3
  * Learn from a neighbour discovery message. Return ADDRESS_ANSWERED and set `mac` if it is a solicitation that the
  * caller should reply to.
  */
-static __always_inline enum verdict handle_discovery(const struct packet *packet, const enum side side,
+static __always_inline enum verdict handle_discovery(const struct packet *packet, const enum side side, __u32 link,
                                                      enum verdict verdict, __u64 *mac) {
     const struct discovery *message = (void *)packet->ip;
     union address target;
@@ -219,26 +225,29 @@ static __always_inline enum verdict handle_discovery(const struct packet *packet
     load_address(&target, &message->target);
 
     const struct advertisement *with_option = (void *)message;
-    struct neighbour_event event = {.claim.address = target, .claims = message->icmp.type == ADVERTISEMENT};
+    struct neighbour_event event = {
+        .claim.address = target, .claims = message->icmp.type == ADVERTISEMENT, .link = link};
 
     event.announces = event.claims && message->icmp.rest == OVERRIDE;
     if (message->icmp.type == SOLICITATION && (void *)(with_option + 1) <= packet->end)
         event.marked = with_option->option == NONCE && mac_number(with_option->mac) == PEER_MARK;
     report_neighbour(&event, packet->eth, side);
-    return message->icmp.type == SOLICITATION ? may_answer_for(&target, packet->eth, side, verdict, mac) : verdict;
+    return message->icmp.type == SOLICITATION ? may_answer_for(&target, packet->eth, side, link, verdict, mac)
+                                              : verdict;
 }
 
 /* Handle ARP and neighbour discovery in XDP, on the public side. */
 static __always_inline enum verdict handle_neighbour_xdp(struct xdp_md *ctx, enum verdict verdict) {
     struct packet packet = {.data = (void *)(long)ctx->data, .end = (void *)(long)ctx->data_end};
     int protocol = parse_frame(&packet);
+    __u32 vlan = bpf_ntohs(packet.vlan[0]) & 0x0fff;
     __u64 mac = 0;
 
     if (protocol == bpf_htons(ETH_P_ARP))
-        return handle_arp(&packet, PUBLIC_SIDE, verdict);
+        return handle_arp(&packet, PUBLIC_SIDE, vlan, verdict);
     if (!SERVES_IPV6 || protocol != bpf_htons(ETH_P_IPV6))
         return verdict;
-    verdict = handle_discovery(&packet, PUBLIC_SIDE, verdict, &mac);
+    verdict = handle_discovery(&packet, PUBLIC_SIDE, vlan, verdict, &mac);
     if (verdict != ADDRESS_ANSWERED)
         return verdict;
 
@@ -255,14 +264,15 @@ static __always_inline enum verdict handle_neighbour_tc(struct __sk_buff *skb, c
                                                         enum verdict verdict) {
     struct packet packet = {.data = (void *)(long)skb->data, .end = (void *)(long)skb->data_end};
     int protocol = parse_frame(&packet);
+    __u32 link = side == FURTHER_SIDE ? skb->ifindex : skb->vlan_present * (skb->vlan_tci & 0x0fff);
     __u64 mac = 0;
 
     if (is_between_macvlans(packet.data, packet.end, side))
         return verdict;
     if (protocol == bpf_htons(ETH_P_ARP)) {
-        verdict = handle_arp(&packet, side, verdict);
+        verdict = handle_arp(&packet, side, link, verdict);
     } else if (SERVES_IPV6 && protocol == bpf_htons(ETH_P_IPV6)) {
-        verdict = handle_discovery(&packet, side, verdict, &mac);
+        verdict = handle_discovery(&packet, side, link, verdict, &mac);
         if (verdict == ADDRESS_ANSWERED) {
             __u32 start = (void *)packet.ip - packet.data, whole = start + sizeof(struct advertisement);
 
@@ -422,7 +432,7 @@ static __always_inline enum verdict admit_floating(struct packet *packet, __u8 n
 
         return mid_flow && now - lease->since < AWAIT_PERIOD ? FLOW_AWAITED : OPENED;
     }
-    if (!*holder || load_balancer_at(from))
+    if (*holder <= UNKNOWN_MAC || load_balancer_at(from))
         return NOT_HELD;
     return send_to_holder(packet, *holder, version);
 }

@@ -19,12 +19,15 @@ static __always_inline bool is_from_macvlan(struct __sk_buff *skb) {
     return is_local_mac(sender, PUBLIC_SIDE) || is_local_mac(sender, PRIVATE_SIDE);
 }
 
-/* Return true if this machine answers for an address on the parent of its macvlans. */
-static __always_inline bool has_on_parent(const union address *address) {
+/* Return true if this machine answers for an address on the parent of the macvlan with this MAC address. */
+static __always_inline bool has_on_parent(const union address *address, __u64 mac) {
 #if WITH_FLOATING
     const struct floating *floating = floating_at(address);
     const struct lease *lease = floating ? lease_of(floating->number) : NULL;
 
+    if (floating && floating->side == FURTHER_SIDE &&
+        (floating->link != HAIRPIN->private || !is_local_mac(mac, PRIVATE_SIDE)))
+        return false;
     if (floating)
         return lease && bpf_ktime_get_ns() < lease->until;
 #endif
@@ -45,7 +48,7 @@ long answer_on_macvlan(struct call call) {
         return false;
     if (eth->h_proto == bpf_htons(ETH_P_ARP)) {
         target = address4(arp->target);
-        if (!is_arp(arp) || arp->operation != ARP_REQUEST || !has_on_parent(&target))
+        if (!is_arp(arp) || arp->operation != ARP_REQUEST || !has_on_parent(&target, *mac))
             return false;
         write_arp_reply(eth, arp, *mac);
         return true;
@@ -55,7 +58,7 @@ long answer_on_macvlan(struct call call) {
         message->icmp.type != SOLICITATION)
         return false;
     load_address(&target, &message->target);
-    if (!has_on_parent(&target) || bpf_skb_change_tail(skb, ETH_HLEN + sizeof(struct advertisement), 0))
+    if (!has_on_parent(&target, *mac) || bpf_skb_change_tail(skb, ETH_HLEN + sizeof(struct advertisement), 0))
         return false;
     eth = FRAME(skb);
 

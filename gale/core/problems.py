@@ -59,6 +59,12 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "Remove the address from that machine.",
         "docs/reference/failover.md#address-conflicts",
     ),
+    "address network": ProblemKind(
+        "A floating address cannot be served on the network that it belongs to.",
+        "Check the interface's cable and address, and that net_interface_public lists it.",
+        "docs/reference/failover.md#further-interfaces",
+        is_local=True,
+    ),
     "address failed": ProblemKind(
         "A floating address has left this load balancer because it did not work there. Later, this becomes a warning.",
         "Let that machine's ports use the floating addresses. Then restart its gale-lb, or move the address there.",

@@ -13,6 +13,7 @@ from gale.core.problems import KNOWN_BY
 from gale.core.readiness import KEEPS_ADDRESS
 from gale.core.services.ports import ranges
 from gale.core.shared_config import SLOTS
+from gale.dataplane.floating.subnets import read_subnets
 from gale.dataplane.host.neighbour_retrans import repair_neighbour_retries
 from gale.dataplane.services import listeners
 from gale.dataplane.settings import DataplaneSettings, Listener
@@ -94,6 +95,7 @@ def initial_settings(
         floating=config.shared.floating,
         more_public=config.more_public,
         public_addresses=public_addresses,
+        subnets=read_subnets(config.public_interface),
     )
 
 
@@ -120,7 +122,8 @@ def current_settings(config: LbConfig, running: DataplaneSettings) -> DataplaneS
     if private6 and source_address6 not in private6:
         source_address6 = private6[0]
     public = own_public_addresses(config, floating)
-    return replace(running, source_address6=source_address6, public_addresses=public)
+    subnets = read_subnets(config.public_interface, (*config.more_public, config.private_interface), running.subnets)
+    return replace(running, source_address6=source_address6, public_addresses=public, subnets=subnets)
 
 
 def source_addresses(settings: DataplaneSettings) -> list[str]:

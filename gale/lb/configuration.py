@@ -20,6 +20,7 @@ from gale.core.state import ClusterState
 from gale.core.steps import Steps
 from gale.core.versions import (
     ADDRESS_AS_SOURCE_SINCE,
+    ADDRESS_GROUPS_SINCE,
     CONFIGURATION_SINCE,
     HOSTNAMES_SINCE,
     IP_VERSIONS_SINCE,
@@ -137,6 +138,8 @@ class Configurator(Feature):
                 since = first_version((piece.health, piece.services, piece.floating, piece.nodes))
                 if any(floating.own_sources for floating in piece.floating):
                     since = max(since, ADDRESS_AS_SOURCE_SINCE)
+                if any(floating.is_group for floating in piece.floating):
+                    since = max(since, ADDRESS_GROUPS_SINCE)
                 if any(service.balance == "round_robin" for service in piece.services):
                     since = max(since, ROUND_ROBIN_SINCE)
                 if piece.shared.hostnames:

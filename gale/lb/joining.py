@@ -12,10 +12,12 @@ from gale.config import LbConfig
 from gale.config.limits import limited_json
 from gale.contracts import Operator
 from gale.core.commands import AuditInfo, Noted
+from gale.core.floating.placement import place_addresses
 from gale.core.held_addresses import held_addresses
 from gale.core.host_port import split_host_port
 from gale.core.join_tokens import why_not_admitted
 from gale.core.roster import StillLeavingError
+from gale.dataplane.floating.subnets import read_subnets
 from gale.errors import ConsensusError, ErrorKind, HostError
 from gale.lb.authority import Authority
 from gale.lb.feature import Feature
@@ -110,11 +112,15 @@ class JoinPort(Feature):
     async def _describe_networks(self, request: AuthorityRequest) -> Reply:
         """Tell a future load balancer where the floating addresses are. Raises ValueError or ConsensusError."""
         await self._admit_token(request.token_id, request.secret, Role.LOAD_BALANCER.value)
-        state = self._operator.state
+        state, config = self._operator.state, self._config
+        subnets = read_subnets(config.public_interface)
+        places = place_addresses(state.shared.floating, subnets, config.more_public, config.private_interface)
+        further = {address for address, place in places.items() if place.is_further}
+        public = [ip for floating in state.file.floating for ip in floating.public if ip not in further]
         return Reply(
             one_interface=self._config.public_interface == self._config.private_interface,
-            shared={"floating_address": [{"public": floating.public} for floating in state.file.floating]},
-            held=held_addresses(state),
+            shared={"floating_address": [{"public": public}]},
+            held=held_addresses(state, further),
         )
 
     async def _join(self, request: JoinRequest, source: str) -> Reply:

@@ -59,12 +59,13 @@ class Pair:
 
     first: Network
     second: Network
+    switch: str = ""
 
 
 @contextmanager
 def switched() -> Iterator[Pair]:
     with namespaces("client", "first", "second", "node", "switch") as (client, first, second, node, switch):
-        pair = Pair(Network(client, first, node), Network(client, second, node))
+        pair = Pair(Network(client, first, node), Network(client, second, node), switch)
         net = pair.first
         with namespace(switch):  # br_netfilter would remove padding, which no switch does.
             for setting in Path("/proc/sys/net/bridge").glob("bridge-nf-call-*"):

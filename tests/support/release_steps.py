@@ -100,6 +100,7 @@ STEPS = {
     **_tests("docs", _files("e2e", "demo docs")),
     **_tests("monitoring", "e2e/test_monitoring.py", "--monitoring", "chromium prometheus"),
     **_tests("parity", "e2e/parity", apt=f"{_NGINX} dnsmasq-base haproxy postgresql redis-server"),
+    **_tests("parity-sync-group", "e2e/parity/test_sync_group.py", apt="haproxy keepalived"),
     **_tests("parity-keepalived", "e2e/parity/test_keepalived.py", apt="curl haproxy keepalived"),
     "day": Step(
         installs=(f"scripts/install-packages {DAY_PACKAGES}",),
@@ -146,6 +147,7 @@ STEPS = {
     **_kernel("bcc", "bcc --quick"),
     **_kernel("check", "check"),
     **_kernel("packets", "packets"),
+    **_kernel("vlans", "packets tests/packet/test_further_interfaces.py -m release -k vlan"),
     **_kernel("lab", "lab"),
     **_kernel("mesh", "mesh"),
     **_kernel("cards-12-1", "cards --part 1", "DEBIAN=12"),

@@ -66,7 +66,7 @@ def join(address: str, token_text: str, interface: str | None, debug: bool) -> N
     if interface:
         network.place_of(own_ip, interface, "--interface")  # A typing error is reported before the cluster changes.
     if not LB.config.exists():  # Otherwise this was checked before, and a running gale-lb would drop the answers.
-        _check_networks(ask_for_networks(address, token, own_ip), interface, private)
+        interface = _check_networks(ask_for_networks(address, token, own_ip), interface, private)
     reply = obtain_certificate(LB, address, token, own_ip, own_ip)
     if LB.config.exists():
         LB.write(LB.config, LB.config.read_bytes())  # This only repairs its permissions.
@@ -88,14 +88,15 @@ def join(address: str, token_text: str, interface: str | None, debug: bool) -> N
         click.echo(f"Then `{installation().while_running('gale-ctl status')}` shows whether this machine has joined.")
 
 
-def _check_networks(reply: Reply, interface: str | None, private: str) -> None:
-    """Raise GaleError if the cluster's floating addresses cannot work on this machine."""
+def _check_networks(reply: Reply, interface: str | None, private: str) -> str | None:
+    """Return the public interface if it is known. Raises GaleError if the floating addresses cannot work here."""
     if reply.held is None:  # The load balancer runs a version before 0.7.
-        return
+        return interface
     public = interface or _public_interface(reply, private)
     for held, name in ((reply.held.public, public), (reply.held.private, private)):
         for warning in require_segment(held, name, insists=interface is not None):
             click.echo(f"warning: {warning}", err=True)
+    return public
 
 
 def _public_interface(reply: Reply, private: str) -> str:

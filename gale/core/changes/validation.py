@@ -53,6 +53,7 @@ def validate_config(
         ("hostname", len(shared.hostnames), HOSTNAMES_MAX),
         ("service", len(shared.services), SERVICES_MAX),
         ("floating_address", len(shared.floating), FLOATING_MAX),
+        ("floating_address.public", len(shared.default_addresses), 2 * FLOATING_MAX),
         ("node", len(shared.listed), MAX_NODES),
     ):
         require(count <= maximum, kind, count, f"there are {count}, and the limit is {maximum}")

@@ -6,6 +6,7 @@ from dataclasses import replace
 from gale.core.checks.self_doubt import SERVER_REACH
 from gale.core.conditions import Condition, Severity
 from gale.core.evidence.address_check import Side, SideCheck
+from gale.core.floating.placement import Place
 from gale.core.floating.ranking import Shortfalls
 from gale.core.floating.reach import NOBODY, ROUTER, SERVES_CLIENTS, Reach, Witness
 from gale.core.listing import join_some
@@ -18,6 +19,7 @@ SOURCE_ADDRESS = Condition("source address", log_changes=False)
 PROBES_IGNORED = Condition("probes ignored", severity=Severity.WARNING)
 UNTESTED = Condition("link check", log_changes=False)
 ADDRESS_FAILED = Condition("address failed")
+ADDRESS_NETWORK = Condition("address network")
 NAMED_MAX = 3
 
 
@@ -52,6 +54,19 @@ def link_condition(
         f"{subject} has no contact with the other load balancers",
         "without a quorum, several may answer for an address; let the switch pass broadcasts between them",
     )
+
+
+def interface_condition(
+    state: ClusterState, own: Reach, peers: Sequence[Reach], faults: Mapping[str, Place]
+) -> Condition:
+    """Return what keeps floating addresses from working on their interfaces. `faults` are this machine's findings."""
+    for line, place in sorted(faults.items(), key=lambda fault: fault[1].may_work):
+        return replace(ADDRESS_NETWORK, severity=Severity.WARNING if place.may_work else Severity.PROBLEM).because(line)
+    for number, links in enumerate(own.links):
+        if any(links < (peer.links_of(number) or links) for peer in peers):
+            name = state.shared.floating[number].name
+            return ADDRESS_NETWORK.because(f"it lacks a subnet in which others serve the floating address {name}")
+    return ADDRESS_NETWORK
 
 
 def untested_condition(error: str) -> Condition:

@@ -44,11 +44,13 @@ class KnownReaches:
         """
         if address not in state.shared.floating:
             return False
-        if self.is_public_link_down and not address.routed:
-            return True
-        if address.source != address.own_sources and self.silent_rounds >= (ROUNDS if has_it else 1):
-            return True
         own, best = self._own_and_best(state, state.shared.floating.index(address), ineligible)
+        links = own.candidate.reach.links_of(own.candidate.number)
+        if not (links and links.further):  # Otherwise it can do both on a further interface.
+            if (self.is_public_link_down or (links and not links.working)) and not address.routed:
+                return True
+            if address.source != address.own_sources and self.silent_rounds >= (ROUNDS if has_it else 1):
+                return True
         return own.cannot_serve and best.beats(own)
 
     def is_left_to_me(self, state: ClusterState, address: FloatingAddress, ineligible: str) -> bool:

@@ -17,12 +17,13 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from gale.core.floating.local_program import Program
-from gale.core.floating.reach import Failure, Reach
+from gale.core.floating.reach import Failure, Links, Reach
 
 FLOWS_LAG_MAX_MS = 1_000
 """A load balancer lacks flows if its copies lag further behind than this."""
 PROGRAM_FAILS = "its local check fails"
 ON_OTHER_INTERFACE = "another load balancer has the address on an interface, as keepalived's master does"
+LACKS_LINK = "an interface for this address is down or missing there"
 
 
 class Impairment(IntEnum):
@@ -35,12 +36,13 @@ class Impairment(IntEnum):
     ON_OTHER_INTERFACE = 4
     FAILED_LONG_AGO = 5
     # From here on, some or all clients are not expected to be served.
-    PROGRAM_FAILS = 6
-    ADDRESS_FAILS = 7
-    SOURCE_FAILS = 8
-    CUT_OFF = 9
-    INELIGIBLE = 10
-    EXCLUDED = 11  # Only this one rules a candidate out.
+    FEWER_LINKS = 6
+    PROGRAM_FAILS = 7
+    ADDRESS_FAILS = 8
+    SOURCE_FAILS = 9
+    CUT_OFF = 10
+    INELIGIBLE = 11
+    EXCLUDED = 12  # Only this one rules a candidate out.
 
 
 class Candidate(NamedTuple):
@@ -60,6 +62,7 @@ class Candidate(NamedTuple):
     is_holder: bool = False
     is_leader: bool = False  # Its death would need an election before the failover (leader_placement.py).
     is_on_interface: bool = False  # Another program has put the address on one of its interfaces.
+    number: int = 0  # the position of the address in the configuration
 
 
 class Standing(NamedTuple):
@@ -72,13 +75,13 @@ class Standing(NamedTuple):
 
     @property
     def cannot_serve(self) -> bool:
-        return self.impairment >= Impairment.PROGRAM_FAILS
+        return self.impairment >= Impairment.FEWER_LINKS
 
     @property
     def refuses_move(self) -> bool:
         """Return whether an operator's move to this candidate would be undone at once."""
         undone = Impairment.ON_OTHER_INTERFACE, Impairment.PROGRAM_FAILS, Impairment.CUT_OFF, Impairment.INELIGIBLE
-        return self.impairment in undone
+        return self.impairment in (*undone, Impairment.FEWER_LINKS)
 
     def beats(self, other: "Standing") -> bool:
         """Return whether this candidate is so much better that the address should move from the other one."""
@@ -116,11 +119,10 @@ def rank(candidates: Sequence[Candidate]) -> list[Standing]:
 
 def _with_programs(standings: Sequence[Standing]) -> Iterator[Standing]:
     """Add the results of the local checks to the standings."""
-    works_somewhere = any(
-        standing.candidate.reach.program.passes and standing.impairment <= Impairment.DRAINED for standing in standings
-    )
+    passing = (standing.impairment for standing in standings if standing.candidate.reach.program.passes)
+    works_somewhere = any(worst <= Impairment.DRAINED or worst is Impairment.FEWER_LINKS for worst in passing)
     for standing in standings:
-        if standing.candidate.reach.program is not Program.FAILS or standing.cannot_serve:
+        if standing.candidate.reach.program is not Program.FAILS or standing.impairment > Impairment.PROGRAM_FAILS:
             yield standing
         elif works_somewhere:
             yield Standing(standing.candidate, Impairment.PROGRAM_FAILS, PROGRAM_FAILS)
@@ -151,13 +153,17 @@ def judge(candidate: Candidate, reaches: Sequence[Reach]) -> Standing:
     """Find a candidate's worst impairment, apart from its local check. `reaches` has all candidates' reports."""
     lacks, failure = Shortfalls.of(candidate.reach, reaches), candidate.failure
     recent = failure if failure and not failure.is_old else None
+    links = candidate.reach.links_of(candidate.number)
+    lacks_link = links and any(links < (other.links_of(candidate.number) or links) for other in reaches)
     findings = (
         (candidate.excluded, Impairment.EXCLUDED, candidate.excluded),
         (candidate.ineligible, Impairment.INELIGIBLE, candidate.ineligible),
         (lacks.public, Impairment.CUT_OFF, "its public interface does not reach a neighbour that others reach"),
         (lacks.any_server, Impairment.CUT_OFF, "it reaches no server"),
+        (lacks_link and links == Links(), Impairment.CUT_OFF, LACKS_LINK),
         (recent and recent.of_source, Impairment.SOURCE_FAILS, "no server answered the floating source there"),
         (recent, Impairment.ADDRESS_FAILS, "no neighbour answered the floating address there"),
+        (lacks_link, Impairment.FEWER_LINKS, LACKS_LINK),
         (failure, Impairment.FAILED_LONG_AGO, "the address failed there earlier; gale-ctl address move tries it again"),
         (candidate.is_drained, Impairment.DRAINED, "it is drained"),
         # A holder without contact may be the only one that clients reach, so this never takes an address away.

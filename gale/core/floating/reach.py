@@ -57,6 +57,14 @@ class Failure:
     is_old: bool = False  # It failed last so long ago that another attempt is worthwhile.
 
 
+@dataclass(frozen=True, slots=True, order=True)
+class Links:
+    """Links counts the public addresses and ranges of one table whose interfaces work. More is better."""
+
+    working: int = 0
+    further: int = 0  # those on further interfaces. A machine that lacks their subnet takes them for ordinary ones.
+
+
 class Witness(NamedTuple):
     """A Witness is a neighbour on the public network, with the kind of probe that it gets."""
 
@@ -83,6 +91,10 @@ class Reach:
     # call ends while the address is not held there (address_calls.py).
     calls: tuple[int, ...] = ()
     on_interface: tuple[int, ...] = ()  # Another program has put the addresses at these positions on its interfaces.
+    links: tuple[Links, ...] = ()  # for each address, in the same order
+
+    def links_of(self, number: int) -> Links | None:
+        return self.links[number] if number < len(self.links) else None
 
     def failure_of(self, number: int) -> Failure | None:
         return next((failure for failure in self.failures if failure.number == number), None)

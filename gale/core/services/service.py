@@ -617,7 +617,8 @@ class FloatingAddress:
     """A FloatingAddress is a VIP that one load balancer at a time answers for (core/floating/)."""
 
     public: tuple[str, ...] = key(list_of(service_address), ())
-    """Clients connect to the addresses in this list: one of IPv4, one of IPv6, or one of each.
+    """Clients connect to the addresses in this list, which move together. Each one is answered on the interface
+    whose subnet contains it, or else on the first public interface.
 
     Required, unless there are `ranges`. With `announce = "route"`, only one table needs it.
     """
@@ -637,11 +638,9 @@ class FloatingAddress:
     """
 
     def validated(self) -> "FloatingAddress":
-        rule = (
-            "at most one IPv4 and one IPv6 address are allowed: write another [[floating_address]] for each further one"
-        )
-        for name, addresses in (("public", self.public), ("source", self.source)):
-            require(len(set(map(ip_version, addresses))) == len(addresses), name, addresses, rule)
+        rule = "at most one IPv4 and one IPv6 address are allowed, and they serve all public addresses of the table"
+        require(len(set(map(ip_version, self.source))) == len(self.source), "source", self.source, rule)
+        require(len(set(self.public)) == len(self.public), "public", self.public, "list each address once")
         public, source = (tuple(sorted(addresses, key=ip_version)) for addresses in (self.public, self.source))
         return replace(self, public=public, source=source, ranges=tuple(sorted(self.ranges, key=extent)))
 
@@ -655,6 +654,11 @@ class FloatingAddress:
     @property
     def name(self) -> str:
         return self.identifying_addresses[0] if self.identifying_addresses else ""
+
+    @property
+    def is_group(self) -> bool:
+        """Return whether it has several public addresses of one IP version."""
+        return len(set(map(ip_version, self.public))) < len(self.public)
 
     @property
     def own_sources(self) -> tuple[str, ...]:

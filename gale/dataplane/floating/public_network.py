@@ -16,6 +16,10 @@ from itertools import islice
 from typing import Protocol
 
 from gale.core.evidence.traffic import Sent
+from gale.core.floating.placement import Place
+from gale.core.floating.reach import Links
+from gale.core.services.address_ranges import bounds
+from gale.core.shared_config import FloatingAddress
 from gale.dataplane import packets
 from gale.dataplane.address import version
 from gale.dataplane.floating.announcer import AddressAnnouncer
@@ -91,6 +95,25 @@ class PublicNetwork:
             return side is not None and side.links.is_down()
         return False
 
+    def links(self, floating: Sequence[FloatingAddress]) -> tuple[tuple[Links, ...], Mapping[str, Place]]:
+        """Return the Links of each table, or none if they are unknown, and a line for each fault with its place."""
+        side = self._manager.public_side
+        if side is None:
+            return (), {}
+        settings, counts = side.announcer.settings, []
+        faults = dict(settings.misplaced)
+        for table in floating:
+            working = []
+            for text in (*table.public, *table.ranges):
+                place = settings.places.get(text, Place())
+                if place.interface and not side.links.leads_to(place.interface, str(bounds(text)[0])):
+                    faults[f"{place.interface} has no carrier, or no address in the subnet of {text}"] = place
+                elif place.interface or not place.is_further:
+                    working.append(place)
+            counts.append(Links(len(working), sum(place.is_further for place in working)))
+        is_loaded = {replace(table, prefer="") for table in floating} == settings.floating_set
+        return tuple(counts) if is_loaded else (), faults
+
     def askers(self) -> Sequence[str]:
         """Return the neighbours that have last asked for a public floating address, however long ago, newest first."""
         side = self._manager.public_side
@@ -131,6 +154,7 @@ class PublicNetwork:
         - The ARP budget has no room. By default it has room for four probes a second. A ping needs it only while the
           neighbour's MAC address is unknown.
         - A request from outside the link's subnets got no reply. Many routers ignore those.
+        - `source` belongs on another interface than the neighbour.
         - The programs were replaced, the interface is not Ethernet, or there was a local error.
         """
         side = self._manager.public_side
@@ -150,6 +174,10 @@ class PublicNetwork:
     async def _probe_links(self, probe: _Probe, by_ping: bool) -> bool:
         """Probe on the link where the neighbour last replied, or else on each one that it may be on."""
         links = probe.side.links.links_to(probe.neighbour)
+        if (place := probe.side.announcer.settings.place_of(probe.source)).is_further or place.vlan:
+            links = [link for link in links if link.interface.name == place.interface]
+            if not links:
+                raise _NotRunError
         known_link, mac = self._neighbours.get(probe.neighbour, ("", b""))
         links = [link for link in links if link.interface.name == known_link] or links
         links = [link for link in links if link.is_up]

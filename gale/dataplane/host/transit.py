@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import accumulate
-from socket import AF_INET, AF_INET6, if_nametoindex
+from socket import AF_INET, AF_INET6, if_nametoindex, inet_ntop
 
 from gale.core.services.ports import PORT_MAX, ranges, span
 from gale.dataplane.address import plain
@@ -57,8 +57,10 @@ def route_transit(settings: DataplaneSettings, interfaces: Sequence[str], held: 
         wanted = _set_rules(family, public, [rule | {nl.FRA_IIFNAME: name} for name in fitting for rule in rules])
         routes += [(table == services, family, table, address) for table, address in _routes_of(wanted)]
     for is_service, family, table, address in sorted(routes):  # Those that a kernel may not support come last.
-        route = {nl.RTA_OIF: _u32(if_nametoindex(public))} | (_into_hairpin() if is_service else {})
-        _set_route(family, table, address, {} if table == others and address in map(plain, held) else route)
+        further = "" if is_service else settings.place_of(inet_ntop(family, address)).interface
+        with suppress(*[OSError] if further else []):  # That interface may be down, which is reported elsewhere.
+            route = {nl.RTA_OIF: _u32(if_nametoindex(further or public))} | (_into_hairpin() if is_service else {})
+            _set_route(family, table, address, {} if table == others and address in map(plain, held) else route)
     if is_too_many:
         raise OSError(errno.E2BIG, f"over {RULES_MAX} are needed: list the last interfaces in net_interface_public")
 

@@ -13,7 +13,7 @@ ROUTERS_PER_VERSION = 2
 
 @dataclass(frozen=True, slots=True)
 class PublicLink:
-    """A PublicLink is the public interface, or one of its VLANs."""
+    """A PublicLink is an interface on which clients may arrive."""
 
     interface: dumps.Interface
     addresses: tuple[IPv4Interface | IPv6Interface, ...]
@@ -68,7 +68,20 @@ class PublicLinks:
         by_route = [links[index] for index, gateway in self._gateways() if gateway == wanted and index in links]
         return by_route or [link for link in links.values() if link.address_beside(neighbour)] or list(links.values())
 
+    def leads_to(self, interface: str, address: str) -> bool:
+        """Return whether an interface has a carrier, and an address in the subnet of this one."""
+        links = (link for link in self._all().values() if link.interface.name == interface)
+        return any(link.is_up and link.address_beside(address) for link in links)
+
     def _current(self) -> dict[int, PublicLink]:
+        """Return the first public interface and its VLANs."""
+        return {
+            index: link
+            for index, link in self._all().items()
+            if index == self._public or (link.interface.below == self._public and link.interface.kind == "vlan")
+        }
+
+    def _all(self) -> dict[int, PublicLink]:
         if self._links is None:
             addresses = dumps.addresses()
             # A link-local address of another interface may be a router's here.
@@ -85,6 +98,5 @@ class PublicLinks:
                     ),
                 )
                 for index, interface in dumps.interfaces().items()
-                if index == self._public or (interface.below == self._public and interface.kind == "vlan")
             }
         return self._links

@@ -176,7 +176,8 @@ class ReachMonitor(Feature):
             self._reports.start()
             self._reports.request(until_multiple_s(ROUND_MS / 1_000, now_ms / 1_000))
         own, interface = self._own.report(state, self._floating.would_take_over, now_ms), self._interface()
-        own = self._with_published(own)
+        links, faults = self._network.links(state.shared.floating)
+        own = self._with_published(replace(own, links=links))
         self._exchange.send(own, interface if self._uses_public_link else "")
         by_name = self._exchange.peers()
         peers, witnesses = list(by_name.values()), self._own.witnesses
@@ -195,6 +196,7 @@ class ReachMonitor(Feature):
         for condition in (
             reach_conditions.failed_here_condition(state, own, peers, self._floating.leases()),
             reach_conditions.trial_condition(state, own, unconfirmed),
+            reach_conditions.interface_condition(state, own, peers, faults),
             reach_conditions.servers_condition(own, peers),
             *reach_conditions.address_conditions(state, self._own.addresses.sides, peers),
             reach_conditions.untested_condition(self._local_error),

@@ -92,6 +92,7 @@ def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
     nodes = nodes_at({assigned.address for assigned in dumps.addresses()}, ClusterState(), config.shared)
     servers = servers_of(nodes, config.shared, settings)
     yield from ((True, line) for line in loopback_only_warnings(servers))
+    yield from ((place.is_further and not place.interface, line) for line, place in settings.misplaced.items())
     yield from ((False, line) for line in cautions(settings, servers))
     yield from ((False, f"{line}: {FILTER_REMEDY}") for line in describe_obstacles(_filter_obstacles(settings)))
     if not config.wireguard:

@@ -686,6 +686,26 @@ class Reach(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class Links(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        WORKING_FIELD_NUMBER: _builtins.int
+        FURTHER_FIELD_NUMBER: _builtins.int
+        working: _builtins.int
+        further: _builtins.int
+        def __init__(
+            self,
+            *,
+            working: _builtins.int = ...,
+            further: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["further", b"further", "working", b"working"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     PUBLIC_FIELD_NUMBER: _builtins.int
     ANY_SERVER_FIELD_NUMBER: _builtins.int
     SERVERS_FIELD_NUMBER: _builtins.int
@@ -698,6 +718,7 @@ class Reach(_message.Message):
     PROGRAM_FIELD_NUMBER: _builtins.int
     CALLS_FIELD_NUMBER: _builtins.int
     ON_INTERFACE_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
     witness: _builtins.str
     witness_is_router: _builtins.bool
     takes_over: _builtins.bool
@@ -717,6 +738,8 @@ class Reach(_message.Message):
     def calls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def on_interface(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reach.Links]: ...
     def __init__(
         self,
         *,
@@ -732,10 +755,11 @@ class Reach(_message.Message):
         program: _builtins.int = ...,
         calls: _abc.Iterable[_builtins.int] | None = ...,
         on_interface: _abc.Iterable[_builtins.int] | None = ...,
+        links: _abc.Iterable[Global___Reach.Links] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["any_server", b"any_server", "peers", b"peers", "public", b"public", "servers", b"servers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_server", b"any_server", "calls", b"calls", "failures", b"failures", "load_balancer", b"load_balancer", "on_interface", b"on_interface", "peers", b"peers", "program", b"program", "public", b"public", "servers", b"servers", "takes_over", b"takes_over", "witness", b"witness", "witness_is_router", b"witness_is_router"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_server", b"any_server", "calls", b"calls", "failures", b"failures", "links", b"links", "load_balancer", b"load_balancer", "on_interface", b"on_interface", "peers", b"peers", "program", b"program", "public", b"public", "servers", b"servers", "takes_over", b"takes_over", "witness", b"witness", "witness_is_router", b"witness_is_router"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -130,6 +130,9 @@ class PublicSide:
     def routers(self) -> Sequence[str]:
         return [ROUTER] if self._lb.site.has_route else []
 
+    def links(self, floating: object) -> tuple[tuple, dict]:
+        return (), {}
+
     def is_down(self) -> bool:
         return False  # The simulated links fall silent, but stay up.
 

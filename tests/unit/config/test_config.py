@@ -218,7 +218,7 @@ def test_the_hash_covers_floating_addresses(tmp_path: Path) -> None:
         (
             '"2001:DB8::10"',
             '"203.0.113.9"',
-            'floating_address[0].public = ["203.0.113.9","203.0.113.10"]: at most one IPv4',
+            'floating_address[0].public = ["203.0.113.9","203.0.113.9"]: list each address once',
         ),
         (
             '"fd00::110"',
