@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from gale.core.floating.address_calls import TIMEOUT_S
+from gale.core.services.service import FloatingAddress
 from gale.importers import scripts
 from gale.importers.machine import Machine
 from gale.importers.model import Effect, Notifier, PlanNotes, VrrpAddress
@@ -14,7 +15,7 @@ _LOSSES = ("BACKUP", "FAULT", "STOP")  # gale has one event for all of these. Th
 
 
 def address_command(
-    notifiers: Sequence[Notifier], moved: Sequence[VrrpAddress], machine: Machine, notes: PlanNotes
+    notifiers: Sequence[Notifier], moved: Mapping[VrrpAddress, FloatingAddress], machine: Machine, notes: PlanNotes
 ) -> dict[str, Words]:
     """Return the commands for the events "gained" and "lost", as far as there are any. Every script gets a note."""
     by_owner: dict[tuple[VrrpAddress, ...], list[Notifier]] = {}
@@ -25,12 +26,12 @@ def address_command(
     events: dict[str, dict[str, list[Words]]] = {"gained": {}, "lost": {}}
     for vips, own in by_owner.items():
         for notifier in _converted(own, notes):
-            for advice in _differences(notifier, vips, machine):
+            for advice in _differences(notifier, machine):
                 notes.about(notifier, advice, Effect.DIFFERS)
             note_written_files(notifier, machine, notes)
             commands = events["gained" if notifier.state == "MASTER" else "lost"]
-            commands.setdefault(vips[0].address, []).append(scripts.runnable(notifier.words, machine))
-    return {event: _one_command(commands, len(moved) > 1) for event, commands in events.items() if commands}
+            commands.setdefault(moved[vips[0]].name, []).append(scripts.runnable(notifier.words, machine))
+    return {event: _one_command(commands, len({*moved.values()}) > 1) for event, commands in events.items() if commands}
 
 
 def _converted(notifiers: Sequence[Notifier], notes: PlanNotes) -> Iterator[Notifier]:
@@ -48,7 +49,7 @@ def _converted(notifiers: Sequence[Notifier], notes: PlanNotes) -> Iterator[Noti
             notes.about(notifier, advice, Effect.LOST)
 
 
-def _differences(notifier: Notifier, vips: Sequence[VrrpAddress], machine: Machine) -> Iterator[str]:
+def _differences(notifier: Notifier, machine: Machine) -> Iterator[str]:
     words = notifier.words
     yield scripts.SANDBOX
     yield (
@@ -59,8 +60,6 @@ def _differences(notifier: Notifier, vips: Sequence[VrrpAddress], machine: Machi
         yield "it gets only the states MASTER and BACKUP, never FAULT or STOP, and always the configured priority"
     elif notifier.state in _LOSSES[1:]:
         yield "gale runs it whenever this machine loses the address, whatever the cause, and when a standby starts"
-    if len(vips) > 1:
-        yield f"gale runs it only when {vips[0].address} moves"
     if scripts.has_shell_syntax(words):
         yield f"{scripts.NO_SHELL}; gale uses no shell"
     if obstacle := scripts.obstacle(words, machine):

@@ -130,7 +130,7 @@ class EndpointPlanner:
     def _difference(self, endpoint: BoundAddress) -> str:
         """Return advice if some of the endpoint's clients would arrive where gale does not serve them."""
         interface = endpoint.interface or self._interfaces.get(endpoint.address)
-        if interface and interface != self._public:
+        if interface and interface != self._public and endpoint.address not in self._own:
             return (
                 f"gale serves it to clients that arrive on {self._public}: add {interface} to net_interface_public,"
                 " and limit it with allow if it is not for everybody"

@@ -1,6 +1,6 @@
 """Decides which VRRP addresses become floating addresses, and says what remains for keepalived and HAProxy."""
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
@@ -17,9 +17,9 @@ from gale.importers.model import BoundAddress, Effect, ForeignService, Imported,
 def floating_addresses(
     files: Sequence[Imported], services: Sequence[ForeignService], sources: Sequence[str], notes: PlanNotes
 ) -> dict[VrrpAddress, FloatingAddress]:
-    """Return the VRRP addresses that gale can take over, and add a note for each address.
+    """Return the VRRP addresses that gale can take over, each with its table, and add a note for each address.
 
-    In mode l4, each floating address uses up one of `sources`.
+    The addresses of an instance or a sync group share a table. In mode l4, each table uses up one of `sources`.
     """
     vips = [vip for file in files for vip in file.vips]
     modes: dict[str, set[str]] = defaultdict(set)
@@ -28,8 +28,10 @@ def floating_addresses(
             modes[endpoint.address].add(service.keys.mode)
     served = {vip: modes[vip.address] | modes[""] for vip in vips}
     public = next((vip.interface for vip in (*filter(served.get, vips), *vips)), "")
-    unused = list(sources)
-    moved: dict[VrrpAddress, FloatingAddress] = {}
+    groups = {vip.address: vip.group for vip in reversed(vips)}
+    source_of = {groups[source]: source for source in reversed(sources) if source in groups}
+    unused = [source for source in sources if source not in groups]
+    moved: list[VrrpAddress] = []
     refused: dict[VrrpAddress, str] = {}
     first: dict[str, VrrpAddress] = {}
     for vip in vips:
@@ -37,40 +39,52 @@ def floating_addresses(
             notes.add(vip.file, vip.line, vip.address, "it is listed twice", Effect.DIFFERS)
         elif not _is_for_clients(vip.address):
             refused[vip] = "gale cannot serve this address: keep keepalived for it"
-        elif vip.interface != public:
-            refused[vip] = f"gale moves addresses on {public} only: keep keepalived for it"
+        elif vip.interface != public and served[vip] - {"l4"}:
+            refused[vip] = f"gale serves the modes l2 and l3 on {public} only: keep keepalived for it"
         elif len(moved) == FLOATING_MAX:
             refused[vip] = f"gale moves {FLOATING_MAX} addresses at most"
         elif "l4" in served[vip] and ":" in vip.address:
             refused[vip] = "keep keepalived for it, or write [[floating_address]] with an IPv6 source"
-        elif "l4" in served[vip] and not unused:
+        elif "l4" in served[vip] and not (unused or vip.group in source_of):
             refused[vip] = "keep keepalived for it, or import with --source to let gale move it"
         else:
-            moved[vip] = FloatingAddress((vip.address,), (unused.pop(0),) if "l4" in served[vip] else ())
+            moved.append(vip)
+            if "l4" in served[vip] and vip.group not in source_of:
+                source_of[vip.group] = unused.pop(0)
     # An address without a service is only worth moving if nothing that stays with keepalived depends on it.
     left_out = _left_out_virtual_servers(files, services)
     blocked = {vip.group for vip in refused}
     for vip in [vip for vip in moved if not served[vip]]:
         if vip.has_routes or vip.group in blocked or left_out & {"", vip.address}:
-            del moved[vip]
+            moved.remove(vip)
             refused[vip] = (
                 "it belongs with addresses, routes or virtual servers that gale leaves out: keep keepalived for it"
             )
     for vip, advice in refused.items():
         notes.add(vip.file, vip.line, vip.address, advice, Effect.DIFFERS)
-    _note_moved(moved, bool(refused or left_out) or any(note.advice == KEEP_KEEPALIVED for note in notes), notes)
-    return moved
+    keepalived_stays = bool(refused or left_out) or any(note.advice == KEEP_KEEPALIVED for note in notes)
+    _note_moved(moved, {vip.group for vip in refused}, public, keepalived_stays, notes)
+
+    def table(group: str) -> FloatingAddress:
+        own = sorted((vip for vip in moved if vip.group == group), key=lambda vip: vip.interface != public)
+        source = {source_of[group] for vip in own if "l4" in served[vip]}
+        return FloatingAddress(tuple(vip.address for vip in own), tuple(source)).validated()
+
+    return {vip: table(vip.group) for vip in moved}
 
 
-def _note_moved(moved: Collection[VrrpAddress], keepalived_stays: bool, notes: PlanNotes) -> None:
+def _note_moved(
+    moved: Collection[VrrpAddress], split: set[str], public: str, keepalived_stays: bool, notes: PlanNotes
+) -> None:
     step = "take it out of keepalived.conf" if keepalived_stays else "stop keepalived"
-    sizes = Counter(vip.group for vip in moved)
     for vip in moved:
         advice = [f"gale moves it: {step}, and make a cluster of the load balancers, as docs/MIGRATING.md says"]
         if vip.preempts:
             advice.append("gale does not move it back to a machine that has recovered, unless its key prefer names it")
-        if sizes[vip.group] > 1:
-            advice.append("gale moves each address separately: give them the same prefer to have them on one machine")
+        if vip.group in split:
+            advice.append(f"keepalived keeps other addresses of {vip.group}, so they can now be on different machines")
+        if vip.interface != public:
+            advice.append(f"gale finds its interface by subnet, so {vip.interface} needs an own address in that subnet")
         for text in advice:
             notes.add(vip.file, vip.line, vip.address, text, Effect.DIFFERS)
 

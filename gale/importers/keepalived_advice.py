@@ -26,7 +26,7 @@ _ADVICE = by_keyword(
         (Effect.NOTHING, "gale's check counts as failed until it has passed"): "init_fail",
         (Effect.DIFFERS, "gale does not watch this: test it with a command in [local_check]"): """track_file,
             vrrp_track_file, track_bfd""",
-        (Effect.DIFFERS, "gale watches only its public and private interfaces"): "track_interface",
+        (Effect.DIFFERS, "gale watches only the private interface and those of its addresses"): "track_interface",
         (
             Effect.DIFFERS,
             "gale runs no script for this: gale-ctl events --follow shows changes, and Prometheus can alert",

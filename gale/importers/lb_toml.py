@@ -19,7 +19,8 @@ GALE_PORTS = {"node_port": 7070, "api_port": 5555, "load_balancer_port": 9090}
 def lb_toml(plan: ImportPlan) -> str:
     """Return the text of the file. A comment names the origin of each service."""
     private = {"net_interface_private": plan.private_interface, **_other_ports(plan.services)}
-    public = {"net_interface_public": plan.public_interface, "clients_port": False}
+    names = [plan.public_interface, *plan.more_public] if plan.more_public else plan.public_interface
+    public = {"net_interface_public": names, "clients_port": False}
     public["address_command"] = {**plan.address_command, "repeat": False} if plan.address_command else None
     rest: dict[str, Any] = {
         "node": [{"name": name, "address": address} for name, address in plan.nodes.items() if name != address],

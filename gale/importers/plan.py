@@ -47,6 +47,7 @@ class ImportPlan:
     nodes: dict[str, str]  # This maps names to addresses.
     floating: tuple[FloatingAddress, ...]
     public_interface: str
+    more_public: tuple[str, ...]
     private_interface: str
     private_address: str  # This is empty if gale-lb finds it by itself, or if it is unknown.
     notes: tuple[Note, ...]
@@ -69,7 +70,8 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
     files = [
         replace(file, services=tuple(_resolved(service, machine, notes) for service in file.services)) for file in files
     ]
-    public = interface or next(filter(None, machine.public_interfaces(files)))
+    guess = next(filter(None, machine.public_interfaces(files)))
+    public = interface or guess
     services = [with_reachable_mode(service, machine, notes) for file in files for service in file.services]
     _check_member_limit(sum(len(service.servers) for service in services))
     members = MemberPlanner(machine, notes, machine.address_for_nodes(files, public), services)
@@ -83,15 +85,15 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
     services = [service for service, _ in usable]
     vips = [vip for file in files for vip in file.vips]
     moved = floating_addresses(files, services, sources, notes)
-    floating = tuple(moved.values())
-    endpoints = EndpointPlanner(machine, public, [address.name for address in floating], vips, services, notes)
+    floating = tuple(dict.fromkeys(moved.values()))
+    endpoints = EndpointPlanner(machine, public, [vip.address for vip in moved], vips, services, notes)
     planner = _Planner(endpoints, members, notes)
     for service, servers in usable:
         planner.add(service, servers)
     haproxy = HaproxyPorts(files, planner.services, machine)
     check = local_check(files, moved, haproxy, machine, notes)
     haproxy.note_staying(moved, bool(check), notes)
-    command = address_command([notifier for file in files for notifier in file.notifiers], [*moved], machine, notes)
+    command = address_command([notifier for file in files for notifier in file.notifiers], moved, machine, notes)
 
     used = (member.node for service in planner.services for member in service.nodes)
     nodes = {node: members.addresses[node] for node in used if node in members.addresses}
@@ -112,8 +114,11 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
     own = next((address for address in machine.addresses.get(private, ()) if address not in shared), "")
     if private == public and own in machine.addresses.get(private, ())[:1]:
         own = ""  # A list of load balancers would open the control plane to the clients.
+    renamed = guess if all(vip.interface != public for vip in vips) else ""
+    more = tuple(sorted({vip.interface for vip in moved} - {"", public, private, renamed}))
+    planned = tuple(planner.services)
     return ImportPlan(
-        tuple(planner.services), planner.origins, nodes, floating, public, private, own, tuple(notes), check, command
+        planned, planner.origins, nodes, floating, public, more, private, own, tuple(notes), check, command
     )
 
 

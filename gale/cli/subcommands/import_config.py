@@ -57,8 +57,8 @@ _HEADINGS = {
     "sources",
     multiple=True,
     metavar="ADDRESS",
-    help="IPv4 address at which servers answer, which gale needs to take over one VRRP address in mode l4: an unused"
-    " private address or, with one interface, the VRRP address itself. Repeat the option for each VRRP address.",
+    help="IPv4 address at which servers answer, which gale needs to take over VRRP addresses in mode l4: an unused"
+    " private address or, with one interface, the VRRP address itself. Repeat it for each instance or sync group.",
 )
 @click.option("--verbose", is_flag=True, help="Also explain each line that gale does not need.")
 @debug_option

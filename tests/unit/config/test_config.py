@@ -217,8 +217,8 @@ def test_the_hash_covers_floating_addresses(tmp_path: Path) -> None:
         ('source = ["192.168.1.111"]', "", "floating_address[1].source = []: service default is l4 and served at 203."),
         (
             '"2001:DB8::10"',
-            '"203.0.113.9"',
-            'floating_address[0].public = ["203.0.113.9","203.0.113.9"]: list each address once',
+            '"203.0.113.10"',
+            'floating_address[0].public = ["203.0.113.10","203.0.113.10"]: list each address once',
         ),
         (
             '"fd00::110"',

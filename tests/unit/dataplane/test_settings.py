@@ -58,7 +58,7 @@ def test_settings_that_this_machine_cannot_serve_are_refused(change: dict[str, A
         ([WEB_KEYS | {"addresses": ["web.example"]}], [], "web.example"),
         ([{"name": f"s{port}", "port": port} for port in range(1, 4098)], [], "the limit is 4096"),
         ([], [{"public": []}], "name the address that clients use"),
-        ([], [{"public": ["192.0.2.80", "192.0.2.81"]}], "one IPv4 and one IPv6 address"),
+        ([], [{"public": [f"192.0.2.{host}" for host in range(1, 130)]}], "the limit is 128"),
         ([], [{"public": ["192.0.2.80"], "source": ["web.example"]}], "web.example"),
         ([], [{"public": ["192.0.2.80"]}, {"public": ["2001:db8::80"], "source": ["192.0.2.80"]}], "is used twice"),
         ([], [{"public": [f"2001:db8::{host:x}"]} for host in range(1, 66)], "the limit is 64"),

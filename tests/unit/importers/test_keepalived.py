@@ -231,9 +231,10 @@ def test_an_unsupported_block_on_an_imported_line_is_reported(inside: str) -> No
     assert different(planned("keepalived", virtual("lb_algo sh", f"TCP_CHECK {{ }} {inside}"))) == {4}
 
 
-def test_the_gateway_of_the_servers_stays_with_keepalived() -> None:
+def test_the_gateway_of_the_servers_floats_on_its_own_interface() -> None:
     result = planned("keepalived", "vrrp_instance inner {\n interface eth2\n virtual_ipaddress { 10.0.0.254 }\n}" + WEB)
-    assert ([address.name for address in result.floating], result.public_interface) == (["203.0.113.10"], "eth1")
+    assert [address.name for address in result.floating] == ["10.0.0.254", "203.0.113.10"]
+    assert (result.public_interface, result.more_public) == ("eth1", ("eth2",))
     assert 3 in different(result)
 
 

@@ -349,14 +349,14 @@ def test_a_port_that_stays_with_haproxy_is_named_and_checked(haproxy: str) -> No
         instance("virtual_routes {\n 198.51.100.0/24 via 192.0.2.1\n }"),
         instance() + "virtual_server fwmark 1 {\n real_server 192.0.2.21 80 { }\n}\n",
         instance() + "virtual_server 192.0.2.100 80 {\n protocol SCTP\n real_server 192.0.2.21 80 { }\n}\n",
-        instance() + instance("", "inner", "10.0.0.1", "eth1") + "vrrp_sync_group a {\n group {\n entry\n inner\n }\n}",
+        instance() + instance("", "inner", "fe80::1", "eth1") + "vrrp_sync_group a {\n group {\n entry\n inner\n }\n}",
     ],
 )
 def test_an_address_stays_with_keepalived_if_something_else_there_does(text: str) -> None:
     assert not convert(text).floating
 
 
-@pytest.mark.parametrize("rest", [instance("", "inner", "10.0.0.1", "eth1"), "static_routes {\n 10.0.0.0/8 dev a\n}"])
+@pytest.mark.parametrize("rest", [instance("", "inner", "fe80::1", "eth1"), "static_routes {\n 10.0.0.0/8 dev a\n}"])
 def test_nobody_is_told_to_stop_a_keepalived_that_is_still_needed(rest: str) -> None:
     result = convert(instance() + rest)
     assert says(result, "take it out of keepalived.conf")
@@ -429,9 +429,26 @@ def test_all_scripts_of_an_event_run_with_the_arguments_of_keepalived() -> None:
 def test_each_instance_runs_its_own_scripts() -> None:
     result = convert(instance('notify_master "echo a"') + instance("notify echo", "b", "2001:DB8::1\n 192.0.2.102"))
     assert run_event(result, "gained") == (0, ["a"])
-    assert run_event(result, "lost") == run_event(result, "gained", "192.0.2.102") == (0, [])
-    assert run_event(result, "gained", "2001:db8::1") == (0, ["INSTANCE b MASTER 100"])
-    assert says(result, "only when 2001:db8::1 moves")
+    assert run_event(result, "lost") == run_event(result, "gained", "2001:db8::1") == (0, [])
+    assert run_event(result, "gained", "192.0.2.102") == (0, ["INSTANCE b MASTER 100"])
+
+
+def test_a_sync_group_becomes_one_table_with_one_source() -> None:
+    text = instance(addresses="192.0.2.100\n 192.0.2.101") + instance("notify echo", "inner", "10.0.0.1", "eth1")
+    text += "vrrp_sync_group both {\n group {\n entry\n inner\n }\n}\n" + instance("", "apart", "192.0.2.102")
+    result = convert(text, DATABASE, sources=["192.0.2.102", "192.0.2.60"])
+    written = tomllib.loads(lb_toml(result))
+    assert written["public_interface"]["net_interface_public"] == ["eth0", "eth1"]
+    assert written["floating_address"] == [
+        {"public": ["192.0.2.100", "192.0.2.101", "10.0.0.1"], "source": ["192.0.2.60"]},
+        {"public": ["192.0.2.102"], "source": ["192.0.2.102"]},
+    ]
+    assert run_event(result, "gained") == (0, ["INSTANCE inner MASTER 100"])
+    assert not says(result, "different machines")
+
+
+def test_a_group_that_is_split_gets_a_note() -> None:
+    assert says(convert(instance(addresses="192.0.2.100\n 2001:db8::1"), DATABASE), "can now be on different machines")
 
 
 def test_scripts_stay_with_an_address_that_keepalived_keeps() -> None:
