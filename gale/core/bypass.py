@@ -1,31 +1,49 @@
 """Decides which services leave their new connections to another program on this machine, such as HAProxy.
 
-The operator asks for that with the key `bypass`. A new service also does it by itself, until it has a healthy member or
-the program stops listening. A service that has taken its ports never gives them back by itself, because an outage of
-its servers must not send clients to whatever else listens there.
+The operator asks for that with the key `bypass`. A new service also does it by itself if it finds such a program, until
+it has a healthy member. After that it never gives its ports back by itself, because an outage of its servers must
+not send clients to whatever else listens there.
 """
 
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
+from itertools import product
 
 from gale.core.first_verdict import expected_members
 from gale.core.hosts import Host
 from gale.core.shared_config import Service, SharedConfig
 from gale.core.state import ClusterState, MemberState
 
+Destination = tuple[str, int, str]  # an address, a port and a protocol
 _ANY = "0.0.0.0", "::"
 
 
-def has_rival(service: Service, shared: SharedConfig, state: ClusterState, host: Host) -> bool:
-    """Return whether a program on this machine listens for a service's clients, other than one of its members."""
-    targets = dict(service.all_ports())
-    sockets = {socket for socket in host.sockets if socket[1] in targets and socket[2] in service.protocols}
-    for ip in host.addresses if sockets else ():
-        names = {*state.addresses.get(ip, ()), *(name for name, node in shared.listed.items() if node.address == ip)}
-        for served, member in (pair for name in names for pair in shared.members_on(name, ip, ())):
-            ports = ({member.port} if member.port else set(targets.values())) if served.name == service.name else ()
-            sockets = {socket for socket in sockets if socket[0] not in (ip, *_ANY) or socket[1] not in ports}
-    return any(ip in (*(service.addresses or host.public), *_ANY) for ip, _, _ in sockets)
+def destinations(services: Iterable[Service], host: Host) -> set[Destination]:
+    """Return where the clients of these services arrive on a machine."""
+    return {
+        destination
+        for service in services
+        for destination in product(service.addresses or host.public, dict(service.all_ports()), service.protocols)
+    }
+
+
+def rivalled(services: Iterable[Service], shared: SharedConfig, state: ClusterState, host: Host) -> set[str]:
+    """Return the services for whose clients a program on this machine listens, other than one of their members."""
+    local = {(name, node.address) for name, node in shared.listed.items() if node.address in host.addresses}
+    local |= {(name, ip) for ip in host.addresses for name in state.addresses.get(ip, ())}
+    of_members = {
+        (service.name, bound, member.port or target_port)
+        for name, ip in local
+        for service, member in shared.members_on(name, ip)
+        for bound, (_, target_port) in product((ip, *_ANY), service.all_ports())
+    }
+    return {
+        service.name
+        for service in services
+        for ip, port, protocol in destinations([service], host)
+        for bound in (ip, *_ANY)
+        if (bound, port, protocol) in host.sockets and (service.name, bound, port) not in of_members
+    }
 
 
 def has_never_served(state: ClusterState, service: Service) -> bool:
@@ -40,30 +58,18 @@ def is_ready(state: ClusterState, service: Service, awaits_check: Callable[[Memb
     return bool(state.slot_owners(service.name)) and not any(map(awaits_check, routing))
 
 
-def shares_port(service: Service, others: Iterable[Service]) -> bool:
-    """Return whether one of the other services has a destination of this one, or may have it on some machine."""
-    ports, addresses = dict(service.all_ports()), set(service.addresses)
-    return any(
-        port in ports
-        for other in others
-        if set(other.protocols) & set(service.protocols)
-        if not (addresses and other.addresses) or addresses.intersection(other.addresses)
-        for port, _ in other.all_ports()
-    )
+def at_ports_of(services: list[Service], others: Iterable[Service], host: Host) -> set[str]:
+    """Return the services that share a destination with one of the others."""
+    taken = destinations(others if services else (), host)
+    return {service.name for service in services if destinations([service], host) & taken}
 
 
-def with_bypasses(services: tuple[Service, ...], waiting: Collection[str]) -> tuple[Service, ...]:
+def with_bypasses(services: tuple[Service, ...], waiting: Collection[str], host: Host) -> tuple[Service, ...]:
     """Return the services with the value of `bypass` that applies now. The `waiting` ones are not ready yet.
 
     gale must answer a handshake before it knows the server name, so a port is bypassed only if all its services are.
     """
-    active = [service for service in services if not service.bypass and service.name not in waiting]
-    if len(active) == len(services):
-        return services
-    named = [service for service in active if service.server_names]
-    return tuple(
-        replace(service, bypass=not shares_port(service, active if service.server_names else named))
-        if service.bypass or service.name in waiting
-        else service
-        for service in services
-    )
+    wanted = {service.name: service for service in services if service.bypass or service.name in waiting}
+    others = (service for service in services if service.name not in wanted)
+    names = wanted.keys() - at_ports_of(list(wanted.values()), others, host)
+    return tuple(old if old.bypass == (old.name in names) else replace(old, bypass=not old.bypass) for old in services)

@@ -118,6 +118,9 @@ def init(
     click.echo(f"{LB.directory}: its certificate, and the authority's key, which every load balancer will get")
     if network.is_further_address(address):
         click.echo(f"{address}: is on this machine already, and stays here until you stop keepalived or remove it")
+        for other in sorted({str(own.ip) for _, own in network.own_addresses()} - {address, source}):
+            if network.is_further_address(other):
+                click.echo(f"warning: if keepalived moves {other} too, add a [[floating_address]] for it", err=True)
     if saved:
         click.echo(saved.advice(own_ip))
         click.echo(f"{directory / START_BACKUP}: gale-lb restores it before it answers for any address")

@@ -21,6 +21,7 @@ from gale.dataplane.interface_lock import is_gale_lb_running
 from gale.errors import ConfigError, GaleError, HostError, RemoteError
 from gale.installation import installation
 from gale.lb import load_balancer
+from gale.lb.floating.interface_addresses import ON_INTERFACE
 from gale.log import configure_for_cli
 from gale.node import agent
 from gale.node.load_balancers import state_directory
@@ -89,6 +90,9 @@ def _removal_advice() -> tuple[list[str], list[str]]:
     is_removed = any(lb["address"] == own and REMOVED.code in lb["problems"] for lb in status["load_balancers"])
     if is_removed or own not in voters or len(voters) == 1:
         return [], []
+    if any(lb["address"] == own and ON_INTERFACE.code in lb["problems"] for lb in status["load_balancers"]):
+        order = ["to return to keepalived, reset the other load balancers first, or they will take its address"]
+        return order if status["quorum"] else [], []
     remove, unless = f"gale-ctl cluster remove {host_of(own)}", "unless you are resetting all load balancers"
     if len(voters) == 2:
         reason = "the other load balancer has no quorum without this one"

@@ -240,7 +240,7 @@ def _is_remote(state: ClusterState, ip: str, port: int) -> bool:
     """Return whether answers from this address and port can only have come from servers on other machines."""
     own = {host_of(name) for name in state.load_balancers}
     there = (service for service in state.shared.services if ip in service.addresses or not service.addresses)
-    services = (service for service in there if port in dict(service.all_ports()))
+    services = (service for service in there if port in dict(service.all_ports()) and not service.bypass)
     servers = {member.node.info.address for service in services for member in state.members_of(service) if member.node}
     return bool(servers) and own.isdisjoint(servers)
 
@@ -254,7 +254,7 @@ def servers_to_probe(state: ClusterState, side: Side) -> list[CheckTarget]:
     own = {host_of(name) for name in state.load_balancers}
     found: dict[CheckTarget, bool] = {}
     for service in shared.services:
-        is_nat = service.mode == "l4" and "tcp" in service.protocols
+        is_nat = service.mode == "l4" and "tcp" in service.protocols and not service.bypass
         if is_nat and side.ip in nat_sources(shared, service, OwnSources("", held=(side.name,))):
             for member in state.members_of(service):
                 node = member.node

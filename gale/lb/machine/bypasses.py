@@ -1,16 +1,19 @@
 """Keeps gale from taking a live site's clients before it can serve them. core/bypass.py has the rules for ports."""
 
 import math
+from contextlib import suppress
 
-from gale.core.bypass import has_never_served, has_rival, is_ready, shares_port, with_bypasses
+from gale.core.bypass import at_ports_of, has_never_served, is_ready, rivalled, with_bypasses
 from gale.core.conditions import Condition
 from gale.core.first_verdict import awaits_first_verdict, expected_members
+from gale.core.hosts import Host
 from gale.core.listing import join_some
 from gale.core.services.service import split_port
 from gale.core.shared_config import Service, SharedConfig
 from gale.core.state import ClusterState
 from gale.dataplane.listeners import service_tag
 from gale.dataplane.manager import DataplaneManager
+from gale.errors import HostError
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.lb.machine.unassigned_addresses import describe_host
@@ -18,6 +21,7 @@ from gale.lb.machine.unassigned_addresses import describe_host
 POLL_MS = 500
 BYPASSED = Condition("bypass", event="new connections bypass gale", cleared_event="the bypass has ended")
 NO_LISTENER = Condition("bypass without listener")
+_NOT_READ = SharedConfig()
 
 
 class Bypasses(Feature):
@@ -28,66 +32,77 @@ class Bypasses(Feature):
     def __init__(self, controller: Controller, dataplane: DataplaneManager) -> None:
         super().__init__(controller.clock)
         self._controller, self._dataplane = controller, dataplane
-        self._is_first_start = False
-        self._shared: SharedConfig | None = None
+        self._is_first_start = self._is_new_cluster = False
+        self._shared, self._last_host = _NOT_READ, Host("")
         self._services: tuple[Service, ...] = ()  # These have the value of `bypass` that applies.
-        self._waiting: list[Service] = []  # These have not taken their ports yet, and another program listens there.
-        self._bypassed: list[Service] = []
+        self._new: list[Service] = []  # These have found another program at their ports, and have not been ready since.
+        self._polled: object = None  # This is None while there is nothing to watch.
         controller.reconciler.services_for, controller.reconciler.awaited = self._services_for, self._awaited
-        self.add_job(self._poll, POLL_MS)
+        self.add_job(lambda: self._update(self._state) if self._polled else None, POLL_MS)
 
     def _services_for(self, state: ClusterState, shared: SharedConfig) -> tuple[Service, ...]:
         """Return the services to write. The result stays the same object while nothing changes."""
-        if shared is not self._shared:
-            self._follow(state, shared, self._not_taken(state, shared))
+        if shared is self._shared:
+            return self._services
+        if self._shared is _NOT_READ:
+            self._is_first_start = self._controller.address not in state.load_balancers
+            self._is_new_cluster = self._is_first_start and not state.nodes
+        new = {service.name for service in self._new}
+        serving = [old for old in self._services if not old.bypass and self._controller.reconciler.attached]
+        if not_taken := self._not_taken(state, shared, {service.name for service in serving}):
+            host = self._host()
+            found = rivalled(not_taken, shared, state, host)
+            new |= found - at_ports_of(not_taken if found else [], serving, host)
+        self._new = [service for service in shared.services if service.name in new and service.mode == "l4"]
+        self._shared, self._polled = shared, "due"
+        self._update(state)
         return self._services
 
-    def _not_taken(self, state: ClusterState, shared: SharedConfig) -> list[Service]:
+    def _not_taken(self, state: ClusterState, shared: SharedConfig, serving: set[str]) -> list[Service]:
         """Return the services whose ports gale has not served on this machine so far."""
-        if self._shared is None:
-            self._is_first_start = self._controller.address not in state.load_balancers
         if self._controller.reconciler.attached:
-            taken = {service.name for service in self._services if not service.bypass}
-            return [service for service in shared.services if service.name not in taken]
+            return [service for service in shared.services if service.name not in serving]
         before = self._dataplane.inspection.bypassed_before
         return [
             service
             for service in shared.services
-            if before.get(service_tag(service.name), self._is_first_start or has_never_served(state, service))
+            if before.get(service_tag(service.name), self._is_new_cluster or has_never_served(state, service))
         ]
 
-    def _follow(self, state: ClusterState, shared: SharedConfig, not_taken: list[Service]) -> None:
-        """Find out which of these services must wait, and report all that are bypassed."""
+    def _host(self) -> Host:
+        with suppress(HostError, OSError):  # A lack of file descriptors must not keep services from being written.
+            self._last_host = describe_host(self._dataplane.settings.public_addresses, sockets=True)
+        return self._last_host
+
+    def _update(self, state: ClusterState) -> None:
+        """Find out which services must still wait, and report all that are bypassed."""
+        shared, awaits_check = self._shared, self._controller.health.awaits_check
         asked = [service for service in shared.services if service.bypass]
-        rivalled = set[str]()
-        if asked or not_taken:
-            host = describe_host(self._dataplane.settings.public_addresses, sockets=True)
-            rivalled = {service.name for service in (*asked, *not_taken) if has_rival(service, shared, state, host)}
-        serving = [old for old in self._services if not old.bypass and self._controller.reconciler.attached]
-        new = [s for s in not_taken if s.mode == "l4" and s.name in rivalled and not shares_port(s, serving)]
-        unready = [service for service in new if not is_ready(state, service, self._controller.health.awaits_check)]
-        self._waiting = [service for service in new if not service.bypass and shares_port(service, unready)]
-        waiting = {service.name for service in self._waiting}
-        if (services := with_bypasses(shared.services, waiting)) != self._services:
+        unready = [service for service in self._new if not is_ready(state, service, awaits_check)]
+        host = self._host() if asked or unready else self._last_host
+        if (host, unready) == self._polled:
+            return
+        self._polled = (host, unready) if asked or unready else None
+        listened = rivalled([*asked, *self._new], shared, state, host) if self._polled else set()
+        waiting = at_ports_of(self._new, unready, host) & listened
+        kept = waiting | {service.name for service in unready}  # The other program may only be restarting.
+        self._new = [service for service in self._new if service.name in kept]
+        if (services := with_bypasses(shared.services, waiting, host)) != self._services:
             self._services = services
             self._controller.wake()
-        self._shared, self._bypassed = shared, [service for service in services if service.bypass]
-        by_key = {service.name for service in self._bypassed} - waiting
+        bypassed = {service.name for service in services if service.bypass}
+        by_key = bypassed & {service.name for service in asked}
         for kind, names, text in (
-            (BYPASSED, waiting, "leaves its port to another program on this machine until a member is healthy"),
-            (BYPASSED, by_key & rivalled, "has bypass = true, so another program on this machine gets its clients"),
-            (NO_LISTENER, by_key - rivalled, "has bypass = true, but no other program listens for its clients"),
+            (BYPASSED, bypassed - by_key, "leaves its port to another program here until a member is healthy"),
+            (BYPASSED, by_key & listened, "has bypass = true, so another program on this machine gets its clients"),
+            (NO_LISTENER, by_key - listened, "has bypass = true, but no other program listens for its clients"),
         ):
             message = f"service {join_some(sorted(names))} {text}" if names else ""
             self._conditions.report(kind.because(message, subject=text))
 
-    def _poll(self) -> None:
-        if self._shared and self._bypassed:
-            self._follow(self._state, self._shared, self._waiting)
-
     def _awaited(self, state: ClusterState) -> str:
         """Name the first checks that are still running. Their services may now be served by IPVS or another machine."""
-        if not self._is_first_start or not self._shared:
+        if not self._is_first_start:
             return ""
         failing = self._controller.health.reasons_by_node(state, self._clock.monotonic_ms())
         pending = {*self._shared.listed, *self._shared.written.listed} - failing.keys()
@@ -98,4 +113,4 @@ class Bypasses(Feature):
         return ""
 
     def idle_ms(self, now_ms: int) -> float:
-        return super().idle_ms(now_ms) if self._waiting else math.inf
+        return super().idle_ms(now_ms) if self._new else math.inf

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gale.core.bypass import has_rival, with_bypasses
+from gale.core.bypass import rivalled, with_bypasses
 from gale.core.hosts import Host
 from gale.core.services.service import Member
 from gale.core.shared_config import Service
@@ -61,12 +61,12 @@ async def test_a_new_service_waits_for_a_member_and_then_keeps_its_port(machine)
         assert not await machine.is_bypassed()
 
 
-async def test_the_wait_ends_with_the_other_program(machine):
+async def test_the_wait_outlasts_a_restart_of_the_other_program(machine):
     assert await machine.is_bypassed()
     machine.host = host()
     assert not await machine.is_bypassed()
     machine.host = host("0.0.0.0")
-    assert not await machine.is_bypassed()
+    assert await machine.is_bypassed()
 
 
 @pytest.mark.parametrize(
@@ -76,10 +76,11 @@ async def test_the_wait_ends_with_the_other_program(machine):
 async def test_a_local_member_does_not_get_clients_without_its_check(bound, member_port, expected):
     box = await Box().routing(NodeInfo("local", OWN))
     service = Service("db", 8080, 8080, (FLOATING,), nodes=(Member("local", member_port),))
-    assert has_rival(service, replace(SHARED, services=(service,)), box.consensus.state, host(*bound)) == expected
+    found = rivalled([service], replace(SHARED, services=(service,)), box.consensus.state, host(*bound))
+    assert bool(found) == expected
 
 
 def test_a_shared_port_is_bypassed_only_with_all_its_services():
     services = Service("shop", 443, server_names=("shop",), bypass=True), Service("rest", 443), Service("mail", 25)
-    assert [service.bypass for service in with_bypasses(services, {"mail"})] == [False, False, True]
-    assert [service.bypass for service in with_bypasses(services, {"rest"})] == [True, True, False]
+    assert [service.bypass for service in with_bypasses(services, {"mail"}, host())] == [False, False, True]
+    assert [service.bypass for service in with_bypasses(services, {"rest"}, host())] == [True, True, False]
