@@ -124,7 +124,7 @@ def test_a_running_pair_adopts_keepaliveds_addresses_and_follows_them(lab, machi
         kept.append(stack.enter_context(connect(lab, "client", (address, 80))))
         rewrite(standby, f'{config}[[floating_address]]\npublic = {[address, ADDRESS6]}\nsource = ["{address}"]\n')
         await_holder(master)
-        await_status(standby, "keepalived still running")
+        await_status(standby, "keepalived may still be running")
         assert "keepalived" in master.ctl.run(f"address move {address} {standby.ip}", code=1).stderr
         assert list(map(node_of, kept)) == ["node-0", "node-0", "node-1"]
 

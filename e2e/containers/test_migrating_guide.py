@@ -93,7 +93,7 @@ class Site:
         self.type(self.standby, re.search("sudo gale-ctl cluster join .*", printed)[0])
 
     def stop_keepalived(self):
-        self.await_output(REPLACING.quotes("sudo gale-ctl status"), "with 1 problem.*keepalived still running")
+        self.await_output(REPLACING.quotes("sudo gale-ctl status"), "with 1 problem.*keepalived may still be running")
         for machine in self.both:
             self.type(machine, REPLACING.quotes("sudo systemctl disable --now keepalived"))
         self.await_output("sudo gale-ctl status", "with no problems")
@@ -101,7 +101,7 @@ class Site:
     def return_to_keepalived(self):
         start = REPLACING.quotes("sudo systemctl enable --now keepalived")
         self.type(self.master, start)
-        self.await_output("sudo gale-ctl status", "keepalived still running")
+        self.await_output("sudo gale-ctl status", "keepalived may still be running")
         for machine in self.both:
             self.type(machine, REPLACING.quotes("sudo gale-ctl cluster reset"))
         self.type(self.standby, start)

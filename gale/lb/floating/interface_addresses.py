@@ -40,7 +40,8 @@ class InterfaceAddresses(Feature):
             if ip in present and not address.routed
         }
         self._monitor.publish(on_interface=tuple(found))
-        self._conditions.report(ON_INTERFACE.because(join_some(list(found.values())), "is keepalived still running?"))
+        message = join_some(list(found.values())) if found else ""
+        self._conditions.report(ON_INTERFACE.because(message, "keepalived may still be running"))
 
     def close(self) -> None:
         super().close()
