@@ -73,7 +73,9 @@ def service_row(service: Plain, nodes: Sequence[Plain] = ()) -> ServiceRow:
         count = service["failed"] or len(failed)
         states = {HEALTHY: service["routing"], FAILED: count, "not in use": max(0, unused - count)}
         failures = {node["id"]: node["reason"] or "it misses its checks" for node in failed[:FAILURES_MAX]}
-    return ServiceRow(name, service["addresses"], states, failures, service["mode"])
+    return ServiceRow(
+        name, service["addresses"], states, failures, service["mode"], service["stays_on"], service["waits_for"]
+    )
 
 
 def _has_failed_in(node: Plain, service: str) -> bool:

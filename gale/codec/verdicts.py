@@ -20,7 +20,7 @@ ITEMS_MAX = 200  # A longer report is divided without measuring it.
 def entries(report: ReportVerdicts) -> Iterator[ReportVerdicts]:
     """Divide a report into parts that fit into the log. What fits into none is left to the ordinary votes."""
     lists: dict[str, Iterable[object]] = {"gone": report.gone, "nodes": report.nodes, "answers": report.answers.items()}
-    lists |= {"tables": report.tables.items(), "events": report.events}
+    lists |= {"choices": report.choices.items(), "tables": report.tables.items(), "events": report.events}
     items = [(name, item) for name, values in lists.items() for item in values]
     if 0 < len(items) <= ITEMS_MAX and _message(report).ByteSize() <= REPORT_BYTES_MAX:
         yield report

@@ -15,7 +15,7 @@ from gale.core.ban_table import BanGroup
 from gale.core.config_change import Change
 from gale.core.roster import Roster
 from gale.core.shared_config import SharedConfig
-from gale.core.state import Answer, Node, NodeInfo, Transition
+from gale.core.state import Answer, Choice, Node, NodeInfo, Transition
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +115,14 @@ class SlowStart:
     """Advance the slow start of all nodes to the step that is due at `time_ms` (slow_start.py)."""
 
     time_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class StopWaiting:
+    """Let these priorities have the clients, without waiting any longer for other members (priorities.py)."""
+
+    time_ms: int
+    priorities: Mapping[str, int]  # by service
 
 
 @dataclass(frozen=True, slots=True)
@@ -436,6 +444,7 @@ class ReportVerdicts:
     answers: Mapping[str, Answer] = field(default_factory=dict)
     events: tuple[Transition, ...] = ()
     tables: Mapping[str, bytes] = field(default_factory=dict, repr=False)  # as `SlotTable.packed` has them
+    choices: Mapping[str, Choice] = field(default_factory=dict)
 
 
 NodeCommand = Drain | Ban | Unban | SetWeight
@@ -459,6 +468,7 @@ Command = (
     | SetAlive
     | LiftBans
     | SlowStart
+    | StopWaiting
     | SetClock
     | Barrier
     | Assign

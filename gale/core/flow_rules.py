@@ -6,7 +6,7 @@ gale/dataplane/flows/ending.py carries the decisions out. The rules are:
 - All flows of a member end while the view lists it as failed.
 - A UDP flow also ends as soon as its member neither routes nor drains, and its next datagram opens a flow to another
   member. UDP has no end of its own, so a client that keeps sending would otherwise stay for ever.
-- With `on_recovery = "reset"`, all flows of a member end while a healthy member with a better priority owns slots.
+- Unless `on_recovery = "keep"`, all flows of a member end while a healthy member with a better priority owns slots.
 - With `idle_timeout`, a TCP connection ends when it has been idle for that long.
 - Every other TCP connection goes on to its end, even if its member was removed from the service.
 """
@@ -18,7 +18,7 @@ from enum import StrEnum
 from functools import cache, cached_property
 from typing import NamedTuple
 
-from gale.core.services.service import RESET
+from gale.core.services.service import KEEP
 from gale.core.shared_config import Service
 from gale.core.state import ClusterState, Node, Phase
 from gale.core.view import View, ipv6_table, service_of_table
@@ -130,7 +130,7 @@ class FlowRules:
     def _find_outranked(self, table: str) -> Mapping[int, EndCause]:
         """Return the members whose flows `on_recovery` ends among the clients of a slot table, by number."""
         configured = self.services.get(service_of_table(table))
-        if configured is None or configured.on_recovery != RESET:
+        if configured is None or configured.on_recovery == KEEP or configured.mode != "l4":
             return {}
         members = [member for member in self.state.members_of(configured) if member.number]
         owners = self.owners(table)
@@ -204,7 +204,7 @@ class FlowRules:
             and self.state.nodes is before.state.nodes
         ):
             return False
-        resetting = [service for service in self.view.services if service.on_recovery == RESET]
+        resetting = [service for service in self.view.services if service.on_recovery != KEEP]
         if resetting and not self._has_first_result(before):  # A last resort can become healthy in the same slots.
             resetting = [
                 service

@@ -1,7 +1,7 @@
 """Lets a load balancer without a quorum make all automatic decisions itself, by the usual rules.
 
 It applies its own health reports, lookups and expiries to a private copy of the state, in which only its votes count.
-The copy differs from the committed state only in nodes, slot tables, bans, the addresses of host names, and events.
+The copy differs from the committed state only in nodes, slot tables, choices, bans, host names' addresses, and events.
 Operators' commands never reach it.
 
 When the quorum is back, the copy stays in force until the log agrees with it, so that no outdated verdict returns. The
@@ -20,7 +20,7 @@ from gale.core.outcome import Outcome
 from gale.core.state import BLOCKED, DOWN, MAX_TRANSITIONS, UP, ClusterState, Node, Votes
 from gale.core.steps import Steps
 
-Automatic = c.Report | c.ReportMembers | c.Resolve | c.LiftBans | c.SlowStart | c.SetClock
+Automatic = c.Report | c.ReportMembers | c.Resolve | c.LiftBans | c.SlowStart | c.SetClock | c.StopWaiting
 """These are the commands that are applied to the private state while there is one."""
 
 CLAIM_MS = 10_000  # It is clear by then who keeps a floating address.
@@ -114,6 +114,15 @@ def handover(
     was_split = any(_epoch(before, peer) == _epoch(committed, peer) for peer in connected - {me})
     is_early = quorum_for_ms < RECHECK_TIMEOUTS * committed.shared.health.checks_timeout_ms
     return Handover.WAIT if was_split and is_early and any(removed_privately(private, committed)) else Handover.REPORT
+
+
+def outlasting_restart(stored: c.ReportVerdicts, before: ClusterState, committed: ClusterState) -> c.ReportVerdicts:
+    """Return what new checks cannot find out again: the events, and the members that its clients have to stay with."""
+    me = stored.load_balancer
+    had_clients = before.shared.routed or not before.floating or any(f.holder == me for f in before.floating.values())
+    had_clients = had_clients or any(event.after == f"served by {me}" for event in stored.events)
+    counts = had_clients and not _has_continued_without(me, before, committed)
+    return c.ReportVerdicts(0, me, events=stored.events, choices=stored.choices if counts else {})
 
 
 def _has_continued_without(me: str, before: ClusterState, committed: ClusterState) -> bool:

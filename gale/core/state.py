@@ -115,6 +115,20 @@ class Answer:
 
 
 @dataclass(frozen=True, slots=True)
+class Choice:
+    """A Choice overrides the order of a service's priorities (priorities.py)."""
+
+    member: str = ""  # With `on_recovery = "stay"`, clients stay with this member and the others of its priority.
+    priority: int = 0
+    withheld: tuple[int, ...] = ()  # Members with these priorities get no slots.
+    waiting: int | None = None  # This priority gets the clients when the leader stops waiting for other members.
+
+    def __str__(self) -> str:
+        settled = f"stays at priority {self.priority}" if self.priority else "follows priorities"
+        return settled if self.waiting is None else "waits for checks"
+
+
+@dataclass(frozen=True, slots=True)
 class Transition:
     """A Transition is an event: one change of the state, as `gale-ctl events` shows it."""
 
@@ -175,6 +189,7 @@ class ClusterState:
     revoked: frozenset[str] = frozenset()  # the keys of load balancers that were dropped from the roster
     answers: Mapping[str, Answer] = field(default_factory=dict)  # by host name
     signing: SigningKeys = field(default_factory=SigningKeys)
+    choices: Mapping[str, Choice] = field(default_factory=dict)  # by service
 
     @property
     def revision(self) -> int:
@@ -369,6 +384,7 @@ class ClusterState:
         ]
         # These are read once, because the loop below may run over 10,000 nodes.
         name, slow = service.name, service.slow_start_ms
+        withheld = self.choices.get(name, Choice()).withheld
         needs6 = version == 6 or (not version and service.mode == "l4" and 6 in service.node_versions)
         needs4 = version == 4 or (not version and (service.is_dual_stack_nat or 6 not in service.node_versions))
         for known in () if service.nodes else self.nodes.values():
@@ -387,11 +403,11 @@ class ClusterState:
             weight = member.weight * (node.slow_start.get(name, SLOW_START_STEPS) if slow else 1)
             if member.state == "routing":
                 by_priority[member.priority][member.number] = weight
-            elif member.last_resort and not member.priority:
+            elif member.last_resort and not member.priority and 0 not in withheld:
                 last_resort[member.number] = weight
             elif member.state == "failed" and node.phase.forwards:
                 failed.add(member.number)
-        weights = by_priority[min(by_priority, default=0)]
+        weights = by_priority[min(by_priority.keys() - withheld, default=-1)]
         return weights or self._predecessors(service, members, without, version) or last_resort, frozenset(failed)
 
     def _predecessors(
@@ -400,7 +416,8 @@ class ClusterState:
         """Return the former members, which keep serving after all were replaced until a new one has a result."""
         table = self.tables.get(table_for(service.name, version or service.node_versions[0], self.tables))
         former = (table.numbers if table else frozenset()) - {member.number for member in members}
-        waiting = [member_state.state in ("unknown", "joining", "left") for member_state in members]
+        withheld = self.choices.get(service.name, Choice()).withheld
+        waiting = [new.state in ("unknown", "joining", "left") for new in members if new.priority not in withheld]
         # Former members are no longer checked, and a service's check may be what selects its single writer. With a
         # check they therefore serve only until the first new member has a result.
         if not (former and service.members and (all(waiting) if service.check else any(waiting))):

@@ -44,8 +44,9 @@ def verdict_report(private: ClusterState, base: ClusterState, log: ClusterState,
             tables[name] = table.packed
             yield
     answers = {name: answer for name, answer in private.answers.items() if answer != base.answers.get(name)}
+    choices = {name: choice for name, choice in private.choices.items() if choice != log.choices.get(name)}
     events = tuple(event for event in private.transitions if event.sequence > base.last_event)
-    return c.ReportVerdicts(private.clock_ms, me, tuple(nodes), tuple(sorted(gone)), answers, events, tables)
+    return c.ReportVerdicts(private.clock_ms, me, tuple(nodes), tuple(sorted(gone)), answers, events, tables, choices)
 
 
 def _is_news(node: Node, in_base: Node | None, in_log: Node | None, me: str) -> bool:
@@ -122,7 +123,8 @@ def apply_verdicts(draft: StateBuilder, report: c.ReportVerdicts) -> Steps[Outco
         apply_resolve(draft, c.Resolve(report.time_ms, report.answers))
         rename_listed_nodes(draft)
     lift_expired_bans(draft)
-    if report.nodes or report.tables:
+    draft.choices = {**draft.choices, **report.choices}
+    if report.nodes or report.tables or report.choices:
         draft.mark_for_rebalance(draft.shared.by_name)
     draft.replace_events(report.events)
     return Applied(draft.new_events())

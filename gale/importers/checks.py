@@ -78,7 +78,8 @@ def _timing_keys(ledger: Ledger, line: int, timing: Timing) -> dict[str, object]
     if interval_ms != timing.interval_ms:
         ledger.note(line, "interval of the check", f"gale checks every {TIME_MIN_MS} ms at most", Effect.DIFFERS)
     if (rise, fall) != (timing.rise, timing.fall):
-        ledger.note(line, "rise and fall", f"gale counts {IN_A_ROW_MAX} results in a row at most", Effect.DIFFERS)
+        advice = f"gale counts {IN_A_ROW_MAX} results in a row at most, and then the server gets or loses its clients"
+        ledger.note(line, "rise and fall", advice, Effect.DIFFERS)
     keys = {
         "timeout": timeout_ms not in (0, interval_ms) and f"{timeout_ms}ms",  # The interval is its default.
         "interval": interval_ms and f"{interval_ms}ms",

@@ -4,15 +4,16 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from gale.core.services.service import RESET, Service
+from gale.core.services.service import RESET, STAY, Service
 from gale.importers.addresses import is_ip, milliseconds, number
-from gale.importers.checks import MAY_FIND_PRIMARY
+from gale.importers.checks import IN_A_ROW_MAX, MAY_FIND_PRIMARY
 from gale.importers.haproxy_addresses import servers
 from gale.importers.haproxy_lines import Line, Section
 from gale.importers.haproxy_settings import Settings, server_options, whole_seconds
 from gale.importers.model import Effect, ForeignServer, Ledger, in_order
 
 SERVER_KEYWORDS = ("server", "server-template", "dispatch")
+_STAYS = 'it becomes on_recovery = "stay": clients return to this server if you drain the backup, or if that fails'
 
 _Entry = tuple[ForeignServer, Mapping[str, str]]  # This is a server with its options.
 
@@ -60,7 +61,13 @@ def read_pool(ledger: Ledger, backend: Section, settings: Settings, defaults: Se
     """Read a backend. All its servers must agree with the first one about the PROXY header."""
     entries: list[_Entry] = []
     lines = list(_server_lines(ledger, backend, defaults.server_options))
-    for line, options in lines:
+    stays = settings.one_server
+    has_one_primary = len(lines) > 1 == sum("backup" not in options for _, options in lines)
+    for line, given in lines:
+        options = dict(given)
+        if has_one_primary and "check" in options and number(options.get("rise", ""), 0) > IN_A_ROW_MAX:
+            stays = True
+            ledger.note(line.number, f"rise {options.pop('rise')}", _STAYS, Effect.DIFFERS)
         if entries and _header_version(options) != _header_version(entries[0][1]):
             advice = "all nodes of a service get the same PROXY header, or none: set it up like the first server"
             ledger.note(line.number, line.text, advice, Effect.LOST)
@@ -92,7 +99,9 @@ def read_pool(ledger: Ledger, backend: Section, settings: Settings, defaults: Se
         proxy_protocol=version > 0,
         proxy_version=1 if version == 1 else 0,
     )
-    if backups and _resets_backups(ledger, entries, members):
+    if stays and len(members) > 1:
+        keys = replace(keys, on_recovery=STAY)
+    elif backups and _resets_backups(ledger, entries, members):
         keys = replace(keys, on_recovery=RESET)
     return Pool(members, keys)
 

@@ -21,6 +21,7 @@ from gale.core.steps import Steps
 from gale.core.versions import (
     ADDRESS_AS_SOURCE_SINCE,
     ADDRESS_GROUPS_SINCE,
+    CHOICES_SINCE,
     CONFIGURATION_SINCE,
     HOSTNAMES_SINCE,
     IP_VERSIONS_SINCE,
@@ -142,6 +143,8 @@ class Configurator(Feature):
                     since = max(since, ADDRESS_GROUPS_SINCE)
                 if any(service.balance == "round_robin" for service in piece.services):
                     since = max(since, ROUND_ROBIN_SINCE)
+                if any(service.on_recovery == "stay" for service in piece.services):
+                    since = max(since, CHOICES_SINCE)
                 if piece.shared.hostnames:
                     since = max(since, HOSTNAMES_SINCE)
                 if piece.shared.has_ipv6_only_nodes:

@@ -12,6 +12,7 @@ from math import inf
 
 from gale.codec.verdicts import entries
 from gale.contracts import Clock, Consensus
+from gale.core import private_state
 from gale.core.commands import Barrier, Command, Noted, ReportVerdicts
 from gale.core.conditions import Condition
 from gale.core.next_proposal import timed_proposal
@@ -92,6 +93,7 @@ class StateInForce(Feature):
         """Read the file. Call it after the stored log has been applied, and before anything newer arrives."""
         stored = self._file.read(self._consensus.state) if self._file else None
         self._stored = stored if stored and stored.load_balancer == self._me else None
+        self._before = self._consensus.state
         if len(self._consensus.state.members) > 1:
             self._waits_until_ms = inf
 
@@ -190,7 +192,9 @@ class StateInForce(Feature):
                 if self._is_new or self._was_cut_off:
                     await self._consensus.propose(Barrier(0))
                 if self._stored and not self._consensus.state.why_unsupported(VERDICTS_SINCE):
-                    for part in entries(ReportVerdicts(0, self._me, events=self._stored.events)):
+                    for part in entries(
+                        private_state.outlasting_restart(self._stored, self._before, self._consensus.state)
+                    ):
                         await self._consensus.propose(part)
                 self._returned_ms, self._is_new, self._stored = self._clock.monotonic_ms(), False, None
                 self._sent.clear()

@@ -105,5 +105,5 @@ class Prober:
         """Return whether the latest results contradict the service's health, but are too few to change it."""
         if self.serving:
             return 0 < self._failed < self.fall
-        rise = self._probe.rise if self._probe else 0
+        rise = self._probe.rise if self._probe and self.reason != UNSEEN else 0
         return 0 < self._passed < rise

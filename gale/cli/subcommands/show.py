@@ -17,7 +17,7 @@ from gale.cli.wording import Wording
 from gale.core.host_port import with_port
 from gale.core.listing import join_some
 from gale.core.services.keys import duration_text
-from gale.core.services.service import RESET, split_port
+from gale.core.services.service import KEEP, split_port
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -143,8 +143,8 @@ def _mode(service: Plain) -> str:
         text += f", {service['balance']}"
     if service["idle_timeout_ms"]:
         text += f", idle_timeout {duration_text(service['idle_timeout_ms'])}"
-    if service["on_recovery"] == RESET:
-        text += ", on_recovery reset"
+    if service["on_recovery"] not in ("", KEEP):
+        text += f", on_recovery {service['on_recovery']}"
     if service["syn_cookies"] not in ("", "off"):
         text += f", syn_cookies {service['syn_cookies']}"
     if service["log"]:

@@ -26,6 +26,7 @@ def command_warnings(state: ClusterState, command: AdminCommand) -> Steps[list[s
     lines: list[str] = []
     match command:
         case Drain(on=True) | Ban() | Expel() if node := state.nodes.get(command.node):
+            state = replace(state, choices={})
             for service in state.shared.services:
                 owners = state.slot_owners(service.name)
                 # A backup has no slots yet, but would take over.

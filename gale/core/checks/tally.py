@@ -69,6 +69,7 @@ class CheckTally:
     verdict: str = ""  # UP, DRAIN or DOWN, or empty while there is none yet
     passed: int = 0  # consecutive good results
     failed: int = 0  # consecutive bad results
+    was_down: bool = False  # Only then does a `rise` above `checks_before_routing` apply.
     has_passed: bool = False  # There has been a good result.
     reason: str = ""  # the problem of the last result that was not good; it stays until the verdict is UP again
     early: tuple[float, ...] = EARLY_PAUSES_S  # the early pauses that are left
@@ -108,6 +109,8 @@ class CheckTally:
     def count(self, problem: str, drain: bool, policy: HealthPolicy, now_ms: int) -> None:
         """Add one result, and update the verdict."""
         self.reason = problem or self.reason
+        self.was_down |= self.verdict == DOWN
+        rise = self.rise or policy.checks_before_routing
         if bool(problem and not drain) != bool(self.failed):
             self.changed_ms = now_ms
         if problem and not drain:
@@ -119,7 +122,9 @@ class CheckTally:
             self.passed_ms = now_ms
             if drain:
                 self.verdict = DRAIN
-            elif self.verdict == UP or self.passed >= (self.rise or policy.checks_before_routing):
+            elif self.verdict == UP or self.passed >= (
+                rise if self.was_down else min(rise, policy.checks_before_routing)
+            ):
                 self.verdict = UP
                 self.reason = ""
                 self.early = ()

@@ -271,7 +271,13 @@ class HealthTracker:
         self._retirement.follow(self.plan.delisted, now_ms)
         if changes:
             self._forget_unplanned(changes.keys())
-        return FollowUp({target: may_wait[target] for target in self.tallies.add(may_wait)}, subjects)
+        added = self.tallies.add(may_wait)
+        for target in added:  # A restart of gale-lb must not spare a failed server its `rise`.
+            for name, key in self.plan.subjects[target]:
+                if known := state.nodes.get(name):
+                    is_down = key in known.results and known.results[key].result == DOWN
+                    self.tallies[target].was_down |= is_down or (key == MACHINE and known.phase is Phase.FAILED)
+        return FollowUp({target: may_wait[target] for target in added}, subjects)
 
     def _stop_probing(self, targets: Set[CheckTarget]) -> None:
         self.tallies.remove(targets)

@@ -263,7 +263,8 @@ class Check:
     Default: a third of `checks_timeout`, or `"1s"` in `node.toml`.
     """
     rise: int = key(number(1, 1_000), 0, since=(0, 5))
-    """The check passes after this many good results in a row, from 1 to 1000.
+    """After a failure, the check passes after this many good results in a row, from 1 to 1000. A server that has never
+    failed needs no more than `checks_before_routing`.
 
     Default: `checks_before_routing`, or `1` in `node.toml`.
     """

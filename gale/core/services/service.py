@@ -45,7 +45,7 @@ from gale.core.services.server_names import WILDCARD, read_server_names
 
 NODES_MAX = 1_000  # One service may list this many nodes.
 OWN = "own"  # In `addresses`, this stands for each load balancer's own addresses.
-KEEP, RESET = "keep", "reset"  # values of `on_failure` and `on_recovery`
+KEEP, RESET, STAY = "keep", "reset", "stay"  # values of `on_failure` and `on_recovery`
 PRIORITY_MAX = 1_000
 # At 1,000 ticks a second, this is just below half of the range of a flow's 32-bit timestamp.
 IDLE_TIMEOUT_MAX_MS = 24 * 86_400_000
@@ -311,10 +311,14 @@ class Service:
     demoted primary, ends the wait at once. For the first `checks_timeout` of the wait, a member without gale-node also
     gets new connections.
     """
-    on_recovery: str = key(one_of(KEEP, RESET), KEEP, since=(0, 5))
+    on_recovery: str = key(one_of(KEEP, RESET, STAY), KEEP, since=(0, 5))
     """When a member with a lower `priority` number gets the new flows, gale can `"keep"` or `"reset"` those of the
     backup. `"reset"` needs mode `l4`, and also moves UDP flows. It applies too if you add such a member or lower a
     member's number. A member that you drain or remove keeps its connections.
+
+    With `"stay"` (since 0.8), the backup keeps the new flows too, until you drain it or it has been out for
+    `checks_timeout`. Its open flows then end as with `"reset"`, except in `l2` and `l3`. To rule out a return to an
+    outdated database, drain that member. Both IP versions use the same priority, even if only one has members there.
     """
     idle_timeout_ms: int = key(duration, 0, since=(0, 5))
     """In `l4`, a flow may go this long without a packet, in whole seconds from `"1s"` to `"24d"`. gale then resets a
@@ -424,8 +428,8 @@ class Service:
     def _require_flows(self) -> None:
         """Check the keys that end flows, which only mode l4 keeps."""
         rule = f"{self.mode} does not track connections: leave it out, or use mode l4"
-        require(self.on_recovery == KEEP or self.mode == "l4", "on_recovery", self.on_recovery, rule)
         require(not self.bypass or self.mode == "l4", "bypass", True, rule)
+        require(self.on_recovery != RESET or self.mode == "l4", "on_recovery", self.on_recovery, rule)
         if idle_ms := self.idle_timeout_ms:
             written = duration_text(idle_ms)
             require(self.mode == "l4", "idle_timeout", written, rule)

@@ -3,6 +3,7 @@
 A next step names a command only if the cluster would accept that command now.
 """
 
+import shlex
 from collections.abc import Iterator
 
 from gale.core.installation import READ_LOG
@@ -58,7 +59,15 @@ def _service_problems(cluster: ClusterFacts) -> Iterator[Problem]:
     """Yield the services without a healthy member. Those whose members are in the same states are one problem."""
     by_members: dict[str, list[str]] = {}
     for service in cluster.services:
-        if not service.states.get(HEALTHY):
+        if service.stays_on:
+            text = f"Service {service.name} stays on its backup {join_some(service.stays_on, 3)}, as on_recovery says."
+            which = shlex.join((service.name, *service.stays_on))
+            step = f"To send clients back, run: gale-ctl member drain {which} && gale-ctl member undrain {which}"
+            yield Problem(Impact.NONE, text, step if cluster.quorum else "You can send clients back with a quorum.")
+        elif service.waits_for and not service.states.get(HEALTHY):
+            text = f"Service {service.name} waits for the checks of {join_some(service.waits_for, 3)}."
+            yield Problem(Impact.NOT_SERVED, text, "If they do not pass soon, another member serves.", [service.name])
+        elif not service.states.get(HEALTHY):
             by_members.setdefault(members_text(service.states).partition(", ")[2], []).append(service.name)
     for members, names in by_members.items():
         subject = f"Service {names[0]} has" if len(names) == 1 else f"Services {join_some(names, 3)} have"

@@ -6,8 +6,9 @@ from functools import cached_property
 from typing import NamedTuple
 
 from gale.core.checks.failed_members import FailedMember, Reasons, failed_members
+from gale.core.priorities import choose
 from gale.core.shared_config import Service
-from gale.core.state import DRAIN, ClusterState, MemberState, Node, Phase
+from gale.core.state import DRAIN, Choice, ClusterState, MemberState, Node, Phase
 from gale.core.status.nodes import NodeRows, by_operator
 from gale.core.status.terms import EJECTED, FAILED, FAILURES_MAX, HEALTHY, STANDBY, ServiceRow, urgency
 from gale.core.steps import Steps
@@ -51,7 +52,8 @@ class ServiceRows:
     def summary(self, service: Service) -> tuple[ServiceRow, list[MemberRow]]:
         """Return the row of a service, and its members that get no new flows, the failed ones first."""
         state = self._state
-        if service.members or service.check or service.drained_nodes or state.shared.nodes:
+        choice = state.choices.get(service.name, Choice())
+        if choice.withheld or service.members or service.check or service.drained_nodes or state.shared.nodes:
             members = state.members_of(service)
         else:  # Each member is as healthy as its node, so there is no need to go through thousands of them.
             members = [member for node in self._unusual_nodes for member in state.members_of(service, node)]
@@ -61,7 +63,10 @@ class ServiceRows:
         healthy = state.slot_owners(service.name) - {row.member.number for row in unused}
         states = {HEALTHY: len(healthy), **Counter(row.state for row in unused)}
         failures = {row.member.name: row.reason for row in unused[:FAILURES_MAX] if row.state in (FAILED, EJECTED)}
-        return ServiceRow(service.name, service.addresses, states, failures, service.mode), unused
+        can_return = healthy and any(row.state == STANDBY and row.member.priority < choice.priority for row in unused)
+        stays_on = [member.name for member in members if member.priority == choice.priority] if can_return else ()
+        awaited = () if choice.waiting is None else [member.name for member in choose(state, service)[1][:FAILURES_MAX]]
+        return ServiceRow(service.name, service.addresses, states, failures, service.mode, stays_on, awaited), unused
 
     def members(self, service: Service, members: Iterable[MemberState] | None = None) -> Iterator[MemberRow]:
         """Describe these members of a service, or all of them, and those that have failed without ever passing."""
@@ -86,7 +91,9 @@ class ServiceRows:
         if member.state in (Phase.DRAINING, Phase.BANNED):
             return MemberRow(member, member.state, self.nodes.why_taken_out(node) or self._why_drained(service, member))
         if serves or member.state == Phase.ROUTING:
-            return MemberRow(member, HEALTHY if serves else STANDBY, "")
+            choice = self._state.choices.get(service.name, Choice())
+            reason = f"clients stay on {choice.member}" if member.priority < choice.priority else ""
+            return MemberRow(member, HEALTHY if serves else STANDBY, reason)
         return MemberRow(member, member.state, "")
 
     def _why_drained(self, service: Service, member: MemberState) -> str:

@@ -25,6 +25,8 @@ class ServiceRow(NamedTuple):
     states: Mapping[str, int]  # This counts the members in each state. The healthy ones get the new flows.
     failures: Mapping[str, str]  # This has the reasons of the first few members that have failed or were ejected.
     mode: str
+    stays_on: Sequence[str] = ()  # These backups keep the clients although a better member is healthy.
+    waits_for: Sequence[str] = ()  # Healthy members get no clients until these have a verdict.
 
 
 def members_text(states: Mapping[str, int]) -> str:

@@ -50,6 +50,8 @@ async def _service(
         failed=len(rows.failed(service)),
         states=summary.states,
         failures=summary.failures,
+        stays_on=summary.stays_on,
+        waits_for=summary.waits_for,
         check_summary=service.check.text() if service.check else "",
         owner=owner_of(state, f"service {service.name}"),
     )

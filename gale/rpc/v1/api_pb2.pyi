@@ -2001,6 +2001,8 @@ class ServiceStatus(_message.Message):
     BALANCE_FIELD_NUMBER: _builtins.int
     PROXY_PROTOCOL_FIELD_NUMBER: _builtins.int
     ON_RECOVERY_FIELD_NUMBER: _builtins.int
+    STAYS_ON_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_FIELD_NUMBER: _builtins.int
     IDLE_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     PROXY_VERSION_FIELD_NUMBER: _builtins.int
     LOG_FIELD_NUMBER: _builtins.int
@@ -2031,7 +2033,7 @@ class ServiceStatus(_message.Message):
     """If set, connections start with a PROXY protocol header."""
     on_recovery: _builtins.str
     """With "reset", a backup's connections end when a member with a better priority gets the new ones. Otherwise this is
-    "keep".
+    "keep", or "stay" if a backup keeps the new connections too.
     """
     idle_timeout_ms: _builtins.int
     """A flow ends after this long without a packet. 0 stands for the built-in timeouts."""
@@ -2072,6 +2074,14 @@ class ServiceStatus(_message.Message):
         """These are additional ports and port ranges, such as "443" and "10000-10100". They are the same on the nodes."""
 
     @_builtins.property
+    def stays_on(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With "stay", these backups keep the clients although a better member is healthy. Draining them sends clients back."""
+
+    @_builtins.property
+    def waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Healthy members get no clients while the service waits for the checks of these members. It lists at most five."""
+
+    @_builtins.property
     def server_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """It gets only connections with these TLS server names. Without any, it gets those that no other service has."""
 
@@ -2101,6 +2111,8 @@ class ServiceStatus(_message.Message):
         balance: _builtins.str = ...,
         proxy_protocol: _builtins.bool = ...,
         on_recovery: _builtins.str = ...,
+        stays_on: _abc.Iterable[_builtins.str] | None = ...,
+        waits_for: _abc.Iterable[_builtins.str] | None = ...,
         idle_timeout_ms: _builtins.int = ...,
         proxy_version: _builtins.int = ...,
         log: _builtins.bool = ...,
@@ -2111,7 +2123,7 @@ class ServiceStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "bypass", b"bypass", "check_summary", b"check_summary", "deny", b"deny", "failed", b"failed", "failures", b"failures", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "server_names", b"server_names", "shares", b"shares", "slots", b"slots", "states", b"states", "syn_cookies", b"syn_cookies", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "bypass", b"bypass", "check_summary", b"check_summary", "deny", b"deny", "failed", b"failed", "failures", b"failures", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "server_names", b"server_names", "shares", b"shares", "slots", b"slots", "states", b"states", "stays_on", b"stays_on", "syn_cookies", b"syn_cookies", "target_port", b"target_port", "tunnel", b"tunnel", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
