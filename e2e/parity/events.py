@@ -91,6 +91,20 @@ def fail_and_recover(trial: Trial) -> None:
     (trial.server.folder / "page").unlink()
 
 
+def recover_unused(trial: Trial) -> None:
+    """Let the first server fail and return, and wait until gale could use it again in every service."""
+    fail_and_recover(trial)
+
+    def still_failed() -> str | None:
+        for service in trial.allocation.services:
+            shown = trial.gale.ctl("service", "show", f"{trial.allocation.name}-{service}")
+            if "clients stay on" not in shown:
+                return shown
+        return None
+
+    until(still_failed, STARTS_WITHIN_S / 2, 1)
+
+
 def still_up(trial: Trial) -> str | None:
     """Name a service whose first server HAProxy has not marked down yet. Each service checks at its own moments."""
     assert isinstance(trial.peer, HAProxy)

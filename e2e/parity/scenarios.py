@@ -17,6 +17,7 @@ DIALOGUE = rf"""option tcp-check
 tcp-check connect port {PAGE_PORT}
 tcp-check send GET\ /ready\ HTTP/1.0\r\n\r\n
 tcp-check expect rstring state=[0-9]00"""
+STICK_ON_DST = "stick-table type ip size 1\nstick on dst"
 PORT_CHECK = Settings(page=False)
 REDIS_CHECK = Settings(page=False, lines="option redis-check", options=f"port {PAGE_PORT}")
 PRIMARY = r"""option tcp-check
@@ -77,6 +78,8 @@ SCENARIOS = [
     Scenario("switchover by health page", page_answers(503), ENDED, SPARE, replace(RESETTING, default_policy=True)),
     planned("failed check that passes again", events.fail_and_recover, WORKS, FIRST),
     Scenario("failed check that passes again with shutdown-sessions", events.fail_and_recover, ENDED, FIRST, RESETTING),
+    planned("no fail-back with a huge rise", events.recover_unused, WORKS, SPARE, Settings(options="rise 9999999")),
+    planned("no fail-back with stick on dst", events.recover_unused, WORKS, SPARE, Settings(lines=STICK_ON_DST)),
     planned(
         "fewer failed checks than fall",
         page_answers(503, for_s=12),

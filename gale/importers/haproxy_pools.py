@@ -61,11 +61,15 @@ def read_pool(ledger: Ledger, backend: Section, settings: Settings, defaults: Se
     """Read a backend. All its servers must agree with the first one about the PROXY header."""
     entries: list[_Entry] = []
     lines = list(_server_lines(ledger, backend, defaults.server_options))
-    stays = settings.one_server
+    stays = settings.one_server and not all("non-stick" in options for _, options in lines[1:])
     has_one_primary = len(lines) > 1 == sum("backup" not in options for _, options in lines)
     for line, given in lines:
         options = dict(given)
-        if has_one_primary and "check" in options and number(options.get("rise", ""), 0) > IN_A_ROW_MAX:
+        if (
+            has_one_primary
+            and options.keys() & {"check", "backup"} == {"check"}
+            and number(options.get("rise", ""), 0) > IN_A_ROW_MAX
+        ):
             stays = True
             ledger.note(line.number, f"rise {options.pop('rise')}", _STAYS, Effect.DIFFERS)
         if entries and _header_version(options) != _header_version(entries[0][1]):

@@ -38,6 +38,7 @@ from gale.core.commands import (
     SetWeight,
     ShareSecret,
     SlowStart,
+    StopWaiting,
     Unban,
 )
 from gale.core.outcome import Outcome
@@ -133,6 +134,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(RotateKey, times, st.integers(0, 4), st.sampled_from([b"short", b"\2" * 32])),
     st.builds(ShareSecret, times, st.sampled_from([b"short", bytes(32), b"\1" * 32])),
     st.builds(Barrier, times),
+    st.builds(StopWaiting, times, st.dictionaries(st.sampled_from(["default", "mail", "none"]), st.integers(0, 2))),
 )
 
 

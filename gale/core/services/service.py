@@ -96,6 +96,7 @@ class Member:
     """
     backup: bool = key(boolean, False)
     """A backup is checked like any other member, but gets new flows only while no regular member is healthy.
+    Unless it serves already, it waits for their first checks, and six seconds for a gale-node or a name lookup.
 
     Default: the node's setting.
     """

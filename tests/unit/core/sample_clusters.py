@@ -47,6 +47,7 @@ def installed() -> ClusterState:
 
 def used() -> ClusterState:
     """Return a cluster with something in every field that a backup contains."""
+    mail = {"name": "mail", "port": 25, "on_recovery": "stay", "more_nodes": [{"node": "drained", "backup": True}]}
     shop = {
         "service": [{"name": "shop", "port": 81, "check": {"http": "/up"}, "drained_nodes": ["plain"]}],
         "node": [{"hostname": "shop.example.com"}],
@@ -56,7 +57,7 @@ def used() -> ClusterState:
         replace(installed(), revoked=frozenset({"the key of a removed load balancer"})),
         *checking_in(*ADDRESSES),
         c.Configure(NOW_MS, change_of(shop, "team", True), audit=ANNA),
-        c.Configure(NOW_MS, change_of({"service": [{"name": "mail", "port": 25}]}, "operator", False), audit=ANNA),
+        c.Configure(NOW_MS, change_of({"service": [mail]}, "operator", False), audit=ANNA),
         c.Configure(NOW_MS, Change(FILE), file="old file"),
         c.Resolve(NOW_MS, {"shop.example.com": Answer(("10.9.0.1", "fd00::9"), rotates=True)}),
         c.ShareSecret(NOW_MS, b"the secret of the flow tables..."),

@@ -306,4 +306,4 @@ def test_gale_node_counts_its_probes() -> None:
     for result in "++--+---+-++":
         prober.record_result(None if result == "+" else "why")
         serving += "+" if prober.serving else "-"
-    assert serving == "-++++++----+"
+    assert serving == "+++++++----+"

@@ -249,6 +249,23 @@ def test_a_database_keeps_one_writer(line: str, options: str, kept: list[str]) -
 
 
 @pytest.mark.parametrize(
+    ("line", "first", "second", "on_recovery"),
+    [
+        ("", "rise 5000000", "backup", "stay"),
+        ("", "rise 5000000", "", "keep"),
+        ("", "rise 30", "backup", "keep"),
+        ("stick on dst", "", "", "stay"),
+        ("stick on int(1)", "on-marked-up shutdown-backup-sessions", "backup", "stay"),
+        ("stick on dst", "", "backup non-stick", "keep"),
+        ("balance first", "", "", "keep"),
+    ],
+)
+def test_idioms_against_a_fail_back(line: str, first: str, second: str, on_recovery: str) -> None:
+    text = f"listen a\n bind :1\n {line}\n server a 10.0.0.1 check {first}\n server b 10.0.0.2 check {second}\n"
+    assert [service.on_recovery for service in planned("haproxy", text).services] == [on_recovery]
+
+
+@pytest.mark.parametrize(
     "line",
     [
         *(
