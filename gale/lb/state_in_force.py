@@ -79,6 +79,12 @@ class StateInForce(Feature):
         return status.stalled or self._lacks_quorum
 
     @property
+    def may_be_outdated(self) -> bool:
+        """Return whether stored verdicts may be newer. Those of others matter if clients may stay on a backup."""
+        is_early = not self.private and self._clock.monotonic_ms() < self._waits_until_ms
+        return self.is_due or (is_early and any(choice.member for choice in self.state.choices.values()))
+
+    @property
     def _lacks_quorum(self) -> bool:
         return self._quorum_ms is None or self._clock.monotonic_ms() - self._quorum_ms >= ELECTION_MS
 
