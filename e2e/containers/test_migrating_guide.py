@@ -107,7 +107,7 @@ class Site:
         self.type(self.standby, start)
 
     def take_the_port(self):
-        self.await_output(ONE_MACHINE.quotes("sudo gale-ctl service list"), "bypass.*web-1[^\n]*(healthy|routing)")
+        self.await_output(ONE_MACHINE.quotes("sudo gale-ctl service show web"), "bypass.*web-1 +healthy.*web-2 +backup")
         with self.connections(through_proxy=True):
             self.type(self.master, ONE_MACHINE.blocks[1])
             self.await_output("sudo gale-ctl status", "^Serving 1 of 1(?!.*bypass)")
@@ -151,6 +151,7 @@ def site(suite, package, tmp_path):
     def install(first):
         inside(first.root, "apt-get install --yes --no-install-recommends haproxy keepalived nginx")
         inside(first.root, "systemctl disable haproxy keepalived nginx")
+        first.write("/etc/systemd/system-preset/00-test.preset", "disable *\n")  # A first boot would enable them.
         shutil.copy(server.__file__, first.root / "srv")
         first.write("/etc/systemd/system/web.service", WEB_UNIT)
         first.write("/etc/sudoers.d/operator", f"{OPERATOR} ALL=(ALL) NOPASSWD: ALL\n")

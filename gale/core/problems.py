@@ -90,7 +90,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     ),
     "bypass": ProblemKind(
         "A service's new connections go to another program on the load balancer.",
-        "Check its members with gale-ctl service list. When they are healthy, remove the service's bypass key, if any.",
+        "Check its members with gale-ctl service show. When they are healthy, remove the service's bypass key, if any.",
         "docs/MIGRATING.md#switching-over",
         is_harmless=True,
     ),
