@@ -95,7 +95,7 @@ def initial_settings(
         floating=config.shared.floating,
         more_public=config.more_public,
         public_addresses=public_addresses,
-        subnets=read_subnets(config.public_interface),
+        subnets=read_subnets(config.public_interface, floating=config.shared.floating_by_address),
     )
 
 
@@ -122,7 +122,8 @@ def current_settings(config: LbConfig, running: DataplaneSettings) -> DataplaneS
     if private6 and source_address6 not in private6:
         source_address6 = private6[0]
     public = own_public_addresses(config, floating)
-    subnets = read_subnets(config.public_interface, (*config.more_public, config.private_interface), running.subnets)
+    listed = (*config.more_public, config.private_interface)
+    subnets = read_subnets(config.public_interface, listed, running.subnets, floating)
     return replace(running, source_address6=source_address6, public_addresses=public, subnets=subnets)
 
 

@@ -113,7 +113,7 @@ class JoinPort(Feature):
         """Tell a future load balancer where the floating addresses are. Raises ValueError or ConsensusError."""
         await self._admit_token(request.token_id, request.secret, Role.LOAD_BALANCER.value)
         state, config = self._operator.state, self._config
-        subnets = read_subnets(config.public_interface)
+        subnets = read_subnets(config.public_interface, floating=state.shared.floating_by_address)
         places = place_addresses(state.shared.floating, subnets, config.more_public, config.private_interface)
         further = {address for address, place in places.items() if place.is_further}
         public = [ip for floating in state.file.floating for ip in floating.public if ip not in further]

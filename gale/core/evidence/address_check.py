@@ -174,14 +174,19 @@ class AddressChecks:
         before, self._handshakes = self._handshakes, handshakes
         served = {key for key, count in handshakes.items() if before is not None and count != before.get(key, 0)}
         owners = state.shared.floating_by_address
+        answered = (side for side, check in self.sides.items() if check.answering and not side.is_source)
+        working = {(side.name, ip_version(side.ip)) for side in answered}
         for side, check in self.sides.items():
             key = side.name, ip_version(side.ip)
             senders = [(ip, port) for ip, port in traffic if ip in owners and (owners[ip].name, ip_version(ip)) == key]
+            has_handshake = key in served
+            if not (side.is_source or check.answering) and key in working:  # Its table's clients may all be another's.
+                senders, has_handshake = [sender for sender in senders if sender[0] == side.ip], False
             if check.failures > 1 and any(not side.is_source or _is_remote(state, *sender) for sender in senders):
                 check.traffic_ms = now_ms
-            if not side.is_source and (key in served or any(traffic[sender] for sender in senders)):
+            if not side.is_source and (has_handshake or any(traffic[sender] for sender in senders)):
                 check.served_ms = now_ms
-                check.is_disproved |= check.failures > 1 and key in served
+                check.is_disproved |= check.failures > 1 and has_handshake
         return bool(served)
 
     def review(self, state: ClusterState, peers: Mapping[str, Reach], now_ms: int) -> None:

@@ -46,7 +46,8 @@ class KnownReaches:
             return False
         own, best = self._own_and_best(state, state.shared.floating.index(address), ineligible)
         links = own.candidate.reach.links_of(own.candidate.number)
-        if not (links and links.further):  # Otherwise it can do both on a further interface.
+        # It can do both on a further interface. But there it must not shut out a better machine that it cannot hear.
+        if not (links and links.further and (links.further == links.working or len(self.by_name) > 1)):
             if (self.is_public_link_down or (links and not links.working)) and not address.routed:
                 return True
             if address.source != address.own_sources and self.silent_rounds >= (ROUNDS if has_it else 1):

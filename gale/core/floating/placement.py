@@ -38,24 +38,27 @@ def place_addresses(
 ) -> Mapping[str, Place]:
     """Return the places of the public addresses and ranges. A range belongs where its first address does."""
     places = {}
-    longest_first = sorted(subnets, key=lambda subnet: -subnet.network.prefixlen)
-    unnumbered = sorted({*more_public} - {subnet.interface for subnet in subnets})
+    longest_first = sorted(subnets, key=lambda subnet: (-subnet.network.prefixlen, not subnet.on_first))
+    first_networks = [subnet.network for subnet in subnets if subnet.on_first]
     for table in (table for table in floating if not table.routed):
         # A first interface without any address may be a second card in the network of another interface.
-        may_share = not table.is_group and not any(subnet.on_first for subnet in subnets)
+        may_share = not table.is_group and not first_networks
         listed = more_public if may_share else (*more_public, private)
         for text in sorted({*table.public, *table.ranges} - {*table.source}):
             ip, last = bounds(text)
             around = [own for own in longest_first if ip in own.network and own.network.num_addresses > 1]
-            if on_first := [own for own in around if own.on_first]:
-                if on_first[0].vlan and last in on_first[0].network and len({own.vlan for own in on_first}) == 1:
-                    places[text] = Place(on_first[0].interface, vlan=on_first[0].vlan)
-            elif name := next((own.interface for own in around if own.interface in listed), ""):
-                places[text] = Place(name, is_further=True)
+            best = next((own for own in around if own.on_first or own.interface in listed), None)
+            if best and best.on_first:
+                if best.vlan and last in best.network and len({own.vlan for own in around if own.on_first}) == 1:
+                    places[text] = Place(best.interface, vlan=best.vlan)
+            elif best:
+                places[text] = Place(best.interface, is_further=True)
             elif around:
                 obstacle = f"is in the subnet of {around[0].interface}: add that interface to net_interface_public"
                 places[text] = Place(is_further=table.is_group, obstacle=obstacle, may_work=may_share)
-            elif unnumbered and table.is_group and text != table.name:
-                obstacle = f"is in no local subnet, and may belong on {unnumbered[0]}: give that interface an address"
-                places[text] = Place(is_further=True, obstacle=obstacle)
+            elif unnumbered := {*more_public} - {own.interface for own in subnets if own.network.version <= ip.version}:
+                obstacle = f"is in no local subnet, and may belong on {min(unnumbered)}: give that interface an address"
+                has_public = any(bounds(other)[0] in network for other in table.public for network in first_networks)
+                is_internal = table.is_group and not ip.is_global and (has_public or text != table.name)
+                places[text] = Place(is_further=is_internal, obstacle=obstacle, may_work=ip.is_global)
     return places

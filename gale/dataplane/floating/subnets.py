@@ -8,8 +8,10 @@ from gale.linux.netlink import constants as nl
 from gale.linux.netlink import dumps
 
 
-def read_subnets(public: str, listed: Container[str] = (), before: Iterable[Subnet] = ()) -> tuple[Subnet, ...]:
-    """Return this machine's subnets. Raises HostError.
+def read_subnets(
+    public: str, listed: Container[str] = (), before: Iterable[Subnet] = (), floating: Container[str] = ()
+) -> tuple[Subnet, ...]:
+    """Return this machine's subnets, without those that keepalived has added with a `floating` address.
 
     Network managers remove an interface's addresses when it loses its carrier. So gale's interfaces keep their subnets
     from `before` until they get others. An internal floating address would otherwise go to the public interface.
@@ -23,7 +25,7 @@ def read_subnets(public: str, listed: Container[str] = (), before: Iterable[Subn
     found = [
         Subnet(link.name, ip_network((own.address, own.prefix), False), link.index in first, vlans.get(link.index, 0))
         for own in dumps.addresses()
-        if own.scope == nl.RT_SCOPE_UNIVERSE and (link := links.get(own.interface))
+        if own.scope == nl.RT_SCOPE_UNIVERSE and own.address not in floating and (link := links.get(own.interface))
     ]
     numbered, networks = {(own.interface, own.network.version) for own in found}, {own.network for own in found}
     lost = (old for old in before if (old.interface, old.network.version) not in numbered)

@@ -4,12 +4,15 @@ from ipaddress import ip_network
 
 import pytest
 
+from gale.core.evidence.address_check import AddressChecks, Side, SideCheck
 from gale.core.floating.local_program import Program
+from gale.core.floating.own_standing import KnownReaches
 from gale.core.floating.placement import Place, Subnet, place_addresses
 from gale.core.floating.ranking import Candidate, rank
-from gale.core.floating.reach import Links, Reach
+from gale.core.floating.reach import Links, Reach, Witness
 from gale.core.shared_config import FloatingAddress
 from gale.dataplane.settings import DataplaneSettings, Listener
+from tests.unit.core.floating.log import ONE, A, B, Log
 
 PUBLIC = "203.0.113.9"
 SUBNETS = (
@@ -56,6 +59,20 @@ def test_an_unnumbered_card_in_the_private_network_keeps_its_address() -> None:
 
 def test_an_internal_address_does_not_become_public_after_a_boot_without_its_cable() -> None:
     assert place(PUBLIC, "10.0.5.9", subnets=SUBNETS[:1])[:2] == ("", True)
+    only_ipv6 = SUBNETS[0], SUBNETS[4]
+    internal_first = place_addresses((FloatingAddress(("10.0.5.9", PUBLIC)),), only_ipv6, ("office",), "private")
+    assert internal_first["10.0.5.9"][:2] == ("", True)
+    assert "may belong on office" in place("10.0.5.9", subnets=only_ipv6).obstacle
+
+
+def test_a_providers_address_stays_public_beside_a_tunnel_without_a_subnet() -> None:
+    found = place(PUBLIC, "192.88.99.9", subnets=SUBNETS[:1])
+    assert (found.is_further, found.may_work) == (False, True)
+
+
+def test_a_longer_prefix_wins_over_the_first_interface() -> None:
+    wide = Subnet("public", ip_network("10.0.0.0/8"), on_first=True)
+    assert place("10.0.5.9", subnets=(wide, *SUBNETS)).interface == "office"
 
 
 def test_a_direct_mode_on_a_further_interface_is_reported() -> None:
@@ -86,3 +103,22 @@ def test_a_table_moves_only_where_it_works_better(
     holder = Candidate("holder", Reach(links=tuple(own), program=Program.PASSES), is_holder=True)
     best, worst = rank([holder, Candidate("other", Reach(links=tuple(other), program=program))])
     assert (best.beats(worst) and not best.candidate.is_holder) == moves
+
+
+@pytest.mark.parametrize(
+    ("links", "heard", "yields"), [(ALL, [A], True), (ALL, [A, B], False), (Links(1, 1), [A], False)]
+)
+def test_a_dead_public_link_does_not_keep_a_table_from_a_partner_that_is_not_heard(links, heard, yields) -> None:
+    known = KnownReaches(A)
+    known.is_public_link_down, known.by_name = True, {name: Reach(name, links=(links,)) for name in heard}
+    assert known.should_yield(Log().state, ONE, "", has_it=True) == yields
+
+
+def test_the_clients_of_one_address_do_not_vouch_for_another_in_its_table() -> None:
+    checks, working, blocked = AddressChecks(), SideCheck(), SideCheck()
+    working.answering, blocked.failures = Witness("203.0.113.1"), 3
+    checks.sides = {Side(ONE.name, ONE.name, False): working, Side(ONE.name, PUBLIC, False): blocked}
+    for count in (1, 2):
+        checks.note_clients(Log().state, {(ONE.name, 4): count}, {}, 5_000)
+    assert working.served_ms == 5_000
+    assert not blocked.is_disproved
