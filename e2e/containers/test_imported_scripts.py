@@ -28,8 +28,10 @@ NOTIFY = """#!/bin/sh
 echo $3 >>/var/lib/gale/calls
 echo Sesame >&2
 NAME=$2
+echo $3 >>/var/log/transitions
 echo $3 >/var/run/keepalived.$NAME.state
 """
+START = "systemctl enable --now gale-lb || { journalctl -u gale-lb; false; }"
 ERRORS = "/var/lib/gale/gained-192.168.1.50.stderr"
 SHOWN = """set -e
 gale-ctl support-bundle --file /root/bundle.tar.gz; tar -xOf /root/bundle.tar.gz
@@ -58,9 +60,11 @@ def test_a_notify_script_fails_once_and_works_after_the_printed_commands(machine
     lb.write("/root/keepalived.conf", KEEPALIVED)
     lb.write("/usr/local/bin/notify", NOTIFY)
     notes = lb.run("chmod 755 /usr/local/bin/notify; gale-ctl import /root/keepalived.conf >/etc/gale/lb.toml")
-    lb.run("systemctl enable --now gale-lb")
+    lb.run(START)
     await_output(lb, "gale-ctl status", ERRORS)
-    assert re.fullmatch("Sesame\n.*Read-only file system\n", lb.run(f"cat {ERRORS}"))
+    assert re.fullmatch(
+        "Sesame\n.*Read-only file system\n.*cannot create /var/run/keepalived.*\n", lb.run(f"cat {ERRORS}")
+    )
     assert "Permission denied" in lb.run(f"runuser -u nobody -g gale cat {ERRORS}", check=False)
     time.sleep(5)  # A command with retries runs three times meanwhile.
     assert "Sesame" not in lb.run(SHOWN)
@@ -71,6 +75,7 @@ def test_a_notify_script_fails_once_and_works_after_the_printed_commands(machine
     lb.run(f"set -e\n{commands}systemctl restart gale-lb")
     state = "runuser -u nobody cat /var/run/keepalived.entry.state"
     await_output(lb, state, "MASTER")
+    assert "MASTER" in lb.run("cat /var/log/transitions")
     assert "the command for" not in lb.run("gale-ctl status", check=False)
     lb.off()
     lb.boot()
@@ -83,7 +88,7 @@ def test_the_recipe_for_listening_on_loopback(machines: dict[str, Machine]) -> N
     node.run("systemd-run python3 -m http.server --directory /srv 5432")
     service = re.search(r"### Listening on loopback.*?```toml\n(.*?)```", SERVICES.read_text(), re.DOTALL)[1]
     lb.write("/etc/gale/lb.toml", f'[public_interface]\nnet_interface_public = "eth0"\nclients_port = false\n{service}')
-    lb.run("systemctl enable --now gale-lb")
+    lb.run(START)
     (relay,) = (block.text for block in blocks(SERVICES) if block.where == ("the load balancer",))
     lb.run(f"set -e\n{relay}")
     await_output(lb, "curl -sS -m 2 127.0.0.1:5432", "the database")
