@@ -97,6 +97,8 @@ static __always_inline enum verdict nat_full(struct xdp_md *ctx, struct packet_m
         CALL_ON(count_started, ctx, meta);
     if (meta->protocol == IPPROTO_UDP)
         log_from_client(ctx, meta);
+    if (!DRY_RUN && AFFINITIES > 1)
+        CALL(offer_if_proven, meta);
     return uses_proxy_protocol(listener_at(meta->listener)) ? proxy_to_node(ctx, meta) : CALL_ON(nat_send, ctx, meta);
 }
 

@@ -48,3 +48,8 @@ long find_listener(struct packet_meta *meta) {
     }
     return NO_LISTENER;
 }
+
+/* Return the hash of the name of a listener's service. */
+static __always_inline __u64 service_tag_of(const struct listener *listener) {
+    return ((const __u64 *)DIRECTORY->service_tags)[listener->service & (SERVICES - 1)];
+}

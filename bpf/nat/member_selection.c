@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
  * This file selects the member for a new l4 flow when that may be another one than the slot's owner: after a failed
- * attempt, when the owner is ejected or has no next hop, and with least_connections or round_robin.
+ * attempt, when the owner is ejected or has no next hop, with least_connections or round_robin, and
+ * when a client with affinity has open flows elsewhere (affinity.c).
  *
  * Candidates are found by drawing further slots pseudo-randomly, seeded with the flow's hash. Members therefore come up
  * in proportion to their weights, backups and draining nodes never do, and with client affinity all flows of a client
@@ -34,7 +35,7 @@ static __always_inline bool is_ejected(struct member member, __u32 now) {
 
 /* Return a member's connection count, or NULL if its service does not use least_connections. */
 static __always_inline struct connection_count *connection_count_of(const struct listener *listener, __u16 node) {
-    __u32 key = CONNECTION_COUNT_KEY(listener->service, node);
+    __u64 key = CONNECTION_COUNT_KEY(listener->service, node);
 
     return listener->options & LEAST_CONNECTIONS ? connection_counts.lookup(&key) : NULL;
 }
@@ -128,8 +129,8 @@ static __always_inline void follow_round(struct selection *selection) {
 }
 
 /* Return the selected node after start_selection(), or NO_OWNER if no member can take the flow. */
-static __always_inline __u16 best_member(struct selection *selection) {
-    if (selection->drawn == NO_OWNER)
+long best_member(struct selection *selection) {
+    if (!selection || selection->drawn == NO_OWNER)
         return NO_OWNER;
     CALL(consider_member, selection);
     if (listener_at(selection->listener)->options & LEAST_CONNECTIONS)
@@ -163,16 +164,41 @@ static __always_inline void load_attempts(struct selection *selection) {
         selection->attempts = *previous_attempts;
 }
 
+/* Select the member that has the client's open flows. Return NO_OWNER if there is none that can take this one. */
+long follow_anchors(struct packet_meta *meta) {
+    struct selection *selection = meta ? new_selection(meta->listener, meta->version) : NULL;
+
+    if (!selection)
+        return NO_OWNER;
+
+    struct affinity_key key = {meta->source, listener_at(meta->listener)->service};
+    struct affinity *affinity = affinities.lookup(&key);
+
+    start_selection(selection, &meta->source, meta->source_port);
+    if (!affinity || affinity->node == selection->drawn || find_anchor(affinity, &meta->source, true) == ANCHORS)
+        return NO_OWNER;
+    meta->node = selection->drawn = affinity->node;
+
+    struct connection_count *member = sticky_member_of(ANCHOR_OF(meta));
+
+    if (member && !DRY_RUN)
+        member->followers++;
+    load_attempts(selection);
+    CALL(consider_member, selection);
+    return selection->best;
+}
+
 /* Select the node for a packet that opens a flow. Return NO_OWNER if the slot's owner should get it. */
 long select_member(struct packet_meta *meta) {
     if (!meta)
         return NO_OWNER;
 
     const struct listener *listener = listener_at(meta->listener);
+    __u16 anchored = has_affinity(listener) ? CALL(follow_anchors, meta) : NO_OWNER;
     struct selection *selection = new_selection(meta->listener, meta->version);
 
-    if (!selection || (listener->protocol != IPPROTO_TCP && !(listener->options & BALANCING_OPTIONS)))
-        return NO_OWNER;
+    if (!selection || (listener->protocol != IPPROTO_TCP && !(listener->options & BALANCING_OPTIONS)) || anchored)
+        return anchored;
     start_selection(selection, &meta->source, meta->source_port);
 
     __u32 *suspect = suspect_since(selection->drawn);
@@ -187,7 +213,7 @@ long select_member(struct packet_meta *meta) {
     if (listener->options & ROUND_ROBIN)
         follow_round(selection);
 
-    __u16 best = best_member(selection);
+    __u16 best = CALL(best_member, selection);
     struct connection_count *connections = DRY_RUN ? NULL : connection_count_of(listener, best);
 
     if (connections)
@@ -219,14 +245,22 @@ long count_flow(struct return_path *path) {
     return 0;
 }
 
+/* Offer a flow as an anchor if it is established. */
+long offer_flow(struct return_path *path) {
+    if (!path || !has_affinity(listener_at(path->listener)) || !(path->word & ESTABLISHED) ||
+        is_expired(path->word, path->protocol, path->listener, bpf_jiffies64()))
+        return 0;
+    return CALL(offer_anchor, (&(struct anchor){path->client, path->client_port, path->listener, path->number}));
+}
+
 /*
  * Count the open flows in the next part of `returns`. This program is not attached to an interface. gale-lb runs it
- * many times in a row, on a frame that holds the next index.
+ * many times in a row, on a frame that holds the next index. If a 1 follows that, it offers them as anchors instead.
  */
 int gale_count_flows(struct __sk_buff *skb) {
     __u32 *next = FRAME(skb) + ETH_HLEN;
 
-    if ((void *)(next + 1) > FRAME_END(skb))
+    if ((void *)(next + 2) > FRAME_END(skb))
         return TC_ACT_SHOT;
 
     __u32 first = *next;
@@ -239,7 +273,7 @@ int gale_count_flows(struct __sk_buff *skb) {
         if (!path)
             break;
         if ((path->word & (USED | ENDED)) == USED)
-            CALL(count_flow, path);
+            next[1] ? CALL(offer_flow, path) : CALL(count_flow, path);
     }
     return TC_ACT_OK;
 }

@@ -36,13 +36,25 @@ struct attempts {
     __u32 last; /* This is the time of the last failure, in jiffies. */
 };
 
-/* This is the connection count of one member of a service with least_connections (gale/dataplane/counters.py). */
+/* This counts a member's flows for least_connections (gale/dataplane/counters.py) or for affinity (affinity.py). */
 struct connection_count {
-    __u32 open;    /* These are the flows at the last count, plus all that have been opened since. */
-    __u32 slots;   /* This is the number of slots that the member owns, which serves as its weight. */
-    __u32 counted; /* These are the flows that the count in progress has found so far. */
+    __u32 open;       /* These are the flows at the last count, plus all that have been opened since. */
+    __u32 slots;      /* This is the number of slots that the member owns, which serves as its weight. */
+    __u32 counted;    /* These are the flows that the count in progress has found so far. */
+    __u32 followers;  /* These flows have followed their client's anchors here. */
+    __u32 is_closing; /* Its flows no longer become anchors, so that its drain ends even if they always overlap. */
 };
 #define CONNECTION_COUNT_KEY(service, node) ((__u32)(service) << 16 | (node))
+
+struct affinity_key {
+    union address client;
+    __u64 service;
+};
+
+#define ANCHORS 15
+struct affinity {
+    __u32 node, anchors[ANCHORS]; /* An anchor is a flow's listener << 16 | its client port, or 0 (affinity.c). */
+};
 
 /* This is one page of the order in which the members of a service with round_robin get flows (core/round_robin.py). */
 struct round_page {

@@ -58,7 +58,7 @@ long may_retry(struct failed_attempt *failed) {
     if (listener->affinity && (in_range || (failed->failure == SILENT && !is_ejected(member, selection->now))))
         return false;
     *tried = (struct attempts){{failed->node, tried->nodes[0], tried->nodes[1]}, tried->count + 1, selection->now};
-    if (tried->count > (in_range ? 1 : RETRIES) || !best_member(selection))
+    if (tried->count > (in_range ? 1 : RETRIES) || !CALL(best_member, selection))
         return false;
     return DRY_RUN || !attempts.update(&selection->flow, tried);
 }

@@ -409,5 +409,7 @@ static __always_inline enum verdict proxy_to_node(struct xdp_md *ctx, struct pac
         verdict = CALL_ON(realign_payload, ctx, meta) ? CALL_ON(add_header, ctx, meta) : MALFORMED;
     if (verdict == UNDECIDED)
         verdict = CALL_ON(nat_send, ctx, meta);
+    if (!DRY_RUN && gets_header && has_affinity(listener_at(meta->listener)))
+        CALL(offer_anchor, ANCHOR_OF(meta)); /* The flow is not established yet, but the client has done its part. */
     return gets_header && verdict == FORWARDED ? PROXY_SENT : verdict;
 }

@@ -73,7 +73,7 @@ static __always_inline void unlock_hello(struct hello *hello) {
 static __always_inline __u32 network_index(const union address *client) {
     __u64 network = is_mapped(client) ? low_half(client) >> 8 | 1ULL << 48 : high_half(client) >> 16;
 
-    return hash_mix(hash_mix(SECRET_0 ^ network) + SECRET_1) & (HELLO_DEBTS - 1);
+    return (__u16)hash_mix(hash_mix(SECRET_0 ^ network) + SECRET_1);
 }
 
 /*
@@ -81,11 +81,7 @@ static __always_inline __u32 network_index(const union address *client) {
  * changed. Two CPUs may lose each other's change, which does not matter for a ranking.
  */
 static __always_inline __u32 change_debt(__u32 network, const int change) {
-    __u32 *stored = hello_debts.lookup(&network);
-
-    if (!stored)
-        return 0;
-
+    __u32 *stored = GLOBAL_ARRAY(__u32, hello_debts, network);
     __u32 period = bpf_jiffies64() / DEBT_HALF_LIFE & 0xffff, old = *stored, halvings = (period - (old >> 16)) & 0xffff;
     __u32 debt = halvings < 16 ? (old & DEBT_MAX) >> halvings : 0;
 

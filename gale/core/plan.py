@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from gale.core.ban_table import Shard
 from gale.core.services.networks import NETWORK_BATCH_SIZE, AccessList
 from gale.core.shared_config import FloatingAddress, Service
-from gale.core.view import Addresses, View, ipv6_table, service_of_table
+from gale.core.view import Addresses, StickyMembers, View, ipv6_table, service_of_table
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,15 @@ class SetBans:
     shard: Shard
 
 
-Write = LoadList | SetBans | SetNode | SetSlots | SetServices | ClearSlots | ClearNode
+@dataclass(frozen=True, slots=True)
+class SetSticky:
+    """Replace the members with which a service's clients stay (View.sticky)."""
+
+    service: str
+    members: StickyMembers
+
+
+Write = LoadList | SetBans | SetSticky | SetNode | SetSlots | SetServices | ClearSlots | ClearNode
 
 
 def plan(old: View, new: View) -> list[Write]:
@@ -104,8 +112,10 @@ def plan(old: View, new: View) -> list[Write]:
         services += (write for write in slots if write.service in paused)
         slots = [write for write in slots if write.service not in paused]
     bans = [SetBans(number, shard) for number, shard in new.bans.since(old.bans)]
+    sticky = (SetSticky(name, new.sticky.get(name, {})) for name in sorted({*old.sticky, *new.sticky}))
     return [
         *nodes,
+        *(write for write in sticky if write.members != old.sticky.get(write.service, {})),
         *slots,
         *bans,
         *services,
@@ -160,6 +170,9 @@ class WrittenView:
                     self._weights.pop(service, None)
             case SetServices(services, floating):
                 self.view = replace(self.view, services=services, floating=floating)
+            case SetSticky(service, members):
+                sticky = {**self.view.sticky, service: members}
+                self.view = replace(self.view, sticky={name: kept for name, kept in sticky.items() if kept})
             case SetBans(number, shard):
                 self.view = replace(self.view, bans=self.view.bans.with_shards({number: shard}))
             case ClearSlots(service):

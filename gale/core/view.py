@@ -17,6 +17,9 @@ NO_NODE = 0
 """This owns a slot while no node receives traffic. Node numbers start at 1."""
 
 
+StickyMembers = Mapping[tuple[int, int], bool]
+"""This says whether a member drains, by its number and its clients' IP version."""
+
 _IPV6 = "/IPv6"  # No service's name has a slash.
 
 
@@ -59,6 +62,7 @@ class View:
     failed      by service, the numbers of failed members that stay in `nodes`, but whose flows of this service end
     bans        the clients that are banned from all services
     weights     by table with round robin, the weights of its members as slots.py packs them
+    sticky      by l4 service with affinity, the members that keep clients with open connections (affinity.py)
     """
 
     generation: int = 0
@@ -69,6 +73,7 @@ class View:
     failed: Mapping[str, frozenset[int]] = field(default_factory=lambda: MappingProxyType({}))
     bans: BanTable = field(default_factory=BanTable)
     weights: Mapping[str, bytes] = field(default_factory=lambda: MappingProxyType({}))
+    sticky: Mapping[str, StickyMembers] = field(default_factory=lambda: MappingProxyType({}))
 
     def has_flows(self, service: str, number: int) -> bool:
         """Return whether a service's open connections to the member with this number continue."""

@@ -156,6 +156,14 @@ class FloodCounters:
         return {name for name, decayed in decayed_at.items() if age(decayed, now) < jiffies.ticks(self._CURRENT_FOR_S)}
 
 
+def scan_flows(program: Program, for_affinity: bool = False) -> Steps[None]:
+    """Let the kernel go through the open flows, to count them or to offer them as anchors (affinity.py)."""
+    for first in range(0, program.maps["returns"].max_entries, ENTRIES_PER_RUN * RUNS_PER_STEP):
+        request = _ETHERNET_HEADER + struct.pack("=2I", first, for_affinity)
+        run_program(program.fds[COUNT_FLOWS_PROGRAM], request, RUNS_PER_STEP)
+        yield
+
+
 class ConnectionCounts:
     """ConnectionCounts keeps the number of open flows of each member right (bpf/nat/member_selection.c).
 
@@ -173,10 +181,11 @@ class ConnectionCounts:
         """Count the open flows again. `tables` has the slot tables of such services, by their index in `active`."""
         counts = self._program.maps["connection_counts"]
         members = yield from self._list_members(tables)
-        self.left_out = max(0, len(members) - counts.max_entries)
-        members = dict(islice(members.items(), counts.max_entries))
         present = {int.from_bytes(key, sys.byteorder) for key, _ in counts.items()}
-        for key in present - members.keys():
+        sticky = {key for key in present if key >> 32}  # These belong to affinity.py.
+        self.left_out = max(0, len(members) + len(sticky) - counts.max_entries)
+        members = dict(islice(members.items(), len(members) - self.left_out))
+        for key in present - sticky - members.keys():
             counts.delete(key)
         if not members:
             return
@@ -185,10 +194,7 @@ class ConnectionCounts:
             open_before[key] = counts[key].open if counts.lookup(key) else 0
             counts[key] = counts.Leaf(open=open_before[key], slots=slots)
             yield
-        for first in range(0, self._program.maps["returns"].max_entries, ENTRIES_PER_RUN * RUNS_PER_STEP):
-            request = _ETHERNET_HEADER + first.to_bytes(4, sys.byteorder)
-            run_program(self._program.fds[COUNT_FLOWS_PROGRAM], request, RUNS_PER_STEP)
-            yield
+        yield from scan_flows(self._program)
         for key, slots in members.items():
             # A flow that opened during the recount may be counted twice, until the next recount.
             count = counts[key]

@@ -103,9 +103,10 @@ def stored_options(entry: ListenerEntry) -> int:
     Add a feature here if it has to see the first packet of a flow, or every packet that changes its state.
     """
     options = int(entry.options)
-    if options & _TRACKING_OPTIONS or entry.splicing or entry.previous:
+    has_anchors = entry.affinity and entry.mode == "l4"
+    if options & _TRACKING_OPTIONS or entry.splicing or entry.previous or (has_anchors and entry.protocol == "tcp"):
         return options | _FULL_PATH_OPENS | _FULL_PATH_TRACKS
-    return options | _FULL_PATH_OPENS if options & _BALANCING_OPTIONS or entry.bypass else options
+    return options | _FULL_PATH_OPENS if options & _BALANCING_OPTIONS or entry.bypass or has_anchors else options
 
 
 def chain_of(address: str, port: int) -> int:

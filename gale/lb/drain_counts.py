@@ -9,6 +9,7 @@ Only the holder of a floating address counts its flows, so a move of an address 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
+from itertools import chain
 
 from gale.conditions import ConditionTracker
 from gale.contracts import Clock, FlowTable
@@ -114,8 +115,11 @@ class DrainCounter:
         only_one = len(nodes) + len(by_member) == 1
         choice = FlowChoice(node=numbers[0], members=tuple(numbers[1:])) if only_one else FlowChoice()
         held = frozenset(name for name, address in floating.items() if address.holder == self._me)
+        followers = table.followers()
         counts = await table.count(replace(choice, held=held)) if numbers else {}
-        for (service, _, number, flow_state), count in counts.items():
+        # With affinity, a flow may have replaced another one in a part of the table that was already counted.
+        missed = {(service, "tcp", number, "established"): 1 for service, number in table.followers() - followers}
+        for (service, _, number, flow_state), count in chain(counts.items(), missed.items()):
             if flow_state != "ended":
                 by_number[number] += count
                 if number and (service, number) in by_member:

@@ -28,7 +28,9 @@ LOAD_SWITCHES = re.findall(r"#define (\w+) LOAD_SWITCH\(", (BPF_DIRECTORY / "loa
 _ATTACHED_NOWHERE = re.compile(r"gale_(explain_\w+|export|import|expire|count_flows|kill|log|\w+_indexes|fingerprints)")
 _PUBLIC, _SOURCES = ("192.0.2.80", "2001:db8::80"), ("10.0.0.2", "fd00::2")
 _LISTENERS = tuple(
-    Listener(mode, address, 80 + number, "tcp", 80, mode) for mode, number in MODES.items() for address in _PUBLIC
+    Listener(mode, address, 80 + number, "tcp", 80, mode, affinity=True)
+    for mode, number in MODES.items()
+    for address in _PUBLIC
 )
 _PLAIN = DataplaneSettings("lo", "lo", "10.0.0.1", "fd00::1", _LISTENERS, SLOTS, 1 << 12)
 

@@ -11,6 +11,7 @@ from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags
 from gale.dataplane.programs import program
 from gale.dataplane.settings import Listener, ListenerOption, Splicing
 from gale.linux.bpf.compiler import source
+from tests.packet.balancer import clear_globals
 from tests.packet.dsr import on_one_cpu
 from tests.packet.fuzz import hellos
 from tests.packet.fuzz.exchange import HANDSHAKE_ACK, Exchange, Piece, pieces_of
@@ -72,7 +73,8 @@ class Site:
     def reset(self) -> None:
         self.harness.forget()
         self.harness.set_clocks(START_NS)
-        for name in ("hello_debts", "handshakes", "pending_headers"):
+        clear_globals(self.harness.program.maps, "hello_debts")
+        for name in ("handshakes", "pending_headers"):
             self.harness.program.maps[name].clear()
         self._numbers = itertools.count()
 

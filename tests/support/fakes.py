@@ -39,6 +39,7 @@ class MemoryFlows:
     def __init__(self) -> None:
         self.all: list[Flow] = []
         self.unsettled: set[int] = set()
+        self.followed = Counter[tuple[str, int]]()
         self.killed = self.awaiting_reset = 0
         self.ended: dict[str, int] = {}
         self.history: list[EndedFlow] = []
@@ -54,6 +55,9 @@ class MemoryFlows:
     async def count(self, choice: FlowChoice) -> FlowCounts:
         flows = [flow for flow in self.all if _matches(flow, choice)]
         return Counter((flow.service, flow.protocol, flow.node, flow.state) for flow in flows)
+
+    def followers(self) -> Counter[tuple[str, int]]:
+        return self.followed.copy()
 
     def settled(self, node: int) -> bool:
         return node not in self.unsettled

@@ -109,6 +109,7 @@ STEPS = {
     **_tests(
         "pair-patroni", "e2e/pair", apt="curl etcd-server haproxy keepalived patroni postgresql python3-etcd", parts=2
     ),
+    **_tests("pair-ftp", "e2e/pair/test_ftp.py", apt="curl vsftpd"),
     **_tests("pair-survivor", "e2e/pair/test_survivor.py", apt="curl dnsmasq-base redis-server"),
     **_tests("chaos", "e2e/chaos", apt="bird2", parts=2),
     **_tests("chaos-replication", "e2e/chaos/test_seeds.py::test_missed_replication_misdirects_no_data", apt="bird2"),

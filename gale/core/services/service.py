@@ -232,7 +232,8 @@ class Service:
     affinity: str = key(one_of("none", "client"), "none", since=(0, 3))
     """With `"client"`, gale hashes only the client's address, so all its connections to this service reach one node.
     With few clients, the nodes get unequal shares. A QUIC client that changes its address can still lose its
-    connection. Changing this key affects open connections like a change of `mode`.
+    connection. Changing this key affects open connections like a change of `mode`. In mode `l4`, a client stays with
+    the member that has its open connections, even during a drain.
     """
     slow_start_ms: int = key(duration, 0, since=(0, 3))
     """A node that has just become healthy reaches its full share after this time, from `"1s"` to `"1h"`. Its share

@@ -13,6 +13,7 @@ from functools import cache
 from typing import TypeVar
 
 from gale.core.flow_rules import EndedFlow, FlowRules
+from gale.dataplane.affinity import ClientAffinity
 from gale.dataplane.flows.ending import FlowEnder
 from gale.dataplane.flows.entry_state import generation_of
 from gale.dataplane.flows.inherited import InheritedFlows
@@ -42,6 +43,7 @@ class FlowAdmin:
         self.ender = FlowEnder(tables)
         self.records = KernelRecords(tables.program, lambda: self.ender.classifier)
         self.inherited = InheritedFlows(tables, lambda: self.ender.clients)
+        self.affinity = ClientAffinity(tables.program)
         self._rules = FlowRules()
         self._reading = asyncio.Lock()
         self._has_successor = False
@@ -57,10 +59,12 @@ class FlowAdmin:
             self.ender = replaced.ender
             replaced._has_successor = True
         self.ender.start(self.tables, left_behind)
+        self.affinity.scans.start()
 
     def close(self) -> None:
         """Stop ending flows, unless newer programs have taken that over."""
         self.inherited.rounds.stop()
+        self.affinity.scans.stop()
         if not self._has_successor:
             self.ender.close()
 
@@ -121,6 +125,9 @@ class FlowAdmin:
             if self.tables.has_l4:
                 counts += await self._count_l4(choice)
         return counts
+
+    def followers(self) -> Counter[tuple[str, int]]:
+        return self.affinity.followers()
 
     def settled(self, node: int) -> bool:
         return self._pinned.settled(node)

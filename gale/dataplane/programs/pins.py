@@ -44,6 +44,7 @@ REUSED_MAPS = (
     "splices",
     "fragments",
     "strays",
+    "affinities",
     "handshakes",
     "pending_headers",
     "cookie_filter",

@@ -16,7 +16,7 @@ from gale.dataplane.programs.program import (
     programs_of,
     sized,
 )
-from gale.dataplane.settings import LOG, MODES, SPLICE, DataplaneSettings
+from gale.dataplane.settings import AFFINITY, LOG, MODES, SPLICE, DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.bpf import features, program_cache
 from gale.linux.bpf.bpf_object import Compiled
@@ -29,7 +29,7 @@ MAP_ENTRIES = 16
 def trial_settings(*, floating: bool, routed: bool) -> DataplaneSettings:
     """Return settings with all features, for the build with these compile-time switches."""
     addresses = (FloatingAddress(("192.0.2.1",), ("192.0.2.2",), routed=routed),) if floating else ()
-    everything = frozenset({*MODES, LOG, SPLICE, "IPv6"})
+    everything = frozenset({*MODES, AFFINITY, LOG, SPLICE, "IPv6"})
     return DataplaneSettings(
         "lo", "lo", "192.0.2.3", "2001:db8::3", (), SLOTS, floating=addresses, spare_features=everything
     )

@@ -162,3 +162,18 @@ async def test_a_count_from_before_a_floating_address_came_here_is_not_used() ->
     assert await answers(Floating("there", 1, to="here")) == [None, None]
     assert await answers(Floating("here", 2)) == [None, 1]
     assert [choice.held for choice in table.asked] == [set(), {"192.0.2.1"}]
+
+
+async def test_a_flow_that_follows_its_client_during_a_count_keeps_the_drain_open() -> None:
+    state = applied(routing(WEB, DB), Drain(0, "web", True))
+    table, clock = Table(state), ManualClock()
+    table.all = []
+    draining = DrainCounter(lambda: table, clock)
+    draining.left(state, "web", state.generation)
+    await counted()
+    table.followed["default", node(state, WEB).number] += 1
+    table.go.set()
+    for left in (1, 0):
+        await counted()
+        clock.now_ms += PAUSE_MIN_MS
+        assert draining.left(state, "web", state.generation) == left
