@@ -7,6 +7,7 @@ gale/dataplane/flows/ending.py carries the decisions out. The rules are:
 - A UDP flow also ends as soon as its member neither routes nor drains, and its next datagram opens a flow to another
   member. UDP has no end of its own, so a client that keeps sending would otherwise stay for ever.
 - Unless `on_recovery = "keep"`, all flows of a member end while a healthy member with a better priority owns slots.
+  With `"stay"`, so do those of a healthy member whose clients stay on a backup, unless `on_failure` keeps them.
 - With `idle_timeout`, a TCP connection ends when it has been idle for that long.
 - Every other TCP connection goes on to its end, even if its member was removed from the service.
 """
@@ -18,7 +19,7 @@ from enum import StrEnum
 from functools import cache, cached_property
 from typing import NamedTuple
 
-from gale.core.services.service import KEEP
+from gale.core.services.service import KEEP, STAY
 from gale.core.shared_config import Service
 from gale.core.state import ClusterState, Node, Phase
 from gale.core.view import View, ipv6_table, service_of_table
@@ -144,7 +145,11 @@ class FlowRules:
             return {}
         best = min(serving, key=lambda member: (member.priority, member.name))
         ending = EndCause(Reason.BACKUP_REPLACED, f"member {best.name} has a better priority")
-        return {member.number: ending for member in members if member.priority > best.priority}
+        ended = {member.number: ending for member in members if member.priority > best.priority}
+        for member in members if configured.on_recovery == STAY and configured.on_failure != KEEP else ():
+            if member.priority < best.priority and member.state == "routing":
+                ended[member.number] = EndCause(Reason.BACKUP_REPLACED, f"clients stay on member {best.name}")
+        return ended
 
     def for_member(self, table: str, number: int, protocol: str) -> EndCause | None:
         """Decide whether a slot table's flows to a member must end, given that its node is still in the view."""
@@ -210,6 +215,7 @@ class FlowRules:
                 service
                 for service in resetting
                 if service != before.services.get(service.name)
+                or (service.on_recovery == STAY and self._outranked(service.name) != before._outranked(service.name))
                 or any(self.view.slots.get(table) != before.view.slots.get(table) for table in _tables_of(service))
             ]
         return any(self._outranked(table) for service in resetting for table in _tables_of(service))

@@ -37,6 +37,8 @@ def choose(state: ClusterState, service: Service, released: int | None = None) -
         is_wanted = not serving or member.priority == chosen
         return is_undecided(state, member) or (is_wanted and member.state in ("failed", "left"))
 
+    left = [member.state == "draining" and not may_return(member) for member in members if member.priority == chosen]
+    is_sent_back = bool(left) and all(left)
     for version in (0,) if stays else state.client_versions(service):
         usable = [
             member for member in healthy if not version or (member.node and member.node.info.address_for(version))
@@ -44,7 +46,7 @@ def choose(state: ClusterState, service: Service, released: int | None = None) -
         if best := min(usable, key=lambda member: (rank(member), member.name), default=None):
             kept = {chosen} if stays else serving
             awaited = [member for member in members if rank(member) < rank(best) and may_return(member)]
-            if awaited and best.priority not in (*kept, released):
+            if awaited and best.priority not in (*kept, released) and not is_sent_back:
                 withheld = choice.withheld or sorted(later for later in priorities - kept if later >= best.priority)
                 return replace(choice, withheld=tuple(withheld), waiting=best.priority), awaited
             if stays:

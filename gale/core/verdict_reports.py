@@ -45,6 +45,8 @@ def verdict_report(private: ClusterState, base: ClusterState, log: ClusterState,
             yield
     answers = {name: answer for name, answer in private.answers.items() if answer != base.answers.get(name)}
     choices = {name: choice for name, choice in private.choices.items() if choice != log.choices.get(name)}
+    if len(log.floating) != 1 or log.shared.routed:  # Others have had clients too, so their failovers must stand.
+        choices = {name: choice for name, choice in choices.items() if choice != base.choices.get(name)}
     events = tuple(event for event in private.transitions if event.sequence > base.last_event)
     return c.ReportVerdicts(private.clock_ms, me, tuple(nodes), tuple(sorted(gone)), answers, events, tables, choices)
 

@@ -49,14 +49,14 @@ class BackupWaits:
         return all(now_ms >= self._deadline_ms(state, service, member, now_ms) for member in awaited)
 
     def _deadline_ms(self, state: ClusterState, service: Service, member: MemberState, now_ms: int) -> float:
-        timeout_ms, configured_ms = state.shared.health.checks_timeout_ms, self._configured[service.name][1]
+        timeout_ms = state.shared.health.checks_timeout_ms
+        configured_ms = min(self._configured[service.name][1], self._since_ms[service.name])  # No edit prolongs a wait.
         needs_ms = self._needs_ms(state, member, now_ms)
         if needs_ms is None:
             return configured_ms + max(timeout_ms, CONNECT_MS)
         if needs_ms:
             return self._since_ms[service.name] + timeout_ms + (0 if member.state == "failed" else needs_ms)
-        may_be_outvoted = member.state != "failed" and len(state.voters()) > 1
-        return configured_ms + timeout_ms if may_be_outvoted else 0
+        return 0 if member.state == "failed" else configured_ms + timeout_ms  # One failed probe is no verdict.
 
     def _needs_ms(self, state: ClusterState, member: MemberState, now_ms: int) -> float | None:
         """Return how long a member may need to pass its checks here, 0 if it fails them, or None if nothing tells."""

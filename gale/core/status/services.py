@@ -64,7 +64,8 @@ class ServiceRows:
         states = {HEALTHY: len(healthy), **Counter(row.state for row in unused)}
         failures = {row.member.name: row.reason for row in unused[:FAILURES_MAX] if row.state in (FAILED, EJECTED)}
         can_return = healthy and any(row.state == STANDBY and row.member.priority < choice.priority for row in unused)
-        stays_on = [member.name for member in members if member.priority == choice.priority] if can_return else ()
+        chosen = (member for member in members if member.priority == choice.priority and member.state != "draining")
+        stays_on = [member.name for member in chosen] if can_return else ()
         awaited = () if choice.waiting is None else [member.name for member in choose(state, service)[1][:FAILURES_MAX]]
         return ServiceRow(service.name, service.addresses, states, failures, service.mode, stays_on, awaited), unused
 

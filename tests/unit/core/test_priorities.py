@@ -11,6 +11,7 @@ from gale.core.first_verdict import awaits_first_verdict
 from gale.core.flow_rules import FlowRules
 from gale.core.state import ClusterState, NodeInfo
 from gale.core.steps import at_once
+from gale.core.verdict_reports import verdict_report
 from tests.unit.core.sample_clusters import NOW_MS, after, announce, installed
 from tests.unit.strategies import LOAD_BALANCERS
 
@@ -91,3 +92,23 @@ def test_the_backups_connections_end_only_on_the_way_back():
         return rules.for_member("db", state.nodes["b"].number, "tcp") is not None
 
     assert (ends(staying()), ends(after(staying(), *SEND_BACK))) == (False, True)
+
+
+def test_a_primary_that_returns_from_a_drain_is_no_second_writer():
+    drained = after(installed(), configure(on_recovery="stay"), passes("a"), passes("b"), c.Drain(NOW_MS, "a", True))
+    returned = after(drained, c.Drain(NOW_MS, "a", False))
+    before, now = (FlowRules(s, replace(s.view(), services=s.shared.services)) for s in (drained, returned))
+    assert writers(returned) == "b"
+    assert [bool(rules.for_member("db", drained.nodes["a"].number, "tcp")) for rules in (before, now)] == [False, True]
+    assert now.may_end_backups(before)
+
+
+def test_the_way_back_does_not_wait_for_a_member_that_has_never_answered():
+    state = after(installed(), configure("cab", on_recovery="stay"), passes("b"), c.StopWaiting(NOW_MS, {"db": 2}))
+    state = after(state, passes("a"))
+    assert (writers(state), writers(after(state, SEND_BACK[0]))) == ("b", "a")
+
+
+def test_a_replica_that_missed_a_failover_does_not_undo_it():
+    base = after(installed(), configure(on_recovery="stay"), passes("a"), passes("b"))
+    assert not at_once(verdict_report(base, base, replace(staying(), floating={}), LOAD_BALANCERS[0])).choices
