@@ -181,7 +181,9 @@ long follow_anchors(struct packet_meta *meta) {
 
     struct connection_count *member = sticky_member_of(ANCHOR_OF(meta));
 
-    if (member && !DRY_RUN)
+    if (!member) /* The anchor's port has passed to another service. */
+        return NO_OWNER;
+    if (!DRY_RUN)
         member->followers++;
     load_attempts(selection);
     CALL(consider_member, selection);

@@ -20,7 +20,7 @@ def _sticky_members(state: ClusterState, view: View, service: Service) -> Sticky
     writer, so there a draining member keeps them only while others of its priority serve.
     """
     members, sticky = state.members_of(service), {}
-    removed = {n for node in state.nodes.values() if node.info.leaving and node.info.agentless for n in node.numbers}
+    removed = {own.number for own in members if own.node and own.node.info.leaving and own.node.info.agentless}
     for version in (4, 6):
         owners = view.owners(table_for(service.name, version, view.slots))
         serving = min((member.priority for member in members if member.number in owners), default=PRIORITY_MAX + 1)
