@@ -17,6 +17,7 @@ from gale_lab.cluster import Lab
 from gale_lab.topology import endpoint
 from tests.support import clients
 from tests.support.ctl import Ctl
+from tests.support.floating import wait_for_standbys
 from tests.support.labs import BARE, lab_prefix
 from tests.support.machines import Machine, await_voters, create_token, empty_machines
 from tests.support.released import COMMITS, FLOATING, PREVIOUS
@@ -166,4 +167,27 @@ def test_a_cluster_in_gales_wireguard_network(release: str, tmp_path: Path, monk
             lab.start(node)
             upgrade.await_healthy()
         assert "has the new key" in upgrade.ctl("lb-0", "node", "rekey", "node-0")
+        assert_serving()
+
+
+@pytest.mark.parametrize(("version", "options"), [("0.7.0", replace(FLOATING, load_balancers=2))])
+def test_a_table_with_several_addresses_waits_for_the_upgrade(released_lab: Lab, version: str) -> None:
+    lab, ctl = released_lab, Ctl.of(released_lab)
+    table = '\n[[floating_address]]\npublic = ["10.77.1.60", "10.77.2.60"]\nsource = ["10.77.2.61"]\n'
+
+    def await_output(command: str, text: str) -> None:
+        until(lambda: None if text in (seen := str(ctl.json(command, code=None))) else seen, 90, 0.5)
+
+    with intact_flows(lab, [clients.endpoint_of(lab, "l4", 4, "lb-0")]) as assert_serving:
+        lab.stop("lb-0")
+        with lab.store.config("lb-0").open("a") as file:
+            file.write(table)
+        lab.start("lb-0")
+        await_output("status", "one of these keys")
+        assert "10.77.1.60" not in ctl("address list")
+        assert_serving()
+        wait_for_standbys(lab)
+        lab.stop("lb-1")
+        lab.start("lb-1")
+        await_output("address list", "10.77.1.60")
         assert_serving()

@@ -24,7 +24,7 @@ from tests.support import haproxy
 from tests.support.commands import run
 from tests.support.ctl import Ctl
 from tests.support.labs import BARE, lab_prefix
-from tests.support.listed_nodes import edit, mismatch
+from tests.support.listed_nodes import edit
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = [
@@ -116,10 +116,11 @@ def await_problem(lab: Lab, text: str = "") -> None:
     """Wait until the status has a problem with this text, or without a text until it has none."""
 
     def wrong() -> str | None:
-        done = Ctl.of(lab, FIRST).run("status --json", code=None)
-        return mismatch((text in done.output, done.returncode), (True, int(bool(text)))) and done.output
+        status = Ctl.of(lab, FIRST).json("status", code=None)
+        problems = status["problems"] if status else ["no answer"]
+        return None if text in str(problems) and bool(problems) == bool(text) else f"{text!r} instead of {problems}"
 
-    until(wrong, STARTS_WITHIN_S, 0.5)
+    until(wrong, SETTLES_WITHIN_S, 0.5)
 
 
 def start_gale(lab: Lab, text: str) -> None:
@@ -131,6 +132,7 @@ def start_gale(lab: Lab, text: str) -> None:
         config.write_text(f"{text}\n[load_balancer_quorum]\naddresses = {members}\n\n{directories}")
         haproxy.start(lab, name, f"global\n maxconn 200\n{PROGRAM}{name}\n")
         lab.start(name)
+    until(lambda: None if request(lab, "office") else "the first answer", STARTS_WITHIN_S, 0.5)
     await_problem(lab)
 
 
@@ -196,5 +198,4 @@ def test_a_program_without_services_has_its_only_address_on_a_further_interface(
     await_problem(lab, advice := "172.17.0.50 is in the subnet of unlisted")
     await_holder(lab, *MACHINES, networks=["office", "public"])
     checked = lab.run(FIRST, python("gale.cli.lb", "--config", str(lab.store.config(FIRST)), "--check"), 120)
-    assert advice in checked.stdout + checked.stderr
-    assert checked.returncode
+    assert f"it will not work: floating address {advice}" in checked.stderr

@@ -20,7 +20,7 @@ def lb_toml(plan: ImportPlan) -> str:
     """Return the text of the file. A comment names the origin of each service."""
     private = {"net_interface_private": plan.private_interface, **_other_ports(plan.services)}
     names = [plan.public_interface, *plan.more_public] if plan.more_public else plan.public_interface
-    public = {"net_interface_public": names, "clients_port": False}
+    public: dict[str, object] = {"net_interface_public": names, "clients_port": False}
     public["address_command"] = {**plan.address_command, "repeat": False} if plan.address_command else None
     rest: dict[str, Any] = {
         "node": [{"name": name, "address": address} for name, address in plan.nodes.items() if name != address],

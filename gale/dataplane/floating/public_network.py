@@ -97,8 +97,7 @@ class PublicNetwork:
 
     def links(self, floating: Sequence[FloatingAddress]) -> tuple[tuple[Links, ...], Mapping[str, Place]]:
         """Return the Links of each table, or none if they are unknown, and a line for each fault with its place."""
-        side = self._manager.public_side
-        if side is None:
+        if (side := self._manager.public_side) is None:
             return (), {}
         settings, counts = side.announcer.settings, []
         faults = dict(settings.misplaced)
