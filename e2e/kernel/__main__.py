@@ -17,7 +17,7 @@ from e2e.kernel.initramfs import archive
 
 MODULES = (
     "virtio_pci", "virtiofs", "overlay", "veth", "bridge", "sch_ingress", "cls_bpf", "wireguard", "tun",
-    "nft_chain_nat", "nft_masq", "cls_u32", "act_mirred",
+    "nft_chain_nat", "nft_masq", "cls_u32", "act_mirred", "8021q",
 )  # fmt: skip
 STEADY = ("-accel", "tcg,thread=single", "-icount", "shift=0", "-smp", "1")
 VIRTIOFSD = "/usr/lib/qemu/virtiofsd"

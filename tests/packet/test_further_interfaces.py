@@ -75,7 +75,7 @@ def wire(pair: Pair, client: str, kind: str) -> None:
         parent = kind.split("-")[1]
         beside = net.client if parent == "public" else net.node
         try:
-            net.ip(beside, *f"link add link eth0 name tagged netns {client} type vlan id 7".split())
+            net.ip(beside, *f"link add link eth0 name tagged index 77 netns {client} type vlan id 7".split())
         except subprocess.CalledProcessError:
             pytest.skip("this kernel has no VLANs: use scripts/kernel-e2e packets")
         net.ip(client, *["link", "set", "tagged", "name", "eth0"])
