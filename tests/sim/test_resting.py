@@ -166,8 +166,12 @@ def test_floating_addresses_stay_served_during_a_rest(scene: Scene, turns_max: i
 def test_a_rest_does_not_delay_a_failover(scene: Scene, leads: bool) -> None:
     dying = scene.with_role(leads)
     assert dying.address in scene.holders()
+    term = dying.status().term
     dying.cut_power()
-    assert scene.seconds_until_served_without(dying) < leads * ELECTION_MAX_S + EXPIRY_WAIT_MS / 1_000 + 0.15
+    took_s = scene.seconds_until_served_without(dying)
+    elections = max(machine.status().term for machine in scene.machines if machine is not dying) - term
+    assert elections <= 2 * leads  # The two survivors may split the first vote.
+    assert took_s < elections * ELECTION_MAX_S + EXPIRY_WAIT_MS / 1_000 + 0.15
 
 
 @pytest.mark.thorough("it waits for three load balancers to rest")
