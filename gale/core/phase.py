@@ -4,7 +4,7 @@ from enum import StrEnum
 
 
 class Phase(StrEnum):
-    """A Phase is a stage in a node's life cycle. apply.py shows the transitions."""
+    """A Phase is a stage in a node's life cycle. node_health.py shows the transitions."""
 
     JOINING = "joining"
     ROUTING = "routing"

@@ -7,9 +7,8 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from gale.core.listed_nodes import nodes_to_show
-from gale.core.shown_events import redact_event
 from gale.core.state import ClusterState, Node, Phase, Transition
-from gale.core.status.events import describe_event
+from gale.core.status.events import describe_event, redact_event
 from gale.core.status.facts import Problem
 from gale.core.status.names import short_names, with_names, without_replaced
 from gale.core.status.nodes import NodeRow

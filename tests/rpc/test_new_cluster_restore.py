@@ -9,10 +9,9 @@ import pytest
 import gale
 from gale.codec.backup import pack_backup, unpack_backup
 from gale.config.lb import parse_lb
-from gale.core.backup import Origin
+from gale.core.backup import Origin, main_floating, readdressed
 from gale.core.changes.validation import Reserved
 from gale.core.commands import AuditInfo, SetRoster
-from gale.core.readdressing import main_floating, readdressed
 from gale.core.roster import VOTER, Roster, RosterEntry
 from gale.core.steps import at_once
 from gale.lb import first_restore

@@ -16,7 +16,7 @@ from gale.cli.setup.steps import interface_option, leftovers, once_ready, requir
 from gale.cli.subcommands.tokens import LIFETIME_MS, create_token, instructions
 from gale.codec.backup import pack_backup
 from gale.config.lb import PrivateInterface, parse_lb
-from gale.core.readdressing import main_floating, readdressed
+from gale.core.backup import main_floating, readdressed
 from gale.core.steps import at_once
 from gale.errors import ConfigError, GaleError, HostError, RemoteError
 from gale.installation import installation

@@ -5,6 +5,6 @@ turns them into this load balancer's votes for the Raft log. The other modules a
 mechanism. Nothing here reads a clock, opens a socket or logs, so the simulator runs exactly this code. The probes
 themselves are sent by gale/lb/checks/.
 
-A vote is only an opinion. Every replica counts the committed votes by the rules in gale/core/health.py (for nodes)
-and gale/core/member_health.py (for members), and the majority decides who receives traffic.
+A vote is only an opinion. Every replica counts the committed votes by the rules in gale/core/node_health.py (for
+nodes) and gale/core/member_health.py (for members), and the majority decides who receives traffic.
 """

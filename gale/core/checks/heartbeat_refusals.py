@@ -8,8 +8,8 @@ closed_ports.py.
 from collections.abc import Container, Iterable
 from typing import NamedTuple
 
-from gale.core.apply import identity_conflict
 from gale.core.commands import Passed, Report
+from gale.core.node_health import identity_conflict
 from gale.core.outcome import Refusal
 from gale.core.readiness import not_on_load_balancer
 from gale.core.state import ClusterState, NodeInfo

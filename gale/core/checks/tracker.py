@@ -35,7 +35,6 @@ from operator import is_
 from typing import NamedTuple
 
 from gale.core.admin_commands import supports_agentless_nodes
-from gale.core.apply import identity_conflict, screen_report
 from gale.core.checks.blocked_paths import BlockedPaths, stays_out
 from gale.core.checks.causes import REFUSED, cause_of, is_from_probe, shows_life
 from gale.core.checks.check_plan import CheckedNode, CheckPlan, CheckPlanner
@@ -56,6 +55,7 @@ from gale.core.electorate import weighs_votes
 from gale.core.host_port import host_of
 from gale.core.listing import join_some
 from gale.core.member_health import next_report
+from gale.core.node_health import identity_conflict, screen_report
 from gale.core.on_failure import AGENT
 from gale.core.shared_config import HealthPolicy, SharedConfig
 from gale.core.state import BLOCKED, DOWN, UP, ClusterState, Floating, MemberState, NodeInfo, Phase

@@ -1,4 +1,4 @@
-"""Turns stored events into sentences.
+"""Turns stored events into sentences, and redacts them before they are shown.
 
 An event's texts are part of the replicated state, so they can never change, and some are terse. They are reworded here,
 when they are shown. An event that no pattern fits, such as one from a later version, still gets a plain sentence.
@@ -6,7 +6,9 @@ when they are shown. An event that no pattern fits, such as one from a later ver
 
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
+from gale.core.redaction import redact_record
 from gale.core.state import Transition
 from gale.core.status.names import with_names
 
@@ -98,6 +100,8 @@ _OPERATORS_ACTION = re.compile(r"an operator (\w+) (?:it|them)\b")
 _ABOUT_LOAD_BALANCERS = re.compile(r"(?:load balancer|address) \S+|leader|members")
 _OPERATORS_REASON = re.compile("an operator (?:drains|bans) it(?:: (.*))?", re.DOTALL)
 
+FOR_READERS = "the details need a reader's or an operator's certificate"
+
 
 def describe_event(subject: str, before: str, after: str, cause: str, names: Mapping[str, str] | None = None) -> str:
     """Return one sentence that says what has happened, and why. `names` has those of load balancers, by address."""
@@ -138,3 +142,13 @@ def lost_at_ms(events: Sequence[Transition], load_balancer: str) -> int | None:
     changes = (event for event in reversed(events) if event.subject == subject and event.after in ("alive", "dead"))
     latest = next(changes, None)
     return latest.time_ms if latest and latest.after == "dead" else None
+
+
+def redact_event(event: Transition, *, with_clients: bool) -> Transition:
+    """Return the event as it may be shown. One about clients keeps its place in the sequence, but not its details."""
+    kind = event.subject.partition(" ")[0]
+    if not with_clients and kind in ("client", "clients"):
+        return replace(event, subject="clients", cause=FOR_READERS, who="")
+    if not with_clients and kind == "flows":
+        return replace(event, before=event.before.partition(" ")[0], cause=FOR_READERS)
+    return replace(event, cause=redact_record(event.cause))

@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.apply import screen_report
 from gale.core.commands import (
     Drain,
     Goodbye,
@@ -14,6 +13,7 @@ from gale.core.commands import (
     Passed,
     SetAlive,
 )
+from gale.core.node_health import screen_report
 from gale.core.outcome import Applied, Outcome, Rejected
 from gale.core.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state import MAX_NODES, ClusterState, Node, NodeInfo, Phase

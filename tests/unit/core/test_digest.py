@@ -10,8 +10,15 @@ import pytest
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core import commands as c
 from gale.core import digest
-from gale.core.digest import NOT_COMPARED, Digester
-from gale.core.divergence import StateDigest, StateReport, contradicting_majority, difference, last_event
+from gale.core.divergence import (
+    NOT_COMPARED,
+    Digester,
+    StateDigest,
+    StateReport,
+    contradicting_majority,
+    difference,
+    last_event,
+)
 from gale.core.state import ClusterState
 from gale.core.steps import at_once
 from tests.unit.core.sample_clusters import NOW_MS, after, used

@@ -9,9 +9,8 @@ from hypothesis import strategies as st
 
 from gale.codec.commands import decode, encode
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
-from gale.core.apply import screen_report
 from gale.core.commands import Announce, Command, Report, SetClock
-from gale.core.health import HealthChange, health_change
+from gale.core.node_health import HealthChange, health_change, screen_report
 from gale.core.outcome import Applied
 from gale.core.plan import plan
 from gale.core.state import MAX_TRANSITIONS, ClusterState, NodeInfo, Phase

@@ -12,8 +12,8 @@ from gale.core.redaction import redact_record
 from gale.core.services.check import Check
 from gale.core.services.service import Member, Service
 from gale.core.shared_config import SharedConfig
-from gale.core.shown_events import redact_event
 from gale.core.state import Transition
+from gale.core.status.events import redact_event
 from gale.errors import ConfigError
 
 LB = '[public_interface]\nnet_interface_public = "eth0"\nclients_port = 80\n'

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gale.core.health import HealthChange, health_change
+from gale.core.node_health import HealthChange, health_change
 
 A, B, C = "a", "b", "c"
 ALL, TWO = frozenset({A, B, C}), frozenset({A, B})
