@@ -15,7 +15,7 @@ from bench.consensus_costs import Figures, spread
 from bench.kernel_maps import NodeTable
 from bench.large_lab import NODE_PORT, SimulatedNodes, Usage, large_lab, let_nodes_join, pid_of, usage, wait
 from bench.node_simulator import address_of, name_of
-from gale.core.shared_config import HealthPolicy
+from gale.core.config.shared_config import HealthPolicy
 from gale.errors import LabError
 from gale_lab import processes, view
 from gale_lab.cluster import Lab

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from bench.growth import tree_of
 from bench.keepalived import start_keepalived
-from gale.core.checks.tally import usual_interval_s
-from gale.core.shared_config import HealthPolicy
+from gale.core.config.shared_config import HealthPolicy
+from gale.core.health.checks.tally import usual_interval_s
 from gale_lab import processes
 from gale_lab.cluster import Lab
 from gale_lab.faults import Faults

@@ -24,8 +24,8 @@ from bench.ctl_costs import status_costs
 from bench.figures import report
 from bench.kernel_maps import map_bytes
 from bench.large_lab import TICKS_PER_S, usage, wait
-from gale.core.checks.tally import usual_interval_s
-from gale.core.shared_config import HealthPolicy
+from gale.core.config.shared_config import HealthPolicy
+from gale.core.health.checks.tally import usual_interval_s
 from gale.errors import LabError
 from gale_lab import processes
 from gale_lab.cluster import Lab

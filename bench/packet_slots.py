@@ -4,7 +4,7 @@ import statistics
 import time
 
 from bench.packet_rig import SLOTS, Rig
-from gale.core.slots import SlotTable, rebalance
+from gale.core.forwarding.slots import SlotTable, rebalance
 
 NODES = 1000
 CHANGES_EACH_ROUND = 5

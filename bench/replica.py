@@ -17,11 +17,11 @@ import uvloop
 import gale
 from gale.clock import SystemClock
 from gale.codec.log import LogCodec
-from gale.core.commands import Announce, Command, Drain, Passed, Report
-from gale.core.handshake import Hello
-from gale.core.outcome import Applied
-from gale.core.shared_config import HealthPolicy, Service, SharedConfig
-from gale.core.state import NodeInfo, Phase
+from gale.core.cluster.handshake import Hello
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.state.cluster_state import NodeInfo, Phase
+from gale.core.state.commands import Announce, Command, Drain, Passed, Report
+from gale.core.state.outcome import Applied
 from gale.errors import ConsensusError
 from gale.lb.load_balancer import tune_gc
 from gale.log import Refusals, configure

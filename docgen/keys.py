@@ -19,12 +19,12 @@ from gale.config.node import NodeFile
 from gale.config.reading import Duration, Size, Table
 from gale.config.services import is_shared
 from gale.config.wireguard import WireGuardTable
-from gale.core.services.check import Check
-from gale.core.services.check_steps import Step
-from gale.core.services.keys import duration_text, keys_of
-from gale.core.services.listed_node import ListedNode
-from gale.core.services.service import FloatingAddress, Member, Service
-from gale.core.shared_config import HealthPolicy
+from gale.core.config.check import Check
+from gale.core.config.check_steps import Step
+from gale.core.config.keys import duration_text, keys_of
+from gale.core.config.listed_node import ListedNode
+from gale.core.config.service import FloatingAddress, Member, Service
+from gale.core.config.shared_config import HealthPolicy
 from gale.kubernetes.config import AddressPool, KubernetesConfig, MetricsPort
 
 SHARED = "This key is shared by the cluster."

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from docgen.markdown import Sections, escaped, manual_link, table
-from gale.core.problems import FAILED_JOB, PROBLEM_KINDS, ProblemKind
+from gale.core.status.problems import FAILED_JOB, PROBLEM_KINDS, ProblemKind
 from gale.linux.bpf.headers import BPF_DIRECTORY, Action, verdicts
 
 _COMMENTED = re.compile(r"/\*((?:(?!\*/).)*)\*/[\s\\]*VERDICT\((\w+),", re.DOTALL)

@@ -65,5 +65,5 @@ def test_a_node_that_comes_back_starts_slowly(lab: Lab) -> None:
     until(missing_full_share, SLOW_START_S + WITHIN_S, pause_s=0.2)
     assert shares == sorted(shares)
     steps = sorted(set(shares) - {0})
-    # Which steps the test sees depends on the machine. tests/unit/core/services/test_shares.py checks each step.
+    # Which steps the test sees depends on the machine. tests/unit/core/config/test_shares.py checks each step.
     assert SLOTS // 21 - 1 <= steps[0] < SLOTS // 3, "at least a tenth of a share beside two whole ones"

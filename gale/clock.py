@@ -4,7 +4,7 @@ import time
 
 
 class SystemClock:
-    """The SystemClock reads the operating system's clocks. The time of day can be stepped (core/cluster_time.py)."""
+    """The SystemClock reads the operating system's clocks. The time of day can be stepped."""
 
     def monotonic_ms(self) -> int:
         return time.monotonic_ns() // 1_000_000

@@ -5,7 +5,7 @@ import sys
 from functools import cache
 from pathlib import Path
 
-from gale.core.installation import ENGINES, Installation
+from gale.core.machine.installation import ENGINES, Installation
 
 _IMAGE_MARK = Path(sys.prefix, "container-image")
 """The Containerfile creates this file. Other containers, such as those that boot systemd, count as machines."""

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field, fields
 from enum import IntEnum
 from ipaddress import IPv4Network, IPv6Network
 
-from gale.core.checks.failed_members import Reasons
+from gale.core.cluster.lost_majority import LogStatus
 from gale.core.conditions import Condition, not_ready_reasons, problems_by_code, warning_texts
-from gale.core.lost_majority import LogStatus
+from gale.core.health.checks.failed_members import Reasons
 
 
 class Stall(IntEnum):

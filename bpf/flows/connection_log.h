@@ -2,7 +2,7 @@
 /*
  * This file defines the entries of the connection log (connection_log.c). gale-lb copies a struct connection_record to
  * the disk as it is, so its layout and the numbers of the endings belong to a stored format
- * (gale/core/connection_log.py).
+ * (gale/core/flows/connection_log.py).
  */
 #pragma once
 #include "lib/address.h"
@@ -46,7 +46,7 @@ struct connection_record {
     __u8 resumed; /* This is 1 if the connection was already open at `start`. */
     __u8 zero[3];
 };
-_Static_assert(sizeof(struct connection_record) == 88, "the size must match gale/core/connection_log.py");
+_Static_assert(sizeof(struct connection_record) == 88, "the size must match gale/core/flows/connection_log.py");
 
 /* This is the record of an open connection, with the state that is needed to complete it. */
 struct logged_flow {

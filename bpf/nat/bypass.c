@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
  * This file leaves the new connections of a BYPASSED listener to the machine, where another load balancer such as
- * HAProxy may still run (gale/core/bypass.py). Flows that gale has opened before go on.
+ * HAProxy may still run (gale/core/machine/bypass.py). Flows that gale has opened before go on.
  */
 
 /*

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * This file defines counters for the outcome of each service's new connections. gale/core/unanswered.py uses them to
- * notice that clients get no replies, and to name the likely cause.
+ * This file defines counters for the outcome of each service's new connections. gale/core/flows/unanswered.py uses them
+ * to notice that clients get no replies, and to name the likely cause.
  */
 #pragma once
 

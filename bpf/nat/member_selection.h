@@ -56,7 +56,7 @@ struct affinity {
     __u32 node, anchors[ANCHORS]; /* An anchor is a flow's listener << 16 | its client port, or 0 (affinity.c). */
 };
 
-/* This is one page of the order in which the members of a service with round_robin get flows (core/round_robin.py). */
+/* This is one page of the order in which the members of a service with round_robin get flows (round_robin.py). */
 struct round_page {
     __u32 length;                 /* This is the number of turns in the whole round. */
     __u8 members[2 * PAGE_SLOTS]; /* Each turn has a 16-bit node number. */

@@ -142,7 +142,7 @@ static __always_inline __u32 offered_window(__u32 dispatcher, __u32 is_scaled) {
 }
 
 #define STAMPS_SIZE 12
-#define SMALL_WINDOW 4096 /* gale/core/splice_offers.py has the same limit. */
+#define SMALL_WINDOW 4096 /* gale/core/flows/splice_offers.py has the same limit. */
 
 /*
  * Return the segment size for a client. A server with a small buffer opens its window by one segment at a time, and a

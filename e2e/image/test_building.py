@@ -52,10 +52,10 @@ def test_only_a_change_of_the_programs_compiles_again(kind: Kind, tmp_path: Path
     with builder(kind.running, tmp_path, kind.suite) as engine:
         assert count_compiled(engine, command, sources) == 1
 
-        append(sources / "gale/core/shared_config.py", "ADDED = 1\n")
+        append(sources / "gale/core/config/shared_config.py", "ADDED = 1\n")
         append(sources / "docs/INSTALLING.md", "This is new.\n")
         assert count_compiled(engine, command, sources) == 0
-        run_python(engine, f"{HAS_PROGRAMS}; from gale.core.shared_config import ADDED")
+        run_python(engine, f"{HAS_PROGRAMS}; from gale.core.config.shared_config import ADDED")
         if kind.engine == "podman":
             assert count_compiled(engine, f"rm /usr/bin/apt-get; {EXPORT}", sources) == 0
             assert [file.suffix for file in (sources / "build/wheel").iterdir()] == [".whl"]

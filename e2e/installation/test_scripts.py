@@ -85,7 +85,7 @@ def test_the_programs_of_an_outdated_wheel_are_refused(tmp_path: Path) -> None:
         ("bpf/nat/nat.c", "\n", "other sources"),
         ("bpf/flows/flow.h", "\n", "other sources"),
         ("gale/linux/bpf/compiler.py", "\n", "compiler.py differs"),
-        ("gale/core/shared_config.py", "SLOTS += 1\n", "other sources"),
+        ("gale/core/config/shared_config.py", "SLOTS += 1\n", "other sources"),
         (wheel.name, " " * 100_000, "cannot be read"),
     ):
         original = (sources / file).read_bytes()

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from functools import partial
 from unittest.mock import patch
 
-from gale.core.commands import SECRET_BYTES
+from gale.core.state.commands import SECRET_BYTES
 from gale.dataplane.programs.program import Secrets
 from gale.linux.bpf import jiffies
 from gale_lab import netns

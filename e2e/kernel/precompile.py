@@ -5,7 +5,7 @@ from pathlib import Path
 
 from e2e.kernel.cards import GALE, PRIVATE
 from gale.config import LbConfig, load_lb
-from gale.core.shared_config import SLOTS
+from gale.core.config.shared_config import SLOTS
 from gale.dataplane.programs.program import compile_ahead
 from gale.dataplane.services import listeners
 from gale.dataplane.settings import DataplaneSettings

@@ -14,7 +14,7 @@ import pytest
 
 from e2e.placement.endpoints import SILENCE_S, Server, enter, exchange, open_socket, transfer
 from e2e.placement.site import PUBLISHED_PORT, VERSIONS, Place, Setup, Site, running_site
-from gale.core.local_networks import ALIASES
+from gale.core.machine.local_networks import ALIASES
 from gale.dataplane.flows.inherited import SETTLED_S
 from gale.dataplane.hairpin.local_networks import CONTAINER_INTERFACES_MAX
 from gale_lab.faults import Faults

@@ -18,9 +18,9 @@ import pytest
 
 from e2e.parity.backends import POSTGRESQL
 from e2e.servers.programs import ADDRESS, CONDA, MariaDB, MySQL, PgBouncer, Postfix, PostgreSQL, Redis, Server
-from gale.core.checks.causes import REFUSED, cause_of, shows_life
-from gale.core.services.check import Check
-from gale.core.services.keys import from_table
+from gale.core.config.check import Check
+from gale.core.config.keys import from_table
+from gale.core.health.checks.causes import REFUSED, cause_of, shows_life
 from gale.net.probe import probe
 from gale_lab import netns, processes
 from tests.support.labs import lab_prefix

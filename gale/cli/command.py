@@ -18,9 +18,9 @@ from google.protobuf.message import Message
 from gale.cli.errors import debug_option, one_line_errors, print_error
 from gale.cli.output import EXIT_UNHEALTHY, CommandResult, output_option, print_result, with_options
 from gale.cli.wording import Wording
-from gale.core.host_port import host_of
-from gale.core.names import is_name
 from gale.core.status.names import RAFT_ADDRESS, short_names
+from gale.core.text.host_port import host_of
+from gale.core.text.names import is_name
 from gale.dataplane.interface_lock import is_gale_lb_running
 from gale.errors import ConfigError, ErrorKind, GaleError, NotUpError, RemoteError
 from gale.installation import installation

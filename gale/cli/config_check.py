@@ -13,9 +13,9 @@ from msgspec import structs
 from gale.codec.changes import parts
 from gale.config import LbConfig, load_lb
 from gale.config.services import as_config_error
-from gale.core.config_change import FILE, Change
+from gale.core.config.config_change import FILE, Change
 from gale.core.floating.announcements import slow_failover_warning
-from gale.core.host_port import host_of
+from gale.core.text.host_port import host_of
 from gale.errors import GaleError, HostError
 from gale.lb.addresses import own_address
 from gale.lb.identity import own_credentials, own_member

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from gale.config import LbConfig
-from gale.core.firewalld import closed_ports
-from gale.core.host_port import host_of
+from gale.core.machine.firewalld import closed_ports
+from gale.core.text.host_port import host_of
 
 
 def firewalld_warnings(config: LbConfig) -> Iterator[str]:

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from gale.cli.command import Session
-from gale.core.phase import Phase
+from gale.core.state.phase import Phase
 from gale.core.status.terms import FAILED, FAILURES_MAX, HEALTHY, ServiceRow
 from gale.core.status.verdict import Impact, Problem
 from gale.errors import RemoteError, UnknownCallError

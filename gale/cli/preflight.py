@@ -22,8 +22,8 @@ import click
 from gale.cli.errors import print_error
 from gale.cli.firewall_check import firewalld_warnings
 from gale.config import LbConfig, NodeConfig, TlsFiles
-from gale.core.host_port import host_of
-from gale.core.redaction import program_of
+from gale.core.text.host_port import host_of
+from gale.core.text.redaction import program_of
 from gale.errors import GaleError
 from gale.installation import installation
 from gale.manual import with_manual_paths
@@ -115,7 +115,7 @@ def node_obstacles(config: NodeConfig) -> Iterator[str]:
 
 def _route_obstacles(config: NodeConfig) -> Iterator[str]:
     """Yield a line if the agent lacks its own address, or a route to any load balancer. Nothing is sent."""
-    from gale.core.services.service import is_address
+    from gale.core.config.service import is_address
     from gale.node.load_balancers import LoadBalancerList, state_directory
 
     known = LoadBalancerList(config.load_balancers, state_directory())

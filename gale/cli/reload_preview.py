@@ -7,8 +7,8 @@ from typing import Any
 
 from gale.config import LbConfig
 from gale.config.reading import read_text
-from gale.core.listing import join_some
 from gale.core.status.names import with_names
+from gale.core.text.listing import join_some
 from gale.dataplane.interface_lock import is_interface_locked
 from gale.errors import RemoteError
 from gale.lb.identity import own_credentials

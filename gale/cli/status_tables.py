@@ -10,9 +10,9 @@ from rich.text import Text
 
 from gale.cli.tables import members_cell, node_table
 from gale.cli.wording import Wording
-from gale.core.host_port import host_of, with_port
-from gale.core.listing import counted, join_some
 from gale.core.status.terms import shown_role
+from gale.core.text.host_port import host_of, with_port
+from gale.core.text.listing import counted, join_some
 
 IMPACT_STYLES = {"not_served": "bold red", "in_doubt": "bold red", "none": "bold yellow"}
 ROLE_STYLES = {

@@ -5,7 +5,7 @@ from datetime import datetime, time, timedelta
 
 import click
 
-from gale.core.services.keys import duration
+from gale.core.config.keys import duration
 
 TIME_FORMS = '"03:12", "2026-12-26 03:12", "2026-12-26T03:12:00Z", or "2h" for two hours ago'
 

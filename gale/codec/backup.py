@@ -14,7 +14,7 @@ import gale
 from gale.codec.memory import MemoryEstimate
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core.backup import Backup, Origin, select_for_backup
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
 from gale.core.versions import parse_version
 from gale.rpc.v1.state_pb2 import SnapshotRecord

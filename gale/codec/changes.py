@@ -18,10 +18,10 @@ from google.protobuf.message import DecodeError
 
 from gale.codec.fields import from_message, to_message
 from gale.core.changes.file_edits import FileVersion
-from gale.core.config_change import FILE, LISTS, Change, split_services
-from gale.core.log_limits import ENTRY_MAX
-from gale.core.services.keys import require
-from gale.core.shared_config import label
+from gale.core.config.config_change import FILE, LISTS, Change, split_services
+from gale.core.config.keys import require
+from gale.core.config.shared_config import label
+from gale.core.replication.log_limits import ENTRY_MAX
 from gale.rpc.v1 import state_pb2 as pb
 
 PART_BYTES = ENTRY_MAX - 2_048  # The rest is for the surrounding command, with its audit info.

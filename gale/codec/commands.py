@@ -6,7 +6,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from gale.codec.fields import from_message, to_message
-from gale.core import commands as c
+from gale.core.state import commands as c
 from gale.rpc.v1 import state_pb2 as pb
 
 # A command's class has the same name as its message. This maps that name to the field of pb.Command.

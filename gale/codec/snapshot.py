@@ -18,8 +18,8 @@ from google.protobuf.message import DecodeError
 
 from gale.codec import state as codec
 from gale.codec.fields import to_message
-from gale.core import state as s
-from gale.core.legacy import can_downgrade
+from gale.core.state import cluster_state as s
+from gale.core.state.legacy import can_downgrade
 from gale.rpc.v1 import state_pb2 as pb
 
 VERSION = 2

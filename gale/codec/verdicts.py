@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from gale.codec.fields import from_message, to_message
-from gale.core.commands import REPORT_BYTES_MAX, ReportVerdicts
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import REPORT_BYTES_MAX, ReportVerdicts
 from gale.rpc.v1 import state_pb2 as pb
 
 VERSION = 1

@@ -2,7 +2,7 @@
 
 A file is read in two stages. reading.py parses it and checks it against msgspec structures that mirror its tables.
 lb.py and node.py then apply the rules between keys, and return an LbConfig or a NodeConfig. The keys that all load
-balancers share, such as services, are declared and validated in gale.core.services, because the replicated log has to
+balancers share, such as services, are declared and validated in gale.core.config, because the replicated log has to
 apply the same rules.
 
 An invalid file raises ConfigError, whose single line names the file, the key, its value and the broken rule.

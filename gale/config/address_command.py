@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
-from gale.core.redaction import redact_command
-from gale.core.services.keys import boolean, from_table, key, list_of, string
+from gale.core.config.keys import boolean, from_table, key, list_of, string
+from gale.core.text.redaction import redact_command
 
 _EXAMPLE = '["/usr/local/bin/move-address"]'
 

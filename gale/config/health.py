@@ -6,8 +6,8 @@ import msgspec
 
 from gale.config.reading import Table
 from gale.config.services import written
-from gale.core.services.check import Check, check_time
-from gale.core.services.keys import from_table, keys_of, read_key, require
+from gale.core.config.check import Check, check_time
+from gale.core.config.keys import from_table, keys_of, read_key, require
 
 if TYPE_CHECKING:
     CheckKeys = Table

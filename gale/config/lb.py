@@ -46,16 +46,16 @@ from gale.config.wireguard import WireGuardConfig, WireGuardTable, read_wireguar
 from gale.core.changes.file_edits import FileVersion
 from gale.core.changes.shared_ports import waiting_warnings
 from gale.core.changes.validation import Reserved
+from gale.core.cluster.membership import MEMBERS_MAX
+from gale.core.config.endpoints import Endpoint
+from gale.core.config.keys import read_key, require
+from gale.core.config.listed_node import ListedNode
+from gale.core.config.service import OWN
+from gale.core.config.shared_config import SharedConfig
+from gale.core.config.speaks_first import cookie_warning
 from gale.core.floating.announcements import ARP_PER_SECOND
-from gale.core.hooks import HOOKS
-from gale.core.host_port import host_of, split_host_port
-from gale.core.membership import MEMBERS_MAX
-from gale.core.services.endpoints import Endpoint
-from gale.core.services.keys import read_key, require
-from gale.core.services.listed_node import ListedNode
-from gale.core.services.service import OWN
-from gale.core.services.speaks_first import cookie_warning
-from gale.core.shared_config import SharedConfig
+from gale.core.machine.hooks import HOOKS
+from gale.core.text.host_port import host_of, split_host_port
 
 
 class PrivateInterface(Table, frozen=True):

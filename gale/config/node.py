@@ -31,9 +31,9 @@ from gale.config.reading import (
 )
 from gale.config.services import as_config_error
 from gale.config.wireguard import NodeWireGuardConfig, NodeWireGuardTable, read_node_wireguard
-from gale.core.names import is_name
-from gale.core.services.check import Check
-from gale.core.services.keys import node_address6, read_key
+from gale.core.config.check import Check
+from gale.core.config.keys import node_address6, read_key
+from gale.core.text.names import is_name
 
 
 class LoadBalancerEntry(Table, frozen=True):

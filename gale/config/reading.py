@@ -15,10 +15,10 @@ from msgspec import inspect
 
 from gale.config.limits import DEPTH_MAX, TOO_DEEP, LimitError, limited_toml
 from gale.config.text import decode, printable, toml_remedy
-from gale.core.names import NAME_PATTERN
-from gale.core.redaction import redact_value
-from gale.core.services.keys import duration, ipv4_address
-from gale.core.spelling import NONE_IS_CLOSE, UNKNOWN_KEY, unknown_key
+from gale.core.config.keys import duration, ipv4_address
+from gale.core.text.names import NAME_PATTERN
+from gale.core.text.redaction import redact_value
+from gale.core.text.spelling import NONE_IS_CLOSE, UNKNOWN_KEY, unknown_key
 from gale.errors import ConfigError
 from gale.files import read_bounded
 

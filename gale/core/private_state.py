@@ -6,18 +6,18 @@ Operators' commands never reach it.
 
 When the quorum is back, the copy stays in force until the log agrees with it, so that no outdated verdict returns. The
 halves of a split cluster may have judged differently. The one that keeps the floating address then reports its verdicts
-(verdict_reports.py), because the clients are there, and the other one discards its own.
+(health/verdict_reports.py), because the clients are there, and the other one discards its own.
 """
 
 from collections.abc import Iterator, Set
 from dataclasses import replace
 from enum import Enum, auto
 
-from gale.core import commands as c
 from gale.core.apply import apply_in_steps
-from gale.core.lost_majority import SEPARATOR
-from gale.core.outcome import Outcome
-from gale.core.state import BLOCKED, DOWN, MAX_TRANSITIONS, UP, ClusterState, Node, Votes
+from gale.core.cluster.lost_majority import SEPARATOR
+from gale.core.state import commands as c
+from gale.core.state.cluster_state import BLOCKED, DOWN, MAX_TRANSITIONS, UP, ClusterState, Node, Votes
+from gale.core.state.outcome import Outcome
 from gale.core.steps import Steps
 
 Automatic = c.Report | c.ReportMembers | c.Resolve | c.LiftBans | c.SlowStart | c.SetClock | c.StopWaiting

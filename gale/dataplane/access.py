@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Set
 from itertools import islice
 from mmap import PAGESIZE, mmap
 
-from gale.core.services.networks import NETWORK_BATCH_SIZE, AccessList
+from gale.core.config.networks import NETWORK_BATCH_SIZE, AccessList
 from gale.core.steps import Steps
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.memory import are_equal, copy_changes, sparse_buffer

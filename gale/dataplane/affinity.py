@@ -5,8 +5,8 @@ from collections import Counter
 
 import structlog
 
+from gale.core.forwarding.view import StickyMembers
 from gale.core.steps import Steps
-from gale.core.view import StickyMembers
 from gale.dataplane.counters import scan_flows
 from gale.dataplane.listeners import service_tag
 from gale.dataplane.programs.program import Program

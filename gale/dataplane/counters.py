@@ -12,9 +12,9 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import islice
 
+from gale.core.flows.syn_floods import SHARED_PORTS
+from gale.core.flows.unanswered import HandshakeCounts
 from gale.core.steps import Steps
-from gale.core.syn_floods import SHARED_PORTS
-from gale.core.unanswered import HandshakeCounts
 from gale.dataplane.listeners import Directory
 from gale.dataplane.programs.program import COUNT_FLOWS_PROGRAM, Program
 from gale.dataplane.slot_moves import age

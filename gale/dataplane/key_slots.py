@@ -1,4 +1,4 @@
-"""Writes the keys with which the packet path signs SYN cookies and flow messages (gale/core/signing_keys.py).
+"""Writes the keys with which the packet path signs SYN cookies and flow messages (gale/core/cluster/signing_keys.py).
 
 The map `globals` has two slots, and says which of them signs. A slot holds masks for the keys that the programs were
 loaded with, so an empty slot stands for the cluster's secret.
@@ -7,7 +7,7 @@ loaded with, so an empty slot stands for the cluster's secret.
 from collections.abc import Mapping
 from hashlib import blake2s
 
-from gale.core.signing_keys import SigningKeys
+from gale.core.cluster.signing_keys import SigningKeys
 from gale.linux.bpf.bpf_map import BpfMap
 
 _SLOT_BYTES = 32  # This is the size of struct key_slot in bpf/maps.h.

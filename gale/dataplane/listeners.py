@@ -19,7 +19,7 @@ from functools import cached_property
 from hashlib import blake2b
 from types import MappingProxyType
 
-from gale.core.services.endpoints import LISTENERS_MAX
+from gale.core.config.endpoints import LISTENERS_MAX
 from gale.dataplane.address import canonical, packed
 from gale.dataplane.settings import SPLICE, DataplaneSettings, Listener, ListenerOption, Splicing
 from gale.dataplane.slot_moves import JIFFIES_MODULUS, age

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Any
 
-from gale.core.view import NO_NODE
+from gale.core.forwarding.view import NO_NODE
 from gale.dataplane import directory_map, listeners
 from gale.dataplane.access import AccessRules
 from gale.dataplane.address import node_key, packed

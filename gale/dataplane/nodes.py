@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
-from gale.core.interface_checks import REDIRECTED
+from gale.core.machine.interface_checks import REDIRECTED
 from gale.dataplane.links import LINKS, MACS, NO_HOP, NO_LINK, VIA_TC, Hop, LinkSlots
 from gale.dataplane.next_hops.egress import EgressTargets
 from gale.dataplane.next_hops.path_mtu import PathMtuListener, required_mtus

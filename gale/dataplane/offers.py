@@ -8,7 +8,7 @@ options that its servers have in common.
 import struct
 from collections.abc import Mapping
 
-from gale.core.splice_offers import TcpOptions
+from gale.core.flows.splice_offers import TcpOptions
 from gale.linux.bpf.bpf_map import BpfMap
 
 ETHERNET_MTU = 1500

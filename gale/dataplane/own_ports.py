@@ -13,7 +13,7 @@ from typing import Self
 
 import structlog
 
-from gale.core.services.ports import ranges
+from gale.core.config.ports import ranges
 from gale.dataplane.address import canonical
 from gale.dataplane.settings import Listener
 from gale.errors import GaleError, HostError

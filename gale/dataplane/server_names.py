@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from itertools import islice
 
-from gale.core.services.server_names import WILDCARD, patterns_for
+from gale.core.config.server_names import WILDCARD, patterns_for
 from gale.core.steps import Steps
 from gale.dataplane.listeners import NO_LISTENER, Directory, service_tag
 from gale.linux.bpf.bpf_map import BpfMap

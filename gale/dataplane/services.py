@@ -7,11 +7,11 @@ Such a service stays as it was on this machine, and the reason is reported. All 
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import replace
 
-from gale.core.interface_checks import LayeredInterface, why_floating_source_unsupported, why_l2_unsupported
-from gale.core.services.networks import AccessList
-from gale.core.services.service import in_ranges
-from gale.core.shared_config import FloatingAddress, Service
-from gale.core.view import View
+from gale.core.config.networks import AccessList
+from gale.core.config.service import in_ranges
+from gale.core.config.shared_config import FloatingAddress, Service
+from gale.core.forwarding.view import View
+from gale.core.machine.interface_checks import LayeredInterface, why_floating_source_unsupported, why_l2_unsupported
 from gale.dataplane.settings import (
     DataplaneSettings,
     Destinations,

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache, cached_property
 
-from gale.core.view import NO_NODE
+from gale.core.forwarding.view import NO_NODE
 
 MOVED = 0x8000
 """This flag is set in the two bytes of a slot's owner (bpf/abi.h)."""

@@ -8,7 +8,7 @@ map `active` then switches the service over to it. In modes l2 and l3, slots tha
 import ctypes
 from collections.abc import Iterable, Mapping
 
-from gale.core.view import ipv6_table, service_of_table
+from gale.core.forwarding.view import ipv6_table, service_of_table
 from gale.dataplane import slot_moves
 from gale.dataplane.listeners import Directory
 from gale.dataplane.mirrored_array import MirroredArray

@@ -3,8 +3,8 @@
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from gale.core.config.service import FloatingAddress
 from gale.core.floating.address_calls import TIMEOUT_S
-from gale.core.services.service import FloatingAddress
 from gale.importers import scripts
 from gale.importers.machine import Machine
 from gale.importers.model import Effect, Notifier, PlanNotes, VrrpAddress

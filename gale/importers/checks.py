@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import quote
 
-from gale.core.services.check import KINDS, Check
-from gale.core.services.check_steps import Step
-from gale.core.services.keys import InvalidKeyError, from_table
+from gale.core.config.check import KINDS, Check
+from gale.core.config.check_steps import Step
+from gale.core.config.keys import InvalidKeyError, from_table
 from gale.importers.model import Effect, Ledger
 
 WEAKER_CHECK = (

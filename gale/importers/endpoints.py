@@ -5,8 +5,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
 
-from gale.core.services.endpoints import LISTENERS_MAX
-from gale.core.services.keys import service_address
+from gale.core.config.endpoints import LISTENERS_MAX
+from gale.core.config.keys import service_address
 from gale.importers.machine import Machine
 from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, PlanNotes, VrrpAddress
 

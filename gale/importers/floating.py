@@ -5,9 +5,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from gale.core.changes.validation import FLOATING_MAX
-from gale.core.listing import join_some
-from gale.core.services.keys import service_address
-from gale.core.services.service import FloatingAddress, Service
+from gale.core.config.keys import service_address
+from gale.core.config.service import FloatingAddress, Service
+from gale.core.text.listing import join_some
 from gale.importers.addresses import is_ip
 from gale.importers.keepalived_advice import KEEP_KEEPALIVED
 from gale.importers.machine import Machine

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address, ip_network, summarize_address_range
 
-from gale.core.services.networks import network
+from gale.core.config.networks import network
 from gale.errors import ConfigError
 from gale.importers.addresses import is_ip
 from gale.importers.haproxy_lines import Line

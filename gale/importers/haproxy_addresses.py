@@ -4,7 +4,7 @@ import re
 from collections import deque
 from collections.abc import Iterator, Mapping
 
-from gale.core.services.service import KEEP, RESET
+from gale.core.config.service import KEEP, RESET
 from gale.importers.addresses import host_and_ports, number, ports, usual_spelling
 from gale.importers.checks import WEAKER_CHECK, make_check
 from gale.importers.haproxy_checks import timing_of

@@ -5,8 +5,8 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from gale.core.services.check import Check
-from gale.core.services.check_steps import STEPS_MAX, Step, write_body
+from gale.core.config.check import Check
+from gale.core.config.check_steps import STEPS_MAX, Step, write_body
 from gale.importers import haproxy_steps
 from gale.importers.addresses import milliseconds, number
 from gale.importers.checks import WEAKER_CHECK, Timing, make_check

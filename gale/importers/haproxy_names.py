@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from gale.core.services.server_names import WILDCARD, server_name
+from gale.core.config.server_names import WILDCARD, server_name
 
 Words = tuple[str, ...]
 

@@ -4,7 +4,7 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from gale.core.services.service import RESET, STAY, Service
+from gale.core.config.service import RESET, STAY, Service
 from gale.importers.addresses import is_ip, milliseconds, number
 from gale.importers.checks import IN_A_ROW_MAX, MAY_FIND_PRIMARY
 from gale.importers.haproxy_addresses import servers

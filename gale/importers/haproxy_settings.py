@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from gale.core.services.service import IDLE_TIMEOUT_MAX_MS
+from gale.core.config.service import IDLE_TIMEOUT_MAX_MS
 from gale.importers.addresses import milliseconds
 from gale.importers.haproxy_access import is_access_rule, is_switch
 from gale.importers.haproxy_advice import CONSTANTS, SERVER, SERVER_VALUES, has_counterpart, is_for_http, needs_haproxy

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from gale.core.services import check_protocols
-from gale.core.services.check_steps import STEPS_MAX, Step
-from gale.core.services.keys import to_table
+from gale.core.config import check_protocols
+from gale.core.config.check_steps import STEPS_MAX, Step
+from gale.core.config.keys import to_table
 from gale.importers.checks import from_pcre, make_step
 
 PROTOCOL_OPTIONS = ("redis-check", "mysql-check", "pgsql-check", "smtpchk", "ssl-hello-chk")

@@ -5,7 +5,7 @@ import socket
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from gale.core.services.service import Service
+from gale.core.config.service import Service
 from gale.importers import addresses
 from gale.importers.addresses import host_and_ports, is_ip, ports
 from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, Imported, Ledger

@@ -4,8 +4,8 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
 
-from gale.core.services.endpoints import LISTENERS_MAX
-from gale.core.services.service import IDLE_TIMEOUT_MAX_MS, KEEP, RESET, Service
+from gale.core.config.endpoints import LISTENERS_MAX
+from gale.core.config.service import IDLE_TIMEOUT_MAX_MS, KEEP, RESET, Service
 from gale.importers import scheduling
 from gale.importers.addresses import is_ip, number, ports
 from gale.importers.checks import MAY_FIND_PRIMARY

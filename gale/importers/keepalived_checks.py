@@ -4,9 +4,9 @@ import re
 import shlex
 from collections.abc import Mapping
 
-from gale.core.services import check_protocols
-from gale.core.services.check import SILENT_UDP_INTERVAL_MS, Check
-from gale.core.services.keys import to_table
+from gale.core.config import check_protocols
+from gale.core.config.check import SILENT_UDP_INTERVAL_MS, Check
+from gale.core.config.keys import to_table
 from gale.importers.addresses import milliseconds, number
 from gale.importers.checks import WEAKER_CHECK, Timing, from_pcre, make_check, make_step
 from gale.importers.keepalived_blocks import Block

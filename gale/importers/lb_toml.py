@@ -5,9 +5,9 @@ from typing import Any
 
 from gale.config.reading import FILE_MAX_MIB
 from gale.config.writing import to_toml
-from gale.core.services.keys import duration_text
-from gale.core.services.service import Service
-from gale.core.shared_config import table_of
+from gale.core.config.keys import duration_text
+from gale.core.config.service import Service
+from gale.core.config.shared_config import table_of
 from gale.errors import ConfigError
 from gale.importers.addresses import milliseconds
 from gale.importers.plan import ImportPlan

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator, Sequence
 from math import ceil
 from typing import NamedTuple
 
-from gale.core.services.check import ADDRESS
-from gale.core.services.keys import duration_text
+from gale.core.config.check import ADDRESS
+from gale.core.config.keys import duration_text
 from gale.importers import scripts
 from gale.importers.addresses import is_ip, ports
 from gale.importers.checks import IN_A_ROW_MAX, TIME_MIN_MS

@@ -10,12 +10,12 @@ from dataclasses import replace
 from ipaddress import ip_address
 from math import gcd
 
-from gale.core.admin_commands import WEIGHT_MAX
-from gale.core.names import is_name
-from gale.core.services.check import OWN_PORT, PING, TCP
-from gale.core.services.hostnames import DNS_PREFIX, host_name
-from gale.core.services.keys import node_address6
-from gale.core.services.service import KEEP, NODES_MAX, RESET, Member, Service, ip_version, is_address
+from gale.core.admin.admin_commands import WEIGHT_MAX
+from gale.core.config.check import OWN_PORT, PING, TCP
+from gale.core.config.hostnames import DNS_PREFIX, host_name
+from gale.core.config.keys import node_address6
+from gale.core.config.service import KEEP, NODES_MAX, RESET, Member, Service, ip_version, is_address
+from gale.core.text.names import is_name
 from gale.importers.addresses import is_ip
 from gale.importers.machine import Machine
 from gale.importers.model import Effect, ForeignServer, ForeignService, PlanNotes

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
-from gale.core.services.check import Check
-from gale.core.services.service import Service
+from gale.core.config.check import Check
+from gale.core.config.service import Service
 
 UNKNOWN = "gale-ctl does not know this line: see docs/reference/import.md"
 NAMES_LOST = "until a service has these names, their clients reach another service of the port, or get a reset"

@@ -5,11 +5,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from gale.core.config_change import SERVICES_MAX
-from gale.core.services.networks import NETWORKS_MAX
-from gale.core.services.ports import PORT_MAX, ranges
-from gale.core.services.server_names import SERVER_NAMES_MAX
-from gale.core.services.service import FloatingAddress, Service
+from gale.core.config.config_change import SERVICES_MAX
+from gale.core.config.networks import NETWORKS_MAX
+from gale.core.config.ports import PORT_MAX, ranges
+from gale.core.config.server_names import SERVER_NAMES_MAX
+from gale.core.config.service import FloatingAddress, Service
 from gale.errors import ConfigError
 from gale.importers.address_command import address_command
 from gale.importers.addresses import is_ip

@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Iterator
 from pathlib import PurePosixPath
 
-from gale.core.services.check import ADDRESS
+from gale.core.config.check import ADDRESS
 from gale.importers.machine import Machine
 
 Words = tuple[str, ...]

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from gale.core.services.keys import read_key, require, service_address
-from gale.core.services.service import ip_version
+from gale.core.config.keys import read_key, require, service_address
+from gale.core.config.service import ip_version
 from gale.kubernetes.config import AddressPool, KubernetesConfig
 from gale.kubernetes.objects import Json, KubeService
 

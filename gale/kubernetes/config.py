@@ -9,10 +9,10 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from gale.config.reading import read_toml
-from gale.core.services import keys
-from gale.core.services.address_ranges import address_range, bounds
-from gale.core.services.keys import identifier, key, list_of, one_of, port_number, require, string, table
-from gale.core.services.service import FloatingAddress, ip_version
+from gale.core.config import keys
+from gale.core.config.address_ranges import address_range, bounds
+from gale.core.config.keys import identifier, key, list_of, one_of, port_number, require, string, table
+from gale.core.config.service import FloatingAddress, ip_version
 from gale.errors import ConfigError
 
 PROGRAM = "gale-kubernetes"

@@ -9,7 +9,7 @@ themselves count as evidence too.
 
 from collections.abc import Collection
 
-from gale.core.services.address_ranges import overlap
+from gale.core.config.address_ranges import overlap
 from gale.kubernetes.config import KubernetesConfig
 from gale.kubernetes.members import member_addresses
 from gale.kubernetes.objects import Json, KubeObjects, KubeService

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 
-from gale.core.services.service import KEEP, NODES_MAX
+from gale.core.config.service import KEEP, NODES_MAX
 from gale.kubernetes.objects import EndpointSlice, Json, KubeNode, KubeService
 
 PING = {"ping": True}

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from gale.core.services.keys import node_address, node_address6, service_address
+from gale.core.config.keys import node_address, node_address6, service_address
 
 Json = dict[str, Any]
 EXCLUDED = "node.kubernetes.io/exclude-from-external-load-balancers"

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import structlog
 
-from gale.core.services.check import Check
-from gale.core.services.service import ip_version
+from gale.core.config.check import Check
+from gale.core.config.service import ip_version
 from gale.kubernetes.members import member_addresses
 from gale.kubernetes.objects import Json
 from gale.kubernetes.status import Observations, has_tcp_node_port

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from ipaddress import ip_network
 
-from gale.core.services.keys import one_of, read_key, require
+from gale.core.config.keys import one_of, read_key, require
 from gale.kubernetes.addresses import ADDRESSES, POOL, AddressRequest, Allocator
 from gale.kubernetes.config import KubernetesConfig
 from gale.kubernetes.members import MemberRules, UsableNodes, missing_pods_reason, usable_nodes

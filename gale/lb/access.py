@@ -6,7 +6,7 @@ from pathlib import Path
 
 from gale.config import LbConfig
 from gale.core.conditions import Condition, Severity
-from gale.core.listing import join_some
+from gale.core.text.listing import join_some
 from gale.errors import HostError
 from gale.files import make_directory, write_durably
 from gale.lb.feature import Feature

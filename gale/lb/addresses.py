@@ -8,11 +8,11 @@ from dataclasses import replace
 import structlog
 
 from gale.config import LbConfig
-from gale.core.host_port import host_of
-from gale.core.problems import KNOWN_BY
-from gale.core.readiness import KEEPS_ADDRESS
-from gale.core.services.ports import ranges
-from gale.core.shared_config import SLOTS
+from gale.core.config.ports import ranges
+from gale.core.config.shared_config import SLOTS
+from gale.core.machine.readiness import KEEPS_ADDRESS
+from gale.core.status.problems import KNOWN_BY
+from gale.core.text.host_port import host_of
 from gale.dataplane.floating.subnets import read_subnets
 from gale.dataplane.host.neighbour_retrans import repair_neighbour_retries
 from gale.dataplane.services import listeners

@@ -7,7 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from gale.codec.backup import pack_backup, unpack_backup
-from gale.core.admin_commands import WHO_MAX, WHY_MAX
+from gale.core.admin.admin_commands import WHO_MAX, WHY_MAX
+from gale.core.admin.bans import parse_ban_network, too_many
 from gale.core.backup import (
     PART_BYTES,
     SUBJECT,
@@ -21,15 +22,14 @@ from gale.core.backup import (
     why_not_restorable,
     with_awaited_nodes,
 )
-from gale.core.ban_table import shard_of
-from gale.core.bans import parse_ban_network, too_many
 from gale.core.changes.owners import validate_entry
 from gale.core.changes.validation import Reserved, validate_config
-from gale.core.commands import AuditInfo, Barrier, Restore
-from gale.core.outcome import Outcome, Rejected
-from gale.core.services.keys import within
-from gale.core.shared_config import SharedConfig, label
-from gale.core.state import ClusterState
+from gale.core.config.keys import within
+from gale.core.config.shared_config import SharedConfig, label
+from gale.core.forwarding.ban_table import shard_of
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import AuditInfo, Barrier, Restore
+from gale.core.state.outcome import Outcome, Rejected
 from gale.core.steps import Steps, at_once
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.files import dated_name, write_durably

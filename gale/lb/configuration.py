@@ -7,16 +7,16 @@ from dataclasses import replace
 
 from gale.codec.changes import parts
 from gale.contracts import ChangeReview
-from gale.core.admin_commands import WHO_MAX, WHY_MAX
+from gale.core.admin.admin_commands import WHO_MAX, WHY_MAX
 from gale.core.changes.file_edits import FileVersion
 from gale.core.changes.owners import Preview, effects, preview_change, why_change_refused, with_file_defaults
 from gale.core.changes.validation import Reserved
-from gale.core.commands import AuditInfo, Barrier, Configure
-from gale.core.config_change import Change, Changed
-from gale.core.outcome import Applied, Outcome, Rejected
-from gale.core.services.keys import InvalidKeyError, first_version, require
-from gale.core.shared_config import SharedConfig
-from gale.core.state import ClusterState
+from gale.core.config.config_change import Change, Changed
+from gale.core.config.keys import InvalidKeyError, first_version, require
+from gale.core.config.shared_config import SharedConfig
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import AuditInfo, Barrier, Configure
+from gale.core.state.outcome import Applied, Outcome, Rejected
 from gale.core.steps import Steps
 from gale.core.versions import (
     ADDRESS_AS_SOURCE_SINCE,

@@ -14,7 +14,7 @@ from itertools import chain
 from gale.conditions import ConditionTracker
 from gale.contracts import Clock, FlowTable
 from gale.core.conditions import Condition, Severity
-from gale.core.state import ClusterState, Floating, Node, Phase
+from gale.core.state.cluster_state import ClusterState, Floating, Node, Phase
 from gale.errors import DataplaneError
 from gale.runner import Job, Run
 from gale.types import FlowChoice

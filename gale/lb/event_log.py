@@ -5,8 +5,8 @@ from itertools import takewhile
 
 import structlog
 
-from gale.core.bans import is_expiry
-from gale.core.state import Transition
+from gale.core.admin.bans import is_expiry
+from gale.core.state.cluster_state import Transition
 from gale.core.status.events import describe_event
 from gale.log import LogRateLimiter
 

@@ -7,7 +7,7 @@ from gale.clock import SystemClock
 from gale.conditions import ConditionTracker
 from gale.contracts import Clock
 from gale.core.conditions import Condition
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.runner import EXPECTED_ERRORS, Interval, Job, Run, describe_error
 from gale.types import LocalStatus
 

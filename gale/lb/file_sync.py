@@ -15,17 +15,17 @@ from gale.core.changes.file_edits import (
     replaces_all,
 )
 from gale.core.changes.owners import Preview, effects
-from gale.core.commands import Configure
 from gale.core.conditions import Condition
-from gale.core.config_change import FILE, Change
-from gale.core.listing import join_some
-from gale.core.log_limits import announced
-from gale.core.outcome import Applied, Outcome
-from gale.core.redaction import program_of
-from gale.core.services.keys import InvalidKeyError
-from gale.core.shared_config import SharedConfig
-from gale.core.state import ClusterState
+from gale.core.config.config_change import FILE, Change
+from gale.core.config.keys import InvalidKeyError
+from gale.core.config.shared_config import SharedConfig
+from gale.core.replication.log_limits import announced
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import Configure
+from gale.core.state.outcome import Applied, Outcome
 from gale.core.steps import Steps, at_once
+from gale.core.text.listing import join_some
+from gale.core.text.redaction import program_of
 from gale.core.versions import CONFIGURATION_SINCE, parse_version
 from gale.errors import ConfigError, ConsensusError
 from gale.lb.controller import Controller

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from gale.contracts import Backups
 from gale.core.backup import FILE_MIB, SUBJECT, in_use
-from gale.core.commands import AuditInfo
 from gale.core.conditions import Condition, Severity
-from gale.core.outcome import Rejected
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import AuditInfo
+from gale.core.state.outcome import Rejected
 from gale.errors import ConsensusError
 from gale.files import read_bounded
 from gale.lb.controller import Controller

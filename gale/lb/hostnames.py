@@ -9,12 +9,12 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 
 import structlog
 
-from gale.core.commands import REPORT_BYTES_MAX, Resolve
 from gale.core.conditions import Condition, Severity
 from gale.core.dns.answers import ALL_SERVERS_MAX, has_lookup_request
 from gale.core.dns.tracking import Finding, NameTracker, Reply, possible_versions
-from gale.core.listing import abridged
-from gale.core.state import Answer, ClusterState
+from gale.core.state.cluster_state import Answer, ClusterState
+from gale.core.state.commands import REPORT_BYTES_MAX, Resolve
+from gale.core.text.listing import abridged
 from gale.core.versions import HOSTNAMES_SINCE, LOOKUP_REQUESTS_SINCE
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature

@@ -5,7 +5,7 @@ The start and --check both use these functions, so they refuse the same files.
 
 from gale.config import LbConfig
 from gale.config.wireguard import WireGuardConfig, WireGuardLoadBalancer
-from gale.core.readiness import KEEPS_ADDRESS
+from gale.core.machine.readiness import KEEPS_ADDRESS
 from gale.errors import ConfigError, HostError
 from gale.net.identities import Role
 from gale.net.tls import Credentials, credentials

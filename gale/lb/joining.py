@@ -11,12 +11,12 @@ from cryptography import x509
 from gale.config import LbConfig
 from gale.config.limits import limited_json
 from gale.contracts import Operator
-from gale.core.commands import AuditInfo, Noted
+from gale.core.admin.join_tokens import why_not_admitted
+from gale.core.cluster.roster import StillLeavingError
+from gale.core.floating.held_addresses import held_addresses
 from gale.core.floating.placement import place_addresses
-from gale.core.held_addresses import held_addresses
-from gale.core.host_port import split_host_port
-from gale.core.join_tokens import why_not_admitted
-from gale.core.roster import StillLeavingError
+from gale.core.state.commands import AuditInfo, Noted
+from gale.core.text.host_port import split_host_port
 from gale.dataplane.floating.subnets import read_subnets
 from gale.errors import ConsensusError, ErrorKind, HostError
 from gale.lb.authority import Authority

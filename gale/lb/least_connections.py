@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 from gale.contracts import Clock
 from gale.core.conditions import Condition
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
 from gale.dataplane.counters import ConnectionCounts
 from gale.lb.feature import Feature

@@ -1,11 +1,11 @@
-"""Reports the services that have no member for the clients of an IP version (gale/core/ip_versions.py)."""
+"""Reports the services that have no member for the clients of an IP version (gale/core/balancing/ip_versions.py)."""
 
 from gale.contracts import Clock
+from gale.core.balancing.ip_versions import why_clients_are_unserved
 from gale.core.conditions import Condition
-from gale.core.ip_versions import why_clients_are_unserved
-from gale.core.listing import abridged
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
+from gale.core.text.listing import abridged
 from gale.lb.feature import Feature
 
 HOLD_MS = 3_000  # A finding must last this long, because the members of a new service do not all rise at once.

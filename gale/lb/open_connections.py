@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Callable
 
 from gale.contracts import FlowTable
-from gale.core.services.service import Member
-from gale.core.state import ClusterState
+from gale.core.config.service import Member
+from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
 from gale.errors import DataplaneError
 from gale.runner import run_steps

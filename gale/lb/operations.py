@@ -4,11 +4,11 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from gale.contracts import FlowTable
-from gale.core.admin_commands import apply_admin_command, truncate_texts, why_command_unsupported
-from gale.core.commands import AdminCommand, Barrier
-from gale.core.outcome import Outcome, Rejected
-from gale.core.state import ClusterState
-from gale.core.state_builder import StateBuilder
+from gale.core.admin.admin_commands import apply_admin_command, truncate_texts, why_command_unsupported
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import AdminCommand, Barrier
+from gale.core.state.outcome import Outcome, Rejected
+from gale.core.state.state_builder import StateBuilder
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.open_connections import OpenConnectionCounter

@@ -6,8 +6,8 @@ from collections.abc import Callable
 import structlog
 
 from gale.contracts import Consensus
-from gale.core.commands import Command
-from gale.core.outcome import Outcome
+from gale.core.state.commands import Command
+from gale.core.state.outcome import Outcome
 from gale.errors import ConsensusError
 from gale.lb.state_in_force import StateInForce
 

@@ -1,8 +1,9 @@
 """Makes the kernel follow the committed state: it writes the maps, attaches the programs, and repairs both.
 
 The controller steps the reconciler regularly and after each commit. The reconciler compares the view that the state
-asks for with the view that the maps hold, and turns the difference into a plan of single writes (gale/core/plan.py). A
-plan is safe to interrupt between any two writes, so a large one is spread over many steps.
+asks for with the view that the maps hold, and turns the difference into a plan of single writes
+(gale/core/forwarding/plan.py). A plan is safe to interrupt between any two writes, so a large one is spread over many
+steps.
 """
 
 from collections import deque
@@ -13,22 +14,22 @@ import structlog
 
 from gale.conditions import ConditionTracker
 from gale.contracts import Clock, DataplaneControl
-from gale.core.affinity import with_sticky_members
-from gale.core.checks.silent_members import WAIT_MS, SilentMembers
-from gale.core.checks.tracker import HealthTracker
+from gale.core.balancing.affinity import with_sticky_members
+from gale.core.balancing.member_replacement import view_during_replacement
+from gale.core.balancing.round_robin import with_weights
 from gale.core.conditions import Condition, Severity
+from gale.core.config.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
 from gale.core.floating.confirmation import STARTS
-from gale.core.flow_rules import FlowRules
-from gale.core.key_rotation import keys_in_force
-from gale.core.listing import join_some
-from gale.core.member_replacement import view_during_replacement
-from gale.core.plan import SetServices, Write, plan
-from gale.core.problems import LOADING
-from gale.core.round_robin import with_weights
-from gale.core.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
-from gale.core.state import ClusterState
+from gale.core.flows.flow_rules import FlowRules
+from gale.core.forwarding.plan import SetServices, Write, plan
+from gale.core.forwarding.view import View
+from gale.core.health.checks.silent_members import WAIT_MS, SilentMembers
+from gale.core.health.checks.tracker import HealthTracker
+from gale.core.replication.key_rotation import keys_in_force
+from gale.core.state.cluster_state import ClusterState
+from gale.core.status.problems import LOADING
 from gale.core.steps import Steps
-from gale.core.view import View
+from gale.core.text.listing import join_some
 from gale.errors import DataplaneError
 from gale.lb.drain_counts import DrainCounter
 from gale.log import LogRateLimiter

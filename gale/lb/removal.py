@@ -8,8 +8,8 @@ import asyncio
 from contextlib import suppress
 from pathlib import Path
 
-from gale.core.host_port import host_of
-from gale.core.readiness import REMOVED
+from gale.core.machine.readiness import REMOVED
+from gale.core.text.host_port import host_of
 from gale.errors import ErrorKind, RemoteError
 from gale.files import read_bounded, write_durably
 from gale.lb.controller import Controller

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from gale.core.conditions import Condition, Severity
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.runner import on_disk

@@ -1,16 +1,16 @@
-"""Does one load balancer's part in changing a list of load balancers that the log holds (gale/core/roster.py)."""
+"""Does one load balancer's part in changing a list of load balancers that the log holds (core/cluster/roster.py)."""
 
 import math
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 
-from gale.core.commands import SetRoster
+from gale.core.admin.roster_changes import next_roster
+from gale.core.cluster.roster import RosterEntry
 from gale.core.conditions import Condition, Severity
-from gale.core.readiness import KEEPS_ADDRESS
-from gale.core.roster import RosterEntry
-from gale.core.roster_changes import next_roster
-from gale.core.state import ClusterState
+from gale.core.machine.readiness import KEEPS_ADDRESS
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import SetRoster
 from gale.errors import ConsensusError
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature

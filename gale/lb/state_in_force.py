@@ -13,13 +13,13 @@ from math import inf
 from gale.codec.verdicts import entries
 from gale.contracts import Clock, Consensus
 from gale.core import private_state
-from gale.core.commands import Barrier, Command, Noted, ReportVerdicts
 from gale.core.conditions import Condition
-from gale.core.next_proposal import timed_proposal
-from gale.core.outcome import Outcome
+from gale.core.health.verdict_reports import QUORUM, as_votes, verdict_report
 from gale.core.private_state import RECHECK_TIMEOUTS, Automatic, Handover, apply_alone, handover, private_copy
-from gale.core.state import ClusterState
-from gale.core.verdict_reports import QUORUM, as_votes, verdict_report
+from gale.core.replication.next_proposal import timed_proposal
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import Barrier, Command, Noted, ReportVerdicts
+from gale.core.state.outcome import Outcome
 from gale.core.versions import VERDICTS_SINCE
 from gale.errors import ConsensusError
 from gale.lb.feature import Feature

@@ -5,8 +5,8 @@ from pathlib import Path
 import structlog
 
 from gale.codec.verdicts import decode_verdicts, encode_verdicts
-from gale.core.commands import ReportVerdicts
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import ReportVerdicts
 from gale.files import read_bounded, write_durably
 from gale.runner import on_disk
 

@@ -14,10 +14,10 @@ import structlog
 
 from gale.config.wireguard import WireGuardConfig
 from gale.contracts import Operator
-from gale.core.commands import Rekey
 from gale.core.conditions import Condition, Severity
-from gale.core.outcome import Rejected
-from gale.core.state import ClusterState, MeshNode
+from gale.core.state.cluster_state import ClusterState, MeshNode
+from gale.core.state.commands import Rekey
+from gale.core.state.outcome import Rejected
 from gale.core.wireguard.nodes import in_use, node_peers, unreachable_nodes
 from gale.core.wireguard.peers import PeerChanges, PeerState, WireGuardPeer, own_addresses, peer_changes
 from gale.errors import ConsensusError

@@ -1,4 +1,4 @@
-"""Examines the container in which gale's image runs. gale/core/container_options.py judges what is found."""
+"""Examines the container in which gale's image runs. gale/core/machine/container_options.py judges what is found."""
 
 import errno
 import os
@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from gale.core.container_options import BPF_FS, HOST_ROOT, NETWORK_SYSCTLS, Access, Folder
+from gale.core.machine.container_options import BPF_FS, HOST_ROOT, NETWORK_SYSCTLS, Access, Folder
 from gale.installation import installation
 
 _MOUNTS = Path("/proc/self/mountinfo")

@@ -1,4 +1,4 @@
-"""Runs the `send` and `expect` steps of a health check (core/services/check_steps.py), and words their failures.
+"""Runs the `send` and `expect` steps of a health check (core/config/check_steps.py), and words their failures.
 
 An answer is limited to ANSWER_MAX bytes, and the caller limits the time. Regular expressions run in RE2, which needs
 linear time, and long searches run in a thread. So no pattern and no server can stall the event loop.
@@ -12,11 +12,11 @@ from functools import lru_cache
 
 import re2
 
-from gale.core.checks.causes import UNEXPECTED
-from gale.core.redaction import REDACTED
-from gale.core.services.check import Check
-from gale.core.services.check_protocols import ERROR_REPLIES, ProtocolStep
-from gale.core.services.check_steps import Step
+from gale.core.config.check import Check
+from gale.core.config.check_protocols import ERROR_REPLIES, ProtocolStep
+from gale.core.config.check_steps import Step
+from gale.core.health.checks.causes import UNEXPECTED
+from gale.core.text.redaction import REDACTED
 
 ANSWER_MAX = 64 * 1024
 TOO_LONG = f"it is longer than {ANSWER_MAX // 1024} KiB"

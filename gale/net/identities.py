@@ -7,7 +7,7 @@ import ipaddress
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from gale.core.names import is_name
+from gale.core.text.names import is_name
 
 SCHEME = "gale"
 

@@ -26,8 +26,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from gale.config.limits import limited_json
-from gale.core.held_addresses import HeldAddresses
-from gale.core.host_port import split_host_port
+from gale.core.floating.held_addresses import HeldAddresses
+from gale.core.text.host_port import split_host_port
 from gale.errors import ConfigError, ErrorKind, NoAnswerError, RefusedError, RemoteError
 from gale.net.certificate_files import CERTIFICATE_ERRORS
 from gale.net.certificates import fingerprint

@@ -1,4 +1,4 @@
-"""Runs one health check, as defined in core/services/check.py, for gale-node or for a load balancer.
+"""Runs one health check, as defined in core/config/check.py, for gale-node or for a load balancer.
 
 A check must not cause errors in the server's log. A plain TCP check is reset before the server can accept it, and all
 other checks close their connection cleanly.
@@ -25,10 +25,10 @@ import h11
 import structlog
 
 from gale.config.text import printable
-from gale.core.checks.causes import ALIVE, COMMAND_FAILED, NO_ANSWER, cause_of
-from gale.core.redaction import REDACTED, program_of
-from gale.core.services.check import ADDRESS, Check, has_status, header_table
-from gale.core.services.check_protocols import mysql
+from gale.core.config.check import ADDRESS, Check, has_status, header_table
+from gale.core.config.check_protocols import mysql
+from gale.core.health.checks.causes import ALIVE, COMMAND_FAILED, NO_ANSWER, cause_of
+from gale.core.text.redaction import REDACTED, program_of
 from gale.net.dialogue import ANSWER_MAX, Dialogue, body_problem
 from gale.net.ping import ping
 from gale.net.source_ports import SourcePorts

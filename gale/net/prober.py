@@ -7,9 +7,9 @@ from contextlib import suppress
 
 import structlog
 
-from gale.core.checks.causes import shows_life
-from gale.core.node_counters import Timing
-from gale.core.services.check import PROBE_REASON_PREFIX, Check
+from gale.core.config.check import PROBE_REASON_PREFIX, Check
+from gale.core.health.checks.causes import shows_life
+from gale.core.status.node_counters import Timing
 from gale.net.probe import Result, probe
 
 log = structlog.get_logger()

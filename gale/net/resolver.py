@@ -14,8 +14,8 @@ from importlib import import_module
 from ipaddress import ip_address
 from pathlib import Path
 
+from gale.core.config.service import ip_version
 from gale.core.dns.tracking import RECORDS_MAX, Reply
-from gale.core.services.service import ip_version
 from gale.files import read_bounded
 from gale.net.resolver_files import HOSTS_MIB, RESOLV_CONF_MIB, HostsFile, parse_resolv_conf
 

@@ -7,7 +7,7 @@ import signal
 from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
-from gale.core.redaction import program_of
+from gale.core.text.redaction import program_of
 
 KILLED_WITHIN_S = 0.5
 ERRORS_MAX = 16_384

@@ -16,7 +16,7 @@ import structlog
 import gale
 from gale.conditions import ConditionTracker
 from gale.config import NodeConfig
-from gale.core.host_port import split_host_port
+from gale.core.text.host_port import split_host_port
 from gale.errors import HostError
 from gale.hangup import on_hangup
 from gale.log import Refusals

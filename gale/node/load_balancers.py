@@ -17,8 +17,8 @@ import msgspec
 import structlog
 
 from gale.config.limits import limited_json
-from gale.core.lost_majority import supersedes
-from gale.core.membership import MEMBERS_MAX
+from gale.core.cluster.lost_majority import supersedes
+from gale.core.cluster.membership import MEMBERS_MAX
 from gale.errors import HostError
 from gale.files import make_directory, read_bounded, write_durably
 

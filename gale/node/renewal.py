@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from datetime import datetime
 
 from gale.config.node import NodeTls
-from gale.core.host_port import host_of
+from gale.core.text.host_port import host_of
 from gale.errors import RemoteError
 from gale.net.certificate_files import read_certificates, why_unusable
 from gale.net.certificates import DAYS

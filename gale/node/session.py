@@ -11,9 +11,9 @@ import structlog
 import gale
 from gale.config import NodeConfig
 from gale.core.backoff import backoff_s
-from gale.core.membership import MEMBERS_MAX
-from gale.core.node_counters import CheckCounters
-from gale.core.state import Phase
+from gale.core.cluster.membership import MEMBERS_MAX
+from gale.core.state.cluster_state import Phase
+from gale.core.status.node_counters import CheckCounters
 from gale.errors import ErrorKind, RemoteError
 from gale.net.prober import Prober
 from gale.net.tls import Credentials

@@ -8,9 +8,9 @@ from contextlib import suppress
 import structlog
 
 from gale.conditions import ConditionTracker
-from gale.core.admin_commands import WEIGHT_MAX
+from gale.core.admin.admin_commands import WEIGHT_MAX
 from gale.core.conditions import Condition, Severity
-from gale.core.redaction import program_of
+from gale.core.text.redaction import program_of
 from gale.net.subprocesses import first_line
 
 log = structlog.get_logger()

@@ -1,4 +1,4 @@
-"""Measures for how long peers have been silent, and whether their kernels still answer (gale/core/patience.py).
+"""Measures for how long peers have been silent, and whether their kernels still answer (gale/core/cluster/patience.py).
 
 A peer whose messages are late gets empty frames over its TCP connection. Its kernel acknowledges them even while its
 gale-lb does not run. That works with peers of every version, and needs no further port in a firewall.
@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from gale.conditions import ConditionTracker
+from gale.core.cluster.patience import REMEMBERED_MS, USUAL_WAIT, Patience, Silence
 from gale.core.conditions import Condition, Severity
-from gale.core.patience import REMEMBERED_MS, USUAL_WAIT, Patience, Silence
 from gale.raft.connection import Stream
 
 CONTACT_GAP_S = 0.125  # A longer gap between two heartbeats, replies or grants makes the contact suspect.

@@ -1,13 +1,13 @@
 """Works out whose votes count and which peers to connect to, in a cluster whose log holds the list of load balancers.
 
-gale/core/roster.py explains why the rosters that are in the log but not applied yet count too.
+gale/core/cluster/roster.py explains why the rosters that are in the log but not applied yet count too.
 """
 
 from collections.abc import Callable
 
-from gale.core.commands import Proposal, SetRoster
-from gale.core.handshake import Hello
-from gale.core.roster import Roster, successive
+from gale.core.cluster.handshake import Hello
+from gale.core.cluster.roster import Roster, successive
+from gale.core.state.commands import Proposal, SetRoster
 from gale.raft.append_entries import Entries
 
 COMMAND = 0  # the library's first byte of an entry that carries a command

@@ -12,10 +12,10 @@ import gale
 from gale.conditions import ConditionTracker
 from gale.contracts import Clock
 from gale.core.backup import Origin
+from gale.core.cluster.lost_majority import has_all_of
 from gale.core.conditions import Condition, Severity
-from gale.core.divergence import contradicting_majority
-from gale.core.lost_majority import has_all_of
-from gale.core.state import ClusterState
+from gale.core.replication.divergence import contradicting_majority
+from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
 from gale.files import dated_name
 from gale.raft.append_entries import term_at

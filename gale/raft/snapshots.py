@@ -13,7 +13,7 @@ from pysyncobj.config import SERIALIZER_STATE
 
 from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.raft.disk import Disk, DiskError
 from gale.raft.journal_format import Entry
 

@@ -8,7 +8,7 @@ import socket
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 
-from gale.core.host_port import split_host_port
+from gale.core.text.host_port import split_host_port
 from gale.errors import HostError
 
 

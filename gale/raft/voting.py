@@ -4,14 +4,15 @@ A replica that was cut off and returns must not depose a working leader. So befo
 whether they would vote for it, and only a majority starts an election (pre-vote, Raft thesis 9.6).
 
 The library counts majorities of the configured list of load balancers only. While another list is in force, a majority
-of that list is needed too (gale/core/membership.py). The winner of the library's election therefore waits for further
-votes, the library is shown no higher match indexes than may be committed, and a leader steps down when a majority of
-either list does not reply.
+of that list is needed too (gale/core/cluster/membership.py). The winner of the library's election therefore waits for
+further votes, the library is shown no higher match indexes than may be committed, and a leader steps down when a
+majority of either list does not reply.
 
-If the log holds the list, the same means enforce a majority of each roster that counts (gale/core/roster.py).
+If the log holds the list, the same means enforce a majority of each roster that counts (gale/core/cluster/roster.py).
 
 A replica whose kernel still answers gets more time before it is given up, as a leader and as a follower
-(gale/core/patience.py). Only elections wait for it. The status shows no quorum after the usual election timeout.
+(gale/core/cluster/patience.py). Only elections wait for it. The status shows no quorum after the usual election
+timeout.
 """
 
 import math
@@ -25,11 +26,11 @@ import structlog
 from pysyncobj import SyncObj
 from pysyncobj.node import Node
 
+from gale.core.cluster.membership import agreed, decides, majority_index
+from gale.core.cluster.patience import LONGEST_WAIT, Silence
+from gale.core.cluster.roster import Roster
 from gale.core.floating.leader_placement import better_leaders
-from gale.core.membership import agreed, decides, majority_index
-from gale.core.patience import LONGEST_WAIT, Silence
-from gale.core.roster import Roster
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.raft import transport
 from gale.raft.append_entries import Message
 from gale.raft.journal import Journal

@@ -12,8 +12,8 @@ from typing import Any, TypeVar
 import grpc
 
 from gale.contracts import Operator
-from gale.core.commands import AdminCommand, AuditInfo
-from gale.core.outcome import Outcome, Rejected
+from gale.core.state.commands import AdminCommand, AuditInfo
+from gale.core.state.outcome import Outcome, Rejected
 from gale.core.versions import CONFIGURATION_SINCE
 from gale.errors import ConsensusError, DataplaneError, ErrorKind, GaleError
 from gale.rpc.audit import author_of_call

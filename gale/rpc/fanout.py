@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
 from gale.contracts import Operator
-from gale.core.host_port import host_of
 from gale.core.status.names import short_names, without_replaced
+from gale.core.text.host_port import host_of
 from gale.errors import DataplaneError, RemoteError
 from gale.net.tls import Credentials
 from gale.rpc.client import Server, ask, fetch_local_status

@@ -1,6 +1,6 @@
 """Converts the API's description of a load balancer's machine to the value that the core works with."""
 
-from gale.core.hosts import Host
+from gale.core.machine.hosts import Host
 from gale.rpc.v1 import api_pb2 as pb
 
 

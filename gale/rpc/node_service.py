@@ -14,10 +14,10 @@ import grpc
 import gale
 from gale.config.reading import SERVICES_MAX
 from gale.contracts import NodeGate
-from gale.core.host_port import host_of
-from gale.core.names import is_name
-from gale.core.services.keys import node_address6
-from gale.core.state import ClusterState, NodeInfo
+from gale.core.config.keys import node_address6
+from gale.core.state.cluster_state import ClusterState, NodeInfo
+from gale.core.text.host_port import host_of
+from gale.core.text.names import is_name
 from gale.net.identities import Identity
 from gale.net.rate_limit import CHECKS_BURST, CHECKS_PER_S, RateLimiter
 from gale.rpc.auth import caller, peer_address

@@ -9,7 +9,7 @@ import socket
 from collections import Counter
 from contextlib import suppress
 
-from gale.core.host_port import split_host_port
+from gale.core.text.host_port import split_host_port
 from gale.errors import HostError
 from gale.log import Refusals
 from gale.net.listener import TLS_HANDSHAKE, Bounds, LimitedListener

@@ -5,7 +5,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
-from gale.core.host_port import split_host_port
+from gale.core.text.host_port import split_host_port
 from gale.errors import NoAnswerError
 from gale.net.streams import write
 

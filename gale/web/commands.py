@@ -9,9 +9,9 @@ from urllib.parse import urlsplit
 import msgspec
 
 from gale.contracts import Operator
-from gale.core.commands import Drain
-from gale.core.names import is_node_name
-from gale.core.outcome import Rejected
+from gale.core.state.commands import Drain
+from gale.core.state.outcome import Rejected
+from gale.core.text.names import is_node_name
 from gale.errors import ConsensusError
 from gale.net.identities import Identity
 from gale.rpc.audit import author

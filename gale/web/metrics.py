@@ -5,11 +5,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import tee
 
-from gale.core.checks.failed_members import failed_members
-from gale.core.flow_rules import Reason
-from gale.core.interface_checks import REDIRECTED
-from gale.core.listed_nodes import nodes_to_show
-from gale.core.state import ClusterState, Phase
+from gale.core.flows.flow_rules import Reason
+from gale.core.health.checks.failed_members import failed_members
+from gale.core.machine.interface_checks import REDIRECTED
+from gale.core.state.cluster_state import ClusterState, Phase
+from gale.core.state.listed_nodes import nodes_to_show
 from gale.types import Counters, LocalStatus, OpenConnections, Traffic
 from gale.web.exposition import Family, FamilyRows, Row, one
 

@@ -6,8 +6,8 @@ The site uses plain HTTP, because a node's certificate is valid only for clients
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from gale.core.node_counters import CheckCounters, Timing
-from gale.core.state import Phase
+from gale.core.state.cluster_state import Phase
+from gale.core.status.node_counters import CheckCounters, Timing
 from gale.web.exposition import CONTENT_TYPE, Family, FamilyRows, exposition, one
 from gale.web.http import Handler, Request, Response
 from gale.web.metrics import BUILD, CERTIFICATE, REFUSED

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from gale.core.listed_nodes import nodes_to_show
-from gale.core.state import ClusterState, Node, Phase, Transition
+from gale.core.state.cluster_state import ClusterState, Node, Phase, Transition
+from gale.core.state.listed_nodes import nodes_to_show
 from gale.core.status.events import describe_event, redact_event
 from gale.core.status.facts import Problem
 from gale.core.status.names import short_names, with_names, without_replaced

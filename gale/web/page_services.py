@@ -7,12 +7,12 @@ from itertools import chain
 from typing import Any
 
 from gale.core.changes.owners import owner_of
-from gale.core.host_port import with_port
-from gale.core.services.server_names import normalised, patterns_for
-from gale.core.shared_config import Service
-from gale.core.state import ClusterState
+from gale.core.config.server_names import normalised, patterns_for
+from gale.core.config.shared_config import Service
+from gale.core.state.cluster_state import ClusterState
 from gale.core.status.services import MemberRow, ServiceRows
 from gale.core.status.terms import HEALTHY, STANDBY, ServiceRow, urgency
+from gale.core.text.host_port import with_port
 from gale.runner import in_slices
 from gale.types import Counters, LocalStatus, OpenConnections, Traffic
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from e2e.kernel.verifier_guest import Build, Load
-from gale.core.shared_config import SLOTS, FloatingAddress
+from gale.core.config.shared_config import SLOTS, FloatingAddress
 from gale.dataplane.explain import explainers
 from gale.dataplane.flows.migration import index_program
 from gale.dataplane.programs.program import Secrets, load, load_source, sized

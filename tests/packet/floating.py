@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pinned_connections import PinnedConnections

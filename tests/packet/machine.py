@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import replace
 
-from gale.core.plan import plan
-from gale.core.services.service import Service
-from gale.core.shared_config import FloatingAddress
-from gale.core.view import Addresses, View
+from gale.core.config.service import Service
+from gale.core.config.shared_config import FloatingAddress
+from gale.core.forwarding.plan import plan
+from gale.core.forwarding.view import Addresses, View
 from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.settings import DataplaneSettings, Listener
 from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS4, WEB, WEB_ON_NODES

@@ -9,7 +9,7 @@ from functools import cache
 from ipaddress import ip_address
 from pathlib import Path
 
-from gale.core.plan import SetNode, SetSlots
+from gale.core.forwarding.plan import SetNode, SetSlots
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption, Splicing
 from tests.packet import live

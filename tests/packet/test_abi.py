@@ -3,8 +3,8 @@
 import re
 
 from gale.core.changes.validation import FLOATING_MAX
-from gale.core.config_change import SERVICES_MAX
-from gale.core.services.endpoints import LISTENERS_MAX, ROUTED_LISTENERS_MAX
+from gale.core.config.config_change import SERVICES_MAX
+from gale.core.config.endpoints import LISTENERS_MAX, ROUTED_LISTENERS_MAX
 from gale.dataplane.directory_map import CHAIN_MAX
 from gale.dataplane.flows.sharing import FLOATING_NUMBERS
 from gale.linux.bpf.headers import BPF_DIRECTORY, Action, verdicts

@@ -10,7 +10,7 @@ import pytest
 from scapy.layers.inet6 import IPv6
 from scapy.layers.l2 import Dot1Q
 
-from gale.core.services.networks import NETWORK_BATCH_SIZE, NETWORKS_MAX, AccessList
+from gale.core.config.networks import NETWORK_BATCH_SIZE, NETWORKS_MAX, AccessList
 from gale.core.steps import at_once
 from gale.dataplane import access
 from gale.dataplane.address import packed

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 from scapy.layers.l2 import ARP, Ether
 
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.local_addresses import set_macs
 from tests.packet.balancer import Balancer

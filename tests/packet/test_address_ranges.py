@@ -10,8 +10,8 @@ from itertools import chain
 
 import pytest
 
-from gale.core.flow_rules import FlowRules
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
+from gale.core.flows.flow_rules import FlowRules
 from gale.core.steps import at_once
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.floating.announcer import active_addresses

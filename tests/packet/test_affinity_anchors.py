@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from scapy.layers.l2 import Ether
 
-from gale.core.view import StickyMembers
+from gale.core.forwarding.view import StickyMembers
 from gale.dataplane.affinity import CLOSING_AFTER_S, ClientAffinity
 from gale.dataplane.counters import ConnectionCounts
 from gale.dataplane.settings import ListenerOption

@@ -9,8 +9,8 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.connection_log import ENDING_NUMBERS, Connection, Query
-from gale.core.flow_rules import Reason
+from gale.core.flows.connection_log import ENDING_NUMBERS, Connection, Query
+from gale.core.flows.flow_rules import Reason
 from gale.core.steps import at_once
 from gale.dataplane.flows.classifier import FlowClassifier
 from gale.dataplane.flows.live_tables import FlowTables

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from gale.core.flow_rules import FlowRules
-from gale.core.plan import SetNode
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
+from gale.core.flows.flow_rules import FlowRules
+from gale.core.forwarding.plan import SetNode
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags
 from gale.dataplane.programs.program import RETURN_ENTRIES_PER_FLOW

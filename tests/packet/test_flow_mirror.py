@@ -10,7 +10,7 @@ import pytest
 from scapy.layers.inet import IP, TCP, UDP
 from scapy.layers.l2 import Ether
 
-from gale.core.signing_keys import SigningKeys
+from gale.core.cluster.signing_keys import SigningKeys
 from gale.dataplane.flows.probe_numbers import Numbers
 from gale.dataplane.key_slots import write_keys
 from gale.dataplane.programs.program import Secrets

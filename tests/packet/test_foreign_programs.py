@@ -13,7 +13,7 @@ from itertools import count
 
 import pytest
 
-from gale.core.filter_order import OVERTAKINGS_MAX, describe_obstacles
+from gale.core.machine.filter_order import OVERTAKINGS_MAX, describe_obstacles
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.hairpin.pair import DetourPair, VethPair
 from gale.dataplane.host.filter_order import obstacles_to

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.address import plain
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.floating.subnets import read_subnets

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.host.records import PinnedUndoLog
 from gale.dataplane.host.setup import detach
 from gale.dataplane.programs.pins import Pins

@@ -13,9 +13,9 @@ from click.testing import CliRunner
 
 from gale.cli.lb import main as gale_lb
 from gale.config import load_lb
-from gale.core.checks.heartbeat_refusals import HeartbeatRefusals
-from gale.core.services.service import Service
-from gale.core.state import ClusterState, NodeInfo, Reference
+from gale.core.config.service import Service
+from gale.core.health.checks.heartbeat_refusals import HeartbeatRefusals
+from gale.core.state.cluster_state import ClusterState, NodeInfo, Reference
 from gale.dataplane.interface_lock import lock_interfaces
 from gale.errors import HostError
 from gale.lb.machine.findings import await_interfaces

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from gale.conditions import ConditionTracker
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.floating.public_routes import PublicRoutes
 from gale.dataplane.host.leak_guard import leak_guard
 from gale.lb.host_repair import Repair, keep_host_repaired

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.plan import SetNode
+from gale.core.forwarding.plan import SetNode
 from gale.dataplane.manager import DataplaneManager, Follow, NotifyNodes
 from gale.dataplane.replacing import attachment_monitor
 from gale.dataplane.settings import DataplaneSettings, Listener

@@ -2,9 +2,9 @@
 
 import pytest
 
-from gale.core.round_robin import round_of
-from gale.core.slots import SlotTable, pack_weights, rebalance
-from gale.core.view import ipv6_table
+from gale.core.balancing.round_robin import round_of
+from gale.core.forwarding.slots import SlotTable, pack_weights, rebalance
+from gale.core.forwarding.view import ipv6_table
 from gale.dataplane.counters import ConnectionCounts
 from gale.dataplane.links import NO_HOP, Hop
 from gale.dataplane.settings import ListenerOption

@@ -8,7 +8,7 @@ import pytest
 
 from gale.cli.setup import probing, segments
 from gale.cli.setup.segments import require_segment
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
 from gale.errors import HostError
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, started

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.services.endpoints import LISTENERS_MAX
+from gale.core.config.endpoints import LISTENERS_MAX
 from gale.dataplane.directory_map import read, write
 from gale.dataplane.listeners import NO_LISTENER, NO_SERVICE, Directory, ListenerEntry, assign_numbers
 from gale.dataplane.settings import Listener

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from gale.core.flow_rules import FlowRules
+from gale.core.flows.flow_rules import FlowRules
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.next_hops.tracker import NextHopChange
 from tests.packet import needs

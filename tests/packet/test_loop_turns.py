@@ -16,8 +16,8 @@ import pytest
 from gale import runner
 from gale.clock import SystemClock
 from gale.core.changes.validation import FLOATING_MAX
-from gale.core.flow_rules import FlowRules
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
+from gale.core.flows.flow_rules import FlowRules
 from gale.dataplane.address import packed
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags

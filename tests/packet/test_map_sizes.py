@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
-from gale.core.shared_config import SLOTS
+from gale.core.config.shared_config import SLOTS
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.programs import program
 from gale.dataplane.replacing.state import Need

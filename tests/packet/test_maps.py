@@ -7,8 +7,8 @@ import struct
 
 import pytest
 
-from gale.core.plan import ClearNode, SetNode, SetSlots, Write, plan
-from gale.core.view import Addresses, View
+from gale.core.forwarding.plan import ClearNode, SetNode, SetSlots, Write, plan
+from gale.core.forwarding.view import Addresses, View
 from gale.dataplane.address import unpacked
 from gale.dataplane.links import NO_HOP, PUBLIC_LINK, Hop
 from gale.dataplane.maps import Maps, read_nodes

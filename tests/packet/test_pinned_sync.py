@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.flows import pinned_sharing
 from gale.dataplane.flows.pinned_connections import NEEDED_S
 from gale.dataplane.flows.sharing import CombinedTransfer, flow_sharing

@@ -8,7 +8,7 @@ from scapy.layers.inet import IP, TCP
 from scapy.layers.inet6 import IPv6
 from scapy.layers.l2 import Ether
 
-from gale.core.services.endpoints import LISTENERS_MAX
+from gale.core.config.endpoints import LISTENERS_MAX
 from gale.dataplane.directory_map import read, write
 from gale.dataplane.explain import explain, explainers
 from gale.dataplane.listeners import Directory, assign_numbers

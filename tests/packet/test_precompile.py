@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from gale.config import load_lb
-from gale.core.shared_config import SLOTS
+from gale.core.config.shared_config import SLOTS
 from gale.dataplane.programs.program import is_compiled, load
 from gale.dataplane.services import listeners
 from gale.dataplane.settings import DataplaneSettings

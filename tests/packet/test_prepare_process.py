@@ -16,8 +16,8 @@ from threading import Thread
 import grpc
 import pytest
 
-from gale.core.shared_config import HealthPolicy
-from gale.core.state import NodeInfo
+from gale.core.config.shared_config import HealthPolicy
+from gale.core.state.cluster_state import NodeInfo
 from gale.dataplane.programs.pins import Pins
 from gale.dataplane.settings import Listener
 from gale.linux.bpf.by_id import OWN

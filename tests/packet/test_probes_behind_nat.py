@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from gale.core.plan import ClearNode, SetNode, SetSlots
+from gale.core.forwarding.plan import ClearNode, SetNode, SetSlots
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows import inherited
 from gale.dataplane.flows.entry_state import flags, flags_of

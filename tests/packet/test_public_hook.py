@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.hooks import choose_hook
-from gale.core.interface_checks import REDIRECTED
+from gale.core.machine.hooks import choose_hook
+from gale.core.machine.interface_checks import REDIRECTED
 from gale.dataplane.hairpin.pair import DetourPair
 from gale.dataplane.host.setup import detach
 from gale.dataplane.programs.program import load_source
@@ -103,7 +103,7 @@ def test_tc_replaces_generic_xdp_and_gives_the_offloads_back(net: Network) -> No
 
 def test_tc_is_used_if_a_driver_refuses_xdp(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
     """The bridge stands in for a NIC without XDP, of which gale knows nothing until it tries."""
-    monkeypatch.setattr("gale.core.hooks._WITHOUT_DRIVER", ())
+    monkeypatch.setattr("gale.core.machine.hooks._WITHOUT_DRIVER", ())
     net.bridge("bridge0", "public", (PUBLIC,))
     with closing(loaded(net, replace(AUTO, public_interface="bridge0"))) as dataplane, namespace(net.balancer):
         assert dataplane.nodes.node_interfaces["private"] != REDIRECTED, "the first packets could not leave TC"

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from gale.core.evidence.traffic import Traffic
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
+from gale.core.floating.evidence.traffic import Traffic
 from gale.dataplane import packets
 from gale.dataplane.floating.public_network import PublicNetwork
 from gale.dataplane.manager import DataplaneManager

@@ -11,8 +11,8 @@ from typing import TypeVar
 import pytest
 
 import gale.net.dns_client  # noqa: F401 - It is imported before /etc is hidden.
+from gale.core.config.service import ip_version
 from gale.core.dns.tracking import Reply
-from gale.core.services.service import ip_version
 from gale.net.resolver import HOSTS_TTL_S, Resolver
 from tests.packet.name_servers import RECORDS, TTL_S, Machine, enter, generate, serving
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gale.core.services.service import read_service
+from gale.core.config.service import read_service
 from gale.dataplane.ejections import Ejections
 from gale.dataplane.links import Hop
 from gale.dataplane.services import listeners

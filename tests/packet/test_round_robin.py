@@ -8,8 +8,8 @@ from ipaddress import ip_address
 
 import pytest
 
-from gale.core.round_robin import round_of
-from gale.core.slots import SlotTable, pack_weights, rebalance
+from gale.core.balancing.round_robin import round_of
+from gale.core.forwarding.slots import SlotTable, pack_weights, rebalance
 from gale.dataplane.explain import explainers
 from gale.dataplane.settings import ListenerOption
 from gale.linux.bpf.test_run import run_program

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.flows.sharing import FlowTransfer
 from gale.dataplane.flows.sources import number_sources, write_sources

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.flow_rules import FlowRules
-from gale.core.services.service import Service
+from gale.core.config.service import Service
+from gale.core.flows.flow_rules import FlowRules
 from gale.dataplane import manager
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.settings import DataplaneSettings

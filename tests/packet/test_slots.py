@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from scapy.layers.inet import IP
 from scapy.layers.l2 import Ether
 
-from gale.core.view import NO_NODE
+from gale.core.forwarding.view import NO_NODE
 from tests.packet.balancer import NUMBERS, SLOTS, Balancer
 from tests.packet.oracle import slot
 from tests.packet.packets import CLIENT, NODE_A, NODE_B, VIP, WEB, FrameBuilder

@@ -11,12 +11,12 @@ from scapy.layers.inet import TCP
 from scapy.layers.l2 import Dot1AD, Dot1Q, Ether
 from scapy.packet import Packet
 
-from gale.core.connection_log import Query
-from gale.core.round_robin import round_of
-from gale.core.services.networks import AccessList
-from gale.core.shared_config import FloatingAddress
-from gale.core.signing_keys import SigningKeys
-from gale.core.slots import SlotTable, pack_weights, rebalance
+from gale.core.balancing.round_robin import round_of
+from gale.core.cluster.signing_keys import SigningKeys
+from gale.core.config.networks import AccessList
+from gale.core.config.shared_config import FloatingAddress
+from gale.core.flows.connection_log import Query
+from gale.core.forwarding.slots import SlotTable, pack_weights, rebalance
 from gale.core.steps import at_once
 from gale.dataplane.counters import ConnectionCounts
 from gale.dataplane.floating.announcer import AddressAnnouncer

@@ -17,7 +17,7 @@ import pytest
 
 from gale.clock import SystemClock
 from gale.core.conditions import warning_texts
-from gale.core.plan import SetSlots
+from gale.core.forwarding.plan import SetSlots
 from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import Listener
 from gale.lb.checks.splice_offers import SpliceOffers

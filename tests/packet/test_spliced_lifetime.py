@@ -15,8 +15,8 @@ import pytest
 from scapy.layers.inet import IP, TCP
 from scapy.layers.l2 import Ether
 
-from gale.core.flow_rules import FlowRules
-from gale.core.plan import SetNode, SetSlots
+from gale.core.flows.flow_rules import FlowRules
+from gale.core.forwarding.plan import SetNode, SetSlots
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows.splices import has_spliced_flows, has_splices
 from gale.dataplane.settings import DataplaneSettings, Splicing

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.core.interface_checks import VLAN_STRIPPING_OFFLOAD, LayeredInterface
+from gale.core.machine.interface_checks import VLAN_STRIPPING_OFFLOAD, LayeredInterface
 from gale.dataplane.host.setup import detach
 from gale.linux.netlink.ethtool import features
 from gale.linux.netlink.offloads import check_interfaces, read_interface_stack

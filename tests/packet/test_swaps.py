@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from gale.core.flow_rules import FlowRules
-from gale.core.services.service import Service
-from gale.core.shared_config import FloatingAddress
-from gale.core.signing_keys import SigningKeys
+from gale.core.cluster.signing_keys import SigningKeys
+from gale.core.config.service import Service
+from gale.core.config.shared_config import FloatingAddress
+from gale.core.flows.flow_rules import FlowRules
 from gale.dataplane import manager, settings
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.replacing import attachment_monitor, stages

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from gale.core.plan import SetSlots
+from gale.core.forwarding.plan import SetSlots
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.hairpin.pair import VethPair
 from gale.dataplane.host.setup import detach

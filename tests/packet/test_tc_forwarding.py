@@ -16,8 +16,8 @@ import pytest
 from scapy.layers.inet import IP, TCP, UDP
 from scapy.layers.l2 import Dot1Q, Ether
 
-from gale.core.connection_log import Query
-from gale.core.services.networks import AccessList
+from gale.core.config.networks import AccessList
+from gale.core.flows.connection_log import Query
 from gale.core.steps import at_once
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.flows.classifier import FlowClassifier

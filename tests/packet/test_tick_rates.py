@@ -6,8 +6,8 @@ import time
 
 import pytest
 
+from gale.core.config.service import IDLE_TIMEOUT_MAX_MS
 from gale.core.floating.port_shares import udp_port_share
-from gale.core.services.service import IDLE_TIMEOUT_MAX_MS
 from gale.dataplane.flows.entry_state import idle_timeouts_s
 from gale.dataplane.flows.table import idle_seconds
 from gale.dataplane.listeners import idle_jiffies

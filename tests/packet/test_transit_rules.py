@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.host.transit import RULES_MAX, remove_transit, route_transit
 from gale.dataplane.settings import Listener
 from gale.linux.host.routing import LoopbackAddress

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from itertools import permutations
 from pathlib import Path
 
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.settings import DataplaneSettings, Listener
 from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS, WEB, WEB_ON_NODES, started

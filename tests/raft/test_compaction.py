@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from gale.codec.log import LogCodec
-from gale.core.commands import Announce, Command, Passed, Proposal, ProposalId, Report
-from gale.core.handshake import Hello
-from gale.core.shared_config import Service, SharedConfig
-from gale.core.state import ClusterState, NodeInfo
+from gale.core.cluster.handshake import Hello
+from gale.core.config.shared_config import Service, SharedConfig
+from gale.core.state.cluster_state import ClusterState, NodeInfo
+from gale.core.state.commands import Announce, Command, Passed, Proposal, ProposalId, Report
 from gale.log import Refusals
 from gale.raft.connection import Stream
 from gale.raft.disk import Disk

@@ -10,9 +10,9 @@ from unittest.mock import Mock
 import pytest
 from structlog.testing import capture_logs
 
-from gale.core.commands import Drain, Proposal, ProposalId
 from gale.core.conditions import problems_by_code
-from gale.core.outcome import Applied, Rejected
+from gale.core.state.commands import Drain, Proposal, ProposalId
+from gale.core.state.outcome import Applied, Rejected
 from gale.errors import ConsensusError, HostError
 from gale.lb.replica_monitor import ReplicaMonitor
 from gale.log import Refusals

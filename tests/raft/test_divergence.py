@@ -12,8 +12,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from gale.codec.backup import unpack_backup
-from gale.core.commands import Barrier
-from gale.core.outcome import Applied
+from gale.core.state.commands import Barrier
+from gale.core.state.outcome import Applied
 from gale.core.steps import at_once
 from gale.raft import comparison, consensus, disk, recovery, replica, transport
 from tests.raft.trio import Trio, announce, passed, trio

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from gale.codec import raft_messages
 from gale.codec.log import LogCodec
-from gale.core.commands import AuditInfo, Barrier, Drain, Proposal, ProposalId, Report, Unban
-from gale.core.log_limits import ENTRY_MAX
-from gale.core.outcome import Applied
+from gale.core.replication.log_limits import ENTRY_MAX
+from gale.core.state.commands import AuditInfo, Barrier, Drain, Proposal, ProposalId, Report, Unban
+from gale.core.state.outcome import Applied
 from gale.errors import ConsensusError
 from gale.raft.disk import Disk
 from gale.raft.journal import Journal

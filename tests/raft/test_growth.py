@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.core.next_proposal import next_proposal
+from gale.core.replication.next_proposal import next_proposal
 from gale.errors import ConsensusError
 from gale.raft.consensus import RaftConsensus
 from gale.raft.disk import Disk
@@ -21,7 +21,7 @@ from tests.support.timeouts import eventually
 
 
 class Growing(Trio):
-    """Growing is a cluster whose load balancers propose what gale/core/next_proposal.py says is due."""
+    """Growing is a cluster whose load balancers propose what gale/core/replication/next_proposal.py says is due."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)

@@ -8,8 +8,8 @@ from unittest import mock
 
 import pytest
 
-from gale.core.handshake import Hello, compare_hellos
-from gale.core.shared_config import HealthPolicy
+from gale.core.cluster.handshake import Hello, compare_hellos
+from gale.core.config.shared_config import HealthPolicy
 from gale.errors import ConfigError, ConsensusError
 from gale.raft.voting import ELECTION_MAX_S, LogPosition, library_s, would_vote
 from tests.raft.trio import SHARED, Trio, announce, passed, trio

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from gale.clock import SystemClock
-from gale.core.commands import SECRET_BYTES, ShareSecret
+from gale.core.config.shared_config import FloatingAddress
 from gale.core.floating.confirmation import Confirmation
 from gale.core.floating.lease import LEASE_MS
-from gale.core.shared_config import FloatingAddress
+from gale.core.state.commands import SECRET_BYTES, ShareSecret
 from gale.errors import ConsensusError
 from gale.raft.consensus import RaftConsensus
 from tests.raft.trio import SHARED, CutStreams, Trio, announce, trio

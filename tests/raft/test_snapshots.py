@@ -7,9 +7,9 @@ from pysyncobj.config import SERIALIZER_STATE
 
 from gale.codec.log import LogCodec
 from gale.core.apply import apply
-from gale.core.commands import Announce, Passed, Proposal, ProposalId, Report
-from gale.core.shared_config import Service, SharedConfig
-from gale.core.state import ClusterState, NodeInfo
+from gale.core.config.shared_config import Service, SharedConfig
+from gale.core.state.cluster_state import ClusterState, NodeInfo
+from gale.core.state.commands import Announce, Passed, Proposal, ProposalId, Report
 from gale.raft.disk import DiskError
 from gale.raft.journal_format import Entry
 from gale.raft.snapshots import Part, Snapshots

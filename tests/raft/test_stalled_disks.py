@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from gale.core.commands import Barrier
-from gale.core.outcome import Applied
+from gale.core.state.commands import Barrier
+from gale.core.state.outcome import Applied
 from gale.raft.disk import Disk
 from gale.raft.journal import Journal
 from tests.raft.trio import announce, trio

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from gale.codec import raft_messages
-from gale.core.handshake import Hello
+from gale.core.cluster.handshake import Hello
 from gale.net.identities import Role
 from gale.net.tls import Credentials
 from tests.raft.trio import Trio, announce, passed, trio

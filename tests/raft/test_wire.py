@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from pysyncobj import SyncObj
 
 from gale.codec import raft_messages
-from gale.core.handshake import Hello
+from gale.core.cluster.handshake import Hello
 from gale.raft.replica import Replica
 from gale.raft.transport import FRAME_MAX
 from gale.rpc.v1 import raft_pb2 as pb

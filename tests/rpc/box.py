@@ -14,9 +14,9 @@ from gale.clock import SystemClock
 from gale.config import EffectiveConfig, NodeConfig
 from gale.contracts import FlowSource
 from gale.core.changes.validation import Reserved
-from gale.core.commands import Announce
-from gale.core.shared_config import HealthPolicy, Service, SharedConfig
-from gale.core.state import Phase
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.state.cluster_state import Phase
+from gale.core.state.commands import Announce
 from gale.dataplane.settings import Listener
 from gale.lb.backups import StateBackups
 from gale.lb.checks.heartbeats import HeartbeatReceiver

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import grpc
 
-from gale.core.shared_config import HealthPolicy
-from gale.core.state import NodeInfo
+from gale.core.config.shared_config import HealthPolicy
+from gale.core.state.cluster_state import NodeInfo
 from gale.net.certificates import issue, make_ca, write
 from gale.net.identities import Identity, Role
 from gale.net.rate_limit import API_LIMITS, Limits

@@ -14,4 +14,4 @@ def _no_wait_for_checks(monkeypatch):
 @pytest.fixture(autouse=True)
 def _no_clock_steps(monkeypatch):
     """The steady clock skips stalls of the process, which gale would take for a step of the wall clock."""
-    monkeypatch.setattr("gale.core.cluster_time.STEP_MS", math.inf)
+    monkeypatch.setattr("gale.core.replication.cluster_time.STEP_MS", math.inf)

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
 from tests.rpc.box import SHARED
 
 PUBLIC, SOURCE, OTHER = "203.0.113.10", "192.168.1.110", "127.0.0.1:9091"

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from gale.config.lb import LbTls, parse_lb
-from gale.core.commands import AddJoinToken
-from gale.core.join_tokens import digest_of
+from gale.core.admin.join_tokens import digest_of
+from gale.core.state.commands import AddJoinToken
 from gale.lb import joining
 from gale.lb.authority import Authority
 from gale.lb.joining import JoinPort

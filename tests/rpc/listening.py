@@ -10,8 +10,8 @@ from pathlib import Path
 
 import uvloop
 
-from gale.core.shared_config import HealthPolicy
-from gale.core.state import NodeInfo
+from gale.core.config.shared_config import HealthPolicy
+from gale.core.state.cluster_state import NodeInfo
 from gale.net.rate_limit import NODE_LIMITS
 from gale.rpc.node_service import NodeApi
 from gale.rpc.server import listen

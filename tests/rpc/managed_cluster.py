@@ -12,8 +12,8 @@ import gale
 from gale.cli.setup.files import allow_founding
 from gale.clock import SystemClock
 from gale.codec.log import LogCodec
-from gale.core.commands import Announce, AuditInfo
-from gale.core.handshake import Hello
+from gale.core.cluster.handshake import Hello
+from gale.core.state.commands import Announce, AuditInfo
 from gale.errors import ConsensusError, RemoteError
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.controller import Controller

@@ -3,11 +3,11 @@
 from contextlib import asynccontextmanager
 from functools import partial
 
-from gale.core.commands import Passed, Report
-from gale.core.hosts import Host
-from gale.core.listed_nodes import info_of
-from gale.core.services.listed_node import ListedNode
-from gale.core.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.config.listed_node import ListedNode
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.machine.hosts import Host
+from gale.core.state.commands import Passed, Report
+from gale.core.state.listed_nodes import info_of
 from gale.rpc.management.service import ManagementApi
 from tests.rpc.box import ADDRESS, load_balancer
 from tests.rpc.ctl import ctl

@@ -10,11 +10,11 @@ from functools import partial
 from pathlib import Path
 
 from gale import __version__
-from gale.core.commands import Announce
-from gale.core.log_limits import announced
-from gale.core.services.service import Member
-from gale.core.shared_config import HealthPolicy, Service, SharedConfig
-from gale.core.state import NodeInfo
+from gale.core.config.service import Member
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.replication.log_limits import announced
+from gale.core.state.cluster_state import NodeInfo
+from gale.core.state.commands import Announce
 from gale.errors import RemoteError
 from gale.log import Refusals
 from gale.net.identities import Identity, Role

@@ -9,8 +9,8 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
-from gale.core.services.service import Member, Service
-from gale.core.state import NodeInfo
+from gale.core.config.service import Member, Service
+from gale.core.state.cluster_state import NodeInfo
 from tests.rpc.page import DNS, ME, SECOND, SHARED, THIRD, WEB, connect, shown, text
 
 WATCHED_S = 60

@@ -17,8 +17,6 @@ from pathlib import Path
 import click
 
 from gale.config import EffectiveConfig
-from gale.core.shared_config import HealthPolicy
-from gale.core.state import Phase
 from gale.types import Flow
 from gale.web.exposition import Family
 from tests.rpc.box import load_balancer, node
@@ -26,6 +24,14 @@ from tests.rpc.ctl import run_ctl
 from tests.rpc.floating import FLOATING, PUBLIC
 from tests.rpc.web import shown
 from tests.support.timeouts import eventually
+
+try:
+    from gale.core.config.shared_config import HealthPolicy
+    from gale.core.state.phase import Phase
+except ModuleNotFoundError:  # Releases up to 0.7.0 have them elsewhere.
+    from gale.core.shared_config import HealthPolicy
+
+    from gale.core.state import Phase
 
 PROGRAMS = ("ctl", "lb", "node", "kubernetes", "lab")
 PROTOCOLS = ("api", "node", "raft", "state", "backup", "clients", "config", "flows", "orders", "tokens", "wireguard")

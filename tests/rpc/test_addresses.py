@@ -9,7 +9,7 @@ import pytest
 
 import gale
 from gale.clock import SystemClock
-from gale.core.commands import Announce, Assign
+from gale.core.state.commands import Announce, Assign
 from gale.rpc.management import addresses
 from tests.rpc.box import ADDRESS, Box, load_balancer
 from tests.rpc.ctl import run_ctl

@@ -10,8 +10,8 @@ import pytest
 from gale.cli.command import Session
 from gale.cli.subcommands import events
 from gale.cli.subcommands.events import fetch, follow_events
-from gale.core.commands import Announce
-from gale.core.state import Phase
+from gale.core.state.cluster_state import Phase
+from gale.core.state.commands import Announce
 from gale.errors import RemoteError
 from gale.node.drain import wait_until_drained
 from gale.rpc.client import ask, fetch_cluster_status, operator_link, set_drain

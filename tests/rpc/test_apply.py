@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from gale.config import EffectiveConfig, load_lb
-from gale.core.commands import Announce, Barrier, Configure
+from gale.core.state.commands import Announce, Barrier, Configure
 from gale.errors import RemoteError
 from gale.rpc.client import TABLES_MAX, ask, in_pieces
 from gale.rpc.v1 import api_pb2 as pb

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 import gale
-from gale.core.state import NodeInfo, Phase
+from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.errors import NotUpError, RemoteError
 from gale.lb.checks.backlog import OVERLOADED, HeartbeatBacklog
 from gale.net.rate_limit import NODE_LIMITS

@@ -9,9 +9,9 @@ import pytest
 
 from gale.codec.backup import pack_backup
 from gale.core.backup import Origin
-from gale.core.ban_table import BanTable, ClientBan
-from gale.core.config_change import FILE
-from gale.core.shared_config import Service, SharedConfig
+from gale.core.config.config_change import FILE
+from gale.core.config.shared_config import Service, SharedConfig
+from gale.core.forwarding.ban_table import BanTable, ClientBan
 from gale.core.steps import at_once
 from gale.rpc.auth import ADMINS, ALLOWED
 from gale.rpc.management.pages import PAGE_BYTES, paginate, truncate_lines

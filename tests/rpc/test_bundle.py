@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from gale.cli.subcommands.support_bundle import COMMANDS, without_keys
-from gale.core.state import Phase
+from gale.core.state.cluster_state import Phase
 from gale.net.certificates import make_ca
 from gale.rpc.client import Server
 from tests.rpc.box import ADDRESS, load_balancer, node

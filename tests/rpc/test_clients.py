@@ -9,12 +9,12 @@ from gale.codec.changes import PART_BYTES, parts
 from gale.codec.commands import decode, encode
 from gale.codec.fields import to_message
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
-from gale.core import bans
-from gale.core.ban_table import ClientBan
+from gale.core.admin import bans
 from gale.core.changes import validation
-from gale.core.commands import Announce, AuditInfo, BanClients, Proposal, ProposalId
-from gale.core.config_change import Change
-from gale.core.log_limits import ENTRY_MAX
+from gale.core.config.config_change import Change
+from gale.core.forwarding.ban_table import ClientBan
+from gale.core.replication.log_limits import ENTRY_MAX
+from gale.core.state.commands import Announce, AuditInfo, BanClients, Proposal, ProposalId
 from gale.lb.event_log import classify_stored_subject
 from gale.rpc.v1 import state_pb2
 from tests.rpc.box import SHARED, load_balancer

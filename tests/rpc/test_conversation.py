@@ -11,10 +11,10 @@ import pytest
 import gale
 from gale.clock import SystemClock
 from gale.config import NodeConfig
-from gale.core.commands import Announce
-from gale.core.services.check import Check
-from gale.core.shared_config import HealthPolicy
-from gale.core.state import Phase
+from gale.core.config.check import Check
+from gale.core.config.shared_config import HealthPolicy
+from gale.core.state.cluster_state import Phase
+from gale.core.state.commands import Announce
 from gale.dataplane.settings import Listener
 from gale.errors import HostError, NoAnswerError, RemoteError
 from gale.lb.checks.heartbeats import HeartbeatReceiver

@@ -20,7 +20,7 @@ from gale.cli.ctl import main as gale_ctl
 from gale.cli.lab import main as gale_lab
 from gale.cli.lb import main as gale_lb
 from gale.cli.node import main as gale_node
-from gale.core.state import Phase
+from gale.core.state.cluster_state import Phase
 from gale.errors import NoAnswerError
 from gale.rpc.client import Server
 from tests.rpc.box import Box, load_balancer, node

@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.commands import Announce
-from gale.core.shared_config import Service
-from gale.core.state import NodeInfo, Phase
+from gale.core.config.shared_config import Service
+from gale.core.state.cluster_state import NodeInfo, Phase
+from gale.core.state.commands import Announce
 from gale.errors import DataplaneError, RemoteError
 from gale.rpc.client import Server, ask, fetch_cluster_status
 from gale.rpc.management.dataplane import explanations_to_dicts

@@ -8,8 +8,8 @@ import click
 import pytest
 
 from gale.cli.ctl import main
-from gale.core.commands import AddJoinToken, Admit, Announce, Assign, NotServing, Report, SetRoster
-from gale.core.roster import VOTER, Roster, RosterEntry
+from gale.core.cluster.roster import VOTER, Roster, RosterEntry
+from gale.core.state.commands import AddJoinToken, Admit, Announce, Assign, NotServing, Report, SetRoster
 from gale.errors import RefusedError
 from gale.rpc.client import ask
 from gale.rpc.management.previews import PreviewMethods

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 import gale
-from gale.core.commands import Announce, Assign, SetAlive
-from gale.core.state import Phase
+from gale.core.state.cluster_state import Phase
+from gale.core.state.commands import Announce, Assign, SetAlive
 from gale.errors import ConsensusError, ErrorKind, RefusedError
 from gale.rpc.calls import PreconditionError
 from gale.rpc.client import ask

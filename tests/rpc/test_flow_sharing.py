@@ -11,8 +11,8 @@ import pytest
 
 import gale
 from gale.clock import SystemClock
-from gale.core.commands import Announce, Assign, Barrier, MoveAddress, Release
 from gale.core.floating.flow_sharing import NEVER_MS
+from gale.core.state.commands import Announce, Assign, Barrier, MoveAddress, Release
 from gale.errors import RemoteError
 from gale.lb.floating import flow_receiver, flow_sender
 from gale.net.identities import Role

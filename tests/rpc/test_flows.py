@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 from structlog.testing import capture_logs
 
-from gale.core.flow_rules import EndCause, EndedFlow, Reason
-from gale.core.state import Phase
+from gale.core.flows.flow_rules import EndCause, EndedFlow, Reason
+from gale.core.state.cluster_state import Phase
 from gale.errors import RemoteError
 from gale.rpc import client
 from gale.rpc.client import ask, operator_link

@@ -8,9 +8,9 @@ import pytest
 from cryptography import x509
 
 from gale.config.node import NodeTls
-from gale.core.commands import AddJoinToken, RevokeJoinToken
-from gale.core.join_tokens import TOKENS_MAX
-from gale.core.outcome import Rejected
+from gale.core.admin.join_tokens import TOKENS_MAX
+from gale.core.state.commands import AddJoinToken, RevokeJoinToken
+from gale.core.state.outcome import Rejected
 from gale.errors import HostError, RefusedError, RemoteError
 from gale.lb import joining
 from gale.lb.authority import Authority

@@ -9,9 +9,9 @@ from unittest import mock
 
 import pytest
 
-from gale.core.commands import Admit, Configure, Expel, NotServing, Report
-from gale.core.config_change import FILE, Change
-from gale.core.state import NodeInfo
+from gale.core.config.config_change import FILE, Change
+from gale.core.state.cluster_state import NodeInfo
+from gale.core.state.commands import Admit, Configure, Expel, NotServing, Report
 from gale.rpc.client import ask
 from gale.rpc.management.dataplane import explanation_message
 from gale.rpc.v1 import api_pb2 as pb

@@ -11,8 +11,8 @@ from gale.codec.backup import pack_backup, unpack_backup
 from gale.config.lb import parse_lb
 from gale.core.backup import Origin, main_floating, readdressed
 from gale.core.changes.validation import Reserved
-from gale.core.commands import AuditInfo, SetRoster
-from gale.core.roster import VOTER, Roster, RosterEntry
+from gale.core.cluster.roster import VOTER, Roster, RosterEntry
+from gale.core.state.commands import AuditInfo, SetRoster
 from gale.core.steps import at_once
 from gale.lb import first_restore
 from gale.lb.backups import StateBackups

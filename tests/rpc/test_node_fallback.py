@@ -10,7 +10,7 @@ import pytest
 
 from gale.config import NodeConfig
 from gale.config.node import NodeTls
-from gale.core.state import Phase
+from gale.core.state.cluster_state import Phase
 from gale.net.identities import Role
 from gale.node.agent import NodeAgent
 from gale.systemd import ServiceManager

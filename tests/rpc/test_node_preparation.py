@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from gale.core.state import Phase
+from gale.core.state.cluster_state import Phase
 from gale.node.prepare.preparer import Preparer
 from gale.rpc.node_service import NodeApi
 from tests.rpc.box import SHARED, load_balancer, node

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from gale.config import NodeConfig
-from gale.core.commands import Drain
-from gale.core.services.check import Check
-from gale.core.state import Phase
+from gale.core.config.check import Check
+from gale.core.state.cluster_state import Phase
+from gale.core.state.commands import Drain
 from gale.errors import HostError
 from gale.log import Refusals
 from gale.net.prober import Prober

@@ -14,8 +14,8 @@ import gale
 from gale.codec.log import LogCodec
 from gale.config import NodeConfig
 from gale.config.node import NodeTls
-from gale.core.commands import BanClients
-from gale.core.state import Phase
+from gale.core.state.cluster_state import Phase
+from gale.core.state.commands import BanClients
 from gale.core.steps import at_once
 from gale.errors import RemoteError
 from gale.lb.founding import may_found

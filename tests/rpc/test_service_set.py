@@ -8,8 +8,8 @@ import pytest
 
 from gale.cli.subcommands.config_changes import LIST_KEYS, toml_keys
 from gale.cli.subcommands.serving import describe
-from gale.core.services.service import Service, read_service
-from gale.core.state import NodeInfo
+from gale.core.config.service import Service, read_service
+from gale.core.state.cluster_state import NodeInfo
 from gale.rpc.v1 import api_pb2 as pb
 from tests.rpc.ctl import ctl
 from tests.rpc.members import A, C, passes, two_services

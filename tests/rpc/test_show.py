@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from gale.config import EffectiveConfig, load_lb
-from gale.core.commands import Configure
-from gale.core.config_change import FILE as FILE_OWNER
-from gale.core.config_change import Change
-from gale.core.services.service import Member
-from gale.core.shared_config import SLOTS, HealthPolicy, Service, SharedConfig
-from gale.core.state import MAX_NODES, Node, NodeInfo, Phase
+from gale.core.config.config_change import FILE as FILE_OWNER
+from gale.core.config.config_change import Change
+from gale.core.config.service import Member
+from gale.core.config.shared_config import SLOTS, HealthPolicy, Service, SharedConfig
+from gale.core.state.cluster_state import MAX_NODES, Node, NodeInfo, Phase
+from gale.core.state.commands import Configure
 from gale.errors import RemoteError
 from gale.rpc.client import ask
 from gale.rpc.to_dict import parts_to_dicts, to_dict

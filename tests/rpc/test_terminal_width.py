@@ -9,8 +9,8 @@ from rich.table import Table
 
 from gale.cli import terminal
 from gale.config import EffectiveConfig
-from gale.core.shared_config import HealthPolicy
-from gale.core.state import NodeInfo, Phase
+from gale.core.config.shared_config import HealthPolicy
+from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.types import Counters, Flow, Traffic
 from tests.rpc.box import ADDRESS, GONE, load_balancer, node
 from tests.rpc.ctl import run_ctl

@@ -10,7 +10,7 @@ import pytest
 from cryptography import x509
 from structlog.testing import capture_logs
 
-from gale.core.commands import AuditInfo
+from gale.core.state.commands import AuditInfo
 from gale.errors import RemoteError
 from gale.net.identities import Role
 from gale.net.tls import Credentials

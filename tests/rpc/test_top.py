@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from gale.cli.subcommands.top import amount, busiest
-from gale.core.shared_config import Service, SharedConfig
-from gale.core.state import Phase
+from gale.core.config.shared_config import Service, SharedConfig
+from gale.core.state.cluster_state import Phase
 from gale.types import Counters, Flow, Traffic
 from tests.rpc.box import ADDRESS, GONE, Box, load_balancer, node
 from tests.rpc.ctl import ctl

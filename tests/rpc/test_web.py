@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from gale.core.commands import Drain
-from gale.core.state import NodeInfo
+from gale.core.state.cluster_state import NodeInfo
+from gale.core.state.commands import Drain
 from gale.errors import HostError
 from gale.log import Refusals
 from gale.net.identities import Identity, Role

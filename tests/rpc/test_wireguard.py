@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from gale.core.commands import Admit
+from gale.core.state.commands import Admit
 from gale.core.wireguard.peers import PeerState, WireGuardPeer
 from tests.rpc.box import load_balancer
 from tests.rpc.ctl import ctl

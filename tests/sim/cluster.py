@@ -24,9 +24,9 @@ import gale.codec.snapshot
 import gale.core.apply
 import gale.raft.snapshots
 import gale.raft.transport
-from gale.core.commands import Barrier, Command
-from gale.core.outcome import Outcome
-from gale.core.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
+from gale.core.config.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
+from gale.core.state.commands import Barrier, Command
+from gale.core.state.outcome import Outcome
 from gale.errors import ConsensusError
 from gale.raft.connection import Stream
 from gale.raft.consensus import RaftConsensus

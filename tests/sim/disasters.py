@@ -22,9 +22,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from gale.codec.log import LogCodec
-from gale.core.commands import AuditInfo, BanClients, SetRoster
-from gale.core.roster import adding
-from gale.core.state import ClusterState, Floating
+from gale.core.cluster.roster import adding
+from gale.core.state.cluster_state import ClusterState, Floating
+from gale.core.state.commands import AuditInfo, BanClients, SetRoster
 from gale.core.steps import at_once
 from gale.errors import ConsensusError
 from tests.sim.cluster import Cluster, Setting

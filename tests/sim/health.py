@@ -25,13 +25,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
-from gale.core.checks.data_paths import OwnSources
-from gale.core.checks.tally import MACHINE, CheckTarget
-from gale.core.services.keys import from_table
-from gale.core.services.listed_node import ListedNode
-from gale.core.services.service import read_service
-from gale.core.shared_config import HealthPolicy, SharedConfig
-from gale.core.state import DOWN, ClusterState, NodeInfo
+from gale.core.config.keys import from_table
+from gale.core.config.listed_node import ListedNode
+from gale.core.config.service import read_service
+from gale.core.config.shared_config import HealthPolicy, SharedConfig
+from gale.core.health.checks.data_paths import OwnSources
+from gale.core.health.checks.tally import MACHINE, CheckTarget
+from gale.core.state.cluster_state import DOWN, ClusterState, NodeInfo
 from gale.net.probe import Result
 from tests.sim.machine import Machine
 from tests.sim.nemesis import links_between

@@ -6,9 +6,9 @@ from typing import Any
 from pysyncobj.node import Node
 
 from gale.codec.log import LogCodec
-from gale.core.commands import Barrier, Command, Proposal, ProposalId, ReportVerdicts
-from gale.core.outcome import Applied, Outcome, Rejected
-from gale.core.state import ClusterState, Phase
+from gale.core.state.cluster_state import ClusterState, Phase
+from gale.core.state.commands import Barrier, Command, Proposal, ProposalId, ReportVerdicts
+from gale.core.state.outcome import Applied, Outcome, Rejected
 from gale.raft import consensus
 from gale.raft.replica import COMMAND, Replica
 from tests.sim.loop import VirtualLoop

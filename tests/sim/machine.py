@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 import gale
 from gale.codec.log import LogCodec
 from gale.core.changes.validation import Reserved
-from gale.core.commands import Announce
-from gale.core.handshake import Hello
-from gale.core.shared_config import SharedConfig
-from gale.core.state import ClusterState, NodeInfo
+from gale.core.cluster.handshake import Hello
+from gale.core.config.shared_config import SharedConfig
+from gale.core.state.cluster_state import ClusterState, NodeInfo
+from gale.core.state.commands import Announce
 from gale.errors import GaleError
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.checks.node_checks import NodeChecks

@@ -6,7 +6,7 @@ from typing import Any
 
 from pysyncobj.node import Node
 
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from tests.sim.machine import Machine
 from tests.sim.nemesis import Nemesis
 
@@ -20,8 +20,8 @@ class MembershipChanges(Nemesis):
     cluster.
 
     A machine gets any list that gale allows: the one in force, or one that differs from it by one entry. No list has
-    only one entry, because a load balancer that is alone on its list decides alone (gale/core/membership.py), and two
-    of those would be two clusters.
+    only one entry, because a load balancer that is alone on its list decides alone (gale/core/cluster/membership.py),
+    and two of those would be two clusters.
     """
 
     def __init__(self, *arguments: Any, newest: Callable[[], ClusterState]) -> None:

@@ -14,30 +14,30 @@ from zlib import crc32
 import gale.core.apply
 import gale.core.changes.file_edits
 import gale.core.changes.owners
-import gale.core.checks.fail_open
+import gale.core.cluster.handshake
 import gale.core.floating.assignment
 import gale.core.floating.lease
-import gale.core.handshake
+import gale.core.health.checks.fail_open
 import gale.lb.file_sync
 import gale.raft.consensus
 import gale.raft.replica
 import gale.raft.transport
 import gale.raft.voting
-from gale.core.checks.blocked_paths import BlockedPaths
-from gale.core.checks.closed_ports import ClosedPorts
-from gale.core.checks.failure_detector import FailureDetector
-from gale.core.checks.tracker import HealthTracker
-from gale.core.commands import Assign, Barrier, Command, Proposal
+from gale.core.cluster.handshake import HandshakeResult
+from gale.core.cluster.lost_majority import LogStatus
+from gale.core.cluster.membership import agreed
+from gale.core.cluster.patience import LONGEST_WAIT
 from gale.core.floating.address_state import AddressState
 from gale.core.floating.lease import HeldLeases, LeaseGrant, LeaseGranter
-from gale.core.handshake import HandshakeResult
-from gale.core.lost_majority import LogStatus
-from gale.core.membership import agreed
-from gale.core.outcome import Applied, Outcome
-from gale.core.patience import LONGEST_WAIT
-from gale.core.slots import SlotTable, rebalance
-from gale.core.state import DOWN, ClusterState
-from gale.core.state_builder import StateBuilder
+from gale.core.forwarding.slots import SlotTable, rebalance
+from gale.core.health.checks.blocked_paths import BlockedPaths
+from gale.core.health.checks.closed_ports import ClosedPorts
+from gale.core.health.checks.failure_detector import FailureDetector
+from gale.core.health.checks.tracker import HealthTracker
+from gale.core.state.cluster_state import DOWN, ClusterState
+from gale.core.state.commands import Assign, Barrier, Command, Proposal
+from gale.core.state.outcome import Applied, Outcome
+from gale.core.state.state_builder import StateBuilder
 from gale.core.steps import Steps
 from gale.lb import controller
 from gale.raft import append_entries
@@ -433,17 +433,17 @@ def data_paths_ignored() -> Patches:
 
 def fail_open_keeps_nobody() -> Patches:
     """Let failed checks win over fail-open."""
-    yield mock.patch.object(gale.core.checks.fail_open, "_may_accept_connections", return_value=False)
+    yield mock.patch.object(gale.core.health.checks.fail_open, "_may_accept_connections", return_value=False)
 
 
 def fail_open_keeps_the_dead() -> Patches:
     """Let fail-open keep members that accept no connections."""
-    yield mock.patch.object(gale.core.checks.fail_open, "_may_accept_connections", return_value=True)
+    yield mock.patch.object(gale.core.health.checks.fail_open, "_may_accept_connections", return_value=True)
 
 
 def own_link_never_suspected() -> Patches:
     """Let a load balancer without a quorum remove nodes although it reaches none of them."""
-    yield mock.patch("gale.core.checks.self_doubt.SelfDoubt.hears_no_server", False)
+    yield mock.patch("gale.core.health.checks.self_doubt.SelfDoubt.hears_no_server", False)
 
 
 def closed_ports_unreported() -> Patches:
@@ -455,7 +455,7 @@ def old_disk_unnoticed() -> Patches:
     """Let a load balancer that is alone in its log ignore that a peer is further ahead."""
 
     def why_obsolete(mine: Any, theirs: Any, alone_at: Any) -> str:
-        return gale.core.handshake.why_obsolete(mine, theirs, None)
+        return gale.core.cluster.handshake.why_obsolete(mine, theirs, None)
 
     yield mock.patch.object(gale.raft.replica, "why_obsolete", why_obsolete)
 
@@ -472,7 +472,7 @@ def hasty_start() -> Patches:
 
 def recovery_unnoticed() -> Patches:
     """Let a load balancer keep a log that a recovery has made obsolete."""
-    yield mock.patch.object(gale.core.handshake, "_was_given_up", return_value=False)
+    yield mock.patch.object(gale.core.cluster.handshake, "_was_given_up", return_value=False)
 
 
 def recovery_of_any_log() -> Patches:

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from gale.core.commands import SetRoster
-from gale.core.roster import Roster, adding, removing
-from gale.core.state import ClusterState
+from gale.core.cluster.roster import Roster, adding, removing
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import SetRoster
 from gale.errors import ConsensusError
 from gale.raft.replica import Replica
 from tests.sim.invariants import InvariantChecker

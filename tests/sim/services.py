@@ -23,14 +23,14 @@ import gale.raft.replica
 import gale.runner
 from gale.codec.commands import decode
 from gale.core.changes.owners import owner_of, undo
-from gale.core.commands import AuditInfo, Configure
 from gale.core.conditions import problems_by_code
-from gale.core.config_change import FILE, OPERATOR, Change
-from gale.core.member_health import checks_to_run, next_report
-from gale.core.outcome import Rejected
-from gale.core.services.service import Service, read_service
-from gale.core.shared_config import SharedConfig, pairs_of
-from gale.core.state import ClusterState
+from gale.core.config.config_change import FILE, OPERATOR, Change
+from gale.core.config.service import Service, read_service
+from gale.core.config.shared_config import SharedConfig, pairs_of
+from gale.core.health.member_health import checks_to_run, next_report
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import AuditInfo, Configure
+from gale.core.state.outcome import Rejected
 from gale.errors import ConsensusError
 from tests.sim.invariants import InvariantChecker
 from tests.sim.machine import Machine

@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from gale.core.commands import (
+from gale.core.state.cluster_state import ClusterState, NodeInfo
+from gale.core.state.commands import (
     Barrier,
     Command,
     Drain,
@@ -18,8 +19,7 @@ from gale.core.commands import (
     ProposalId,
     Report,
 )
-from gale.core.outcome import Applied
-from gale.core.state import ClusterState, NodeInfo
+from gale.core.state.outcome import Applied
 from gale.errors import ConsensusError
 from tests.sim.linearizability import NEVER_S, Operation
 from tests.sim.machine import Machine

@@ -7,16 +7,16 @@ from ipaddress import ip_address
 
 from gale.codec.backup import unpack_backup
 from gale.core.apply import apply
-from gale.core.commands import Assign, AuditInfo, Command, Proposal, ProposalId
-from gale.core.flow_rules import EndedFlow, FlowRules
-from gale.core.lost_majority import LogStatus, why_not_recoverable
-from gale.core.outcome import Outcome
-from gale.core.patience import USUAL_WAIT, Silence
-from gale.core.plan import ClearNode, SetSlots, Write, WrittenView
-from gale.core.sessions import next_epoch
-from gale.core.signing_keys import SigningKeys
-from gale.core.state import ClusterState
-from gale.core.view import View
+from gale.core.cluster.lost_majority import LogStatus, why_not_recoverable
+from gale.core.cluster.patience import USUAL_WAIT, Silence
+from gale.core.cluster.signing_keys import SigningKeys
+from gale.core.flows.flow_rules import EndedFlow, FlowRules
+from gale.core.forwarding.plan import ClearNode, SetSlots, Write, WrittenView
+from gale.core.forwarding.view import View
+from gale.core.replication.sessions import next_epoch
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import Assign, AuditInfo, Command, Proposal, ProposalId
+from gale.core.state.outcome import Outcome
 from gale.errors import ConsensusError, DataplaneError
 from gale.types import (
     SHARED_FLOW_SIZE,

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from gale.codec import raft_messages
-from gale.core.services.keys import duration
+from gale.core.config.keys import duration
 from gale_lab import netns, view
 from gale_lab.clients.feed import StatusFeed, TrafficFeed
 from gale_lab.cluster import Lab

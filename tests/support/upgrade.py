@@ -11,7 +11,7 @@ from typing import Any
 from unittest.mock import patch
 
 import gale
-from gale.core.host_port import host_of
+from gale.core.text.host_port import host_of
 from gale.core.versions import FLOATING_SINCE, RESTORE_SINCE, parse_version
 from tests.support.ctl import Ctl
 from tests.support.waiting import STARTS_WITHIN_S, until

@@ -12,15 +12,15 @@ import pytest
 
 import gale
 from gale.core.changes.validation import Reserved
-from gale.core.checks.data_paths import OwnSources
-from gale.core.commands import Announce, Command
-from gale.core.listed_nodes import nodes_to_show
-from gale.core.outcome import Outcome
-from gale.core.plan import ClearNode
-from gale.core.services.check import Check
-from gale.core.services.keys import from_table
-from gale.core.services.listed_node import ListedNode
-from gale.core.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.config.check import Check
+from gale.core.config.keys import from_table
+from gale.core.config.listed_node import ListedNode
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.forwarding.plan import ClearNode
+from gale.core.health.checks.data_paths import OwnSources
+from gale.core.state.commands import Announce, Command
+from gale.core.state.listed_nodes import nodes_to_show
+from gale.core.state.outcome import Outcome
 from gale.lb.checks.node_checks import NodeChecks, retire_delisted_nodes
 from gale.lb.checks.prober import Prober
 from gale.lb.configuration import Configurator

@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from gale.core.commands import Announce, Resolve
-from gale.core.config_change import FILE, Change
-from gale.core.outcome import Outcome
-from gale.core.shared_config import SharedConfig
-from gale.core.state import Answer
+from gale.core.config.config_change import FILE, Change
+from gale.core.config.shared_config import SharedConfig
+from gale.core.state.cluster_state import Answer
+from gale.core.state.commands import Announce, Resolve
+from gale.core.state.outcome import Outcome
 from tests.unit.service_log import Log, file_of
 from tests.unit.states import A, B, C
 

@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Mapping
 from ipaddress import IPv4Network
 
-from gale.core.services.check import Check
+from gale.core.config.check import Check
 from gale.importers import ImportContext, InputFile, read
 from gale.importers.machine import Machine
 from gale.importers.model import Effect, Imported

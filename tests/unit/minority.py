@@ -1,8 +1,8 @@
 """Builds the cluster for tests in which one load balancer loses contact with the others."""
 
-from gale.core.commands import Announce, Passed, Report
-from gale.core.shared_config import HealthPolicy, Service, SharedConfig
-from gale.core.state import ClusterState, NodeInfo
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.state.cluster_state import ClusterState, NodeInfo
+from gale.core.state.commands import Announce, Passed, Report
 from tests.unit.strategies import put
 
 ME, OTHER, THIRD = "10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090"

@@ -15,9 +15,13 @@ from pathlib import Path
 
 import gale
 from gale.core.apply import apply
-from gale.core.state import ClusterState
 from gale.raft.disk import Disk
 from gale.raft.journal import Journal
+
+try:
+    from gale.core.state.cluster_state import ClusterState
+except ModuleNotFoundError:  # Up to 0.7.0, gale.core.state is a module.
+    from gale.core.state import ClusterState
 
 OLDEST = gale.__version__.startswith("0.2.")
 if OLDEST:

@@ -5,13 +5,13 @@ from typing import Any
 from gale.codec.commands import decode, encode
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core.apply import apply
-from gale.core.commands import Announce, AuditInfo, Command, Configure, Passed, Report
-from gale.core.config_change import FILE, OPERATOR, Change, change_of
-from gale.core.listed_nodes import info_of
-from gale.core.member_health import checks_to_run, next_report
-from gale.core.outcome import Outcome, Rejected
-from gale.core.shared_config import SharedConfig
-from gale.core.state import ClusterState
+from gale.core.config.config_change import FILE, OPERATOR, Change, change_of
+from gale.core.config.shared_config import SharedConfig
+from gale.core.health.member_health import checks_to_run, next_report
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import Announce, AuditInfo, Command, Configure, Passed, Report
+from gale.core.state.listed_nodes import info_of
+from gale.core.state.outcome import Outcome, Rejected
 from tests.unit.states import A, B, C
 from tests.unit.strategies import proposed
 

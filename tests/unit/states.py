@@ -1,9 +1,9 @@
 """Builds replicated states for tests, by applying commands."""
 
-from gale.core.commands import Announce, Command, Observation, Passed, Report
-from gale.core.outcome import Applied
-from gale.core.shared_config import HealthPolicy, Service, SharedConfig
-from gale.core.state import ClusterState, Node, NodeInfo
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.state.cluster_state import ClusterState, Node, NodeInfo
+from gale.core.state.commands import Announce, Command, Observation, Passed, Report
+from gale.core.state.outcome import Applied
 from tests.unit.strategies import put
 
 A, B, C = "10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090"

@@ -4,9 +4,9 @@ from array import array
 from dataclasses import replace
 
 from gale.core.conditions import Condition
-from gale.core.shared_config import HealthPolicy, Service, SharedConfig
-from gale.core.slots import SlotTable
-from gale.core.state import ClusterState, LoadBalancer, Node, NodeInfo, Phase, Reference
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.forwarding.slots import SlotTable
+from gale.core.state.cluster_state import ClusterState, LoadBalancer, Node, NodeInfo, Phase, Reference
 from gale.types import ConsensusStatus, Counters, LocalStatus, Traffic
 from gale.web.metrics import MetricsInput
 

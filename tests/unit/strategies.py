@@ -3,7 +3,9 @@
 from hypothesis import strategies as st
 
 from gale.core.apply import apply
-from gale.core.commands import (
+from gale.core.config.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
+from gale.core.state.cluster_state import ClusterState, NodeInfo
+from gale.core.state.commands import (
     AddJoinToken,
     Admit,
     Announce,
@@ -41,9 +43,7 @@ from gale.core.commands import (
     StopWaiting,
     Unban,
 )
-from gale.core.outcome import Outcome
-from gale.core.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
-from gale.core.state import ClusterState, NodeInfo
+from gale.core.state.outcome import Outcome
 
 LOAD_BALANCERS = ("10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090")
 NODES = ("a", "b", "c", "d")

@@ -10,9 +10,9 @@ import sys
 import pytest
 from structlog.testing import capture_logs
 
-from gale.core.commands import Announce
-from gale.core.shared_config import HealthPolicy, Service, SharedConfig
-from gale.core.state import NodeInfo, Transition
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.state.cluster_state import NodeInfo, Transition
+from gale.core.state.commands import Announce
 from gale.lb.controller import Controller
 from gale.lb.event_log import CHANGES_MAX, EventLog
 from gale.log import LINES_MAX, LogRateLimiter

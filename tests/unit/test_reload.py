@@ -19,9 +19,9 @@ from gale.config.machine_keys import Reloadable, machine_keys, table_type
 from gale.config.node import NodeFile
 from gale.config.reading import Table, read_toml
 from gale.config.services import is_shared
-from gale.core.services.check import Check
-from gale.core.services.keys import keys_of
-from gale.core.services.listed_node import ListedNode
+from gale.core.config.check import Check
+from gale.core.config.keys import keys_of
+from gale.core.config.listed_node import ListedNode
 from gale.errors import ConfigError
 from gale.reload import reload_lb, reload_node, reread
 from gale.systemd import ServiceManager

@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from gale.core.shared_config import Service, SharedConfig
-from gale.core.state import ClusterState, Node, NodeInfo, Phase, Reference
+from gale.core.config.shared_config import Service, SharedConfig
+from gale.core.state.cluster_state import ClusterState, Node, NodeInfo, Phase, Reference
 from gale.core.steps import Steps
 from gale.errors import DataplaneError
 from gale.rpc.management.dataplane import counters_message

@@ -31,9 +31,9 @@ from gale.codec.snapshot import MAGIC
 from gale.config import load_lb, load_node
 from gale.config.reading import read_text
 from gale.config.writing import with_values
-from gale.core.services.check import Check
-from gale.core.services.check_steps import pattern
-from gale.core.services.keys import from_table
+from gale.core.config.check import Check
+from gale.core.config.check_steps import pattern
+from gale.core.config.keys import from_table
 from gale.core.steps import at_once
 from gale.errors import GaleError
 from gale.kubernetes.api_server import KubeApi

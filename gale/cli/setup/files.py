@@ -10,7 +10,7 @@ from gale.cli.setup.permissions import Use, make_folder, write_file
 from gale.config.lb import PrivateInterface
 from gale.config.reading import JOIN_PORT
 from gale.config.writing import to_toml
-from gale.core.host_port import host_of, split_host_port
+from gale.core.text.host_port import host_of, split_host_port
 from gale.lb.founding import FOUNDER, START_BACKUP
 
 ETC = Path("/etc/gale")

@@ -10,8 +10,8 @@ from gale.cli.setup.files import LB
 from gale.codec.backup import unpack_backup
 from gale.config import LbConfig, load_lb
 from gale.core.backup import FILE_MIB, Backup
-from gale.core.host_port import host_of
 from gale.core.steps import at_once
+from gale.core.text.host_port import host_of
 from gale.errors import ConfigError, HostError
 from gale.files import read_bounded
 from gale.net.certificate_files import CERTIFICATE_ERRORS, read_pem

@@ -10,7 +10,7 @@ from gale.cli.output import CommandResult
 from gale.cli.subcommands.config_changes import is_unfinished, pending_lines, pending_load_balancers
 from gale.cli.subcommands.node import why_option
 from gale.codec.backup import NAME, checked
-from gale.core.admin_commands import WHY_MAX
+from gale.core.admin.admin_commands import WHY_MAX
 from gale.core.backup import FILE_MIB
 from gale.errors import ConfigError, HostError, RemoteError
 from gale.files import read_bounded, write_durably

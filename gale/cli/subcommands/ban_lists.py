@@ -13,7 +13,7 @@ from typing import Any
 
 from gale.config.limits import LimitError, limited_json, load_yaml_as_text
 from gale.config.text import decode
-from gale.core.bans import parse_ban_network, time_ms, too_many, validate_ban_owner
+from gale.core.admin.bans import parse_ban_network, time_ms, too_many, validate_ban_owner
 from gale.errors import ConfigError
 from gale.files import read_bounded
 

@@ -15,8 +15,8 @@ from gale.cli.setup.archive import ARCHIVE, move_away
 from gale.cli.setup.files import LB, NODE, MachineFiles
 from gale.cli.setup.steps import ask_local, require_root
 from gale.config import load_lb
-from gale.core.host_port import host_of
-from gale.core.readiness import REMOVED
+from gale.core.machine.readiness import REMOVED
+from gale.core.text.host_port import host_of
 from gale.dataplane.interface_lock import is_gale_lb_running
 from gale.errors import ConfigError, GaleError, HostError, RemoteError
 from gale.installation import installation

@@ -16,7 +16,7 @@ from gale.cli.output import CommandResult, offline
 from gale.cli.preflight import check_summary, lb_obstacles, warning_lines
 from gale.cli.reload_preview import Preview, preview_lines, preview_request
 from gale.config import LbConfig, load_lb
-from gale.core.host_port import host_of
+from gale.core.text.host_port import host_of
 from gale.errors import ConfigError, RemoteError
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb

@@ -21,9 +21,9 @@ from gale.cli.subcommands.serving import wait_until_serving
 from gale.config.limits import limited_toml
 from gale.config.reading import read_toml
 from gale.config.writing import to_toml
-from gale.core.config_change import FILE, OPERATOR, change_of
-from gale.core.services.keys import keys_of, read_key
-from gale.core.services.service import Service, read_member
+from gale.core.config.config_change import FILE, OPERATOR, change_of
+from gale.core.config.keys import keys_of, read_key
+from gale.core.config.service import Service, read_member
 from gale.errors import ConfigError, RemoteError
 from gale.net.released_texts import is_loading
 from gale.rpc.client import TABLES_MAX, TOO_LONG, in_pieces

@@ -14,7 +14,7 @@ from rich.table import Column, Table
 from gale.cli.command import Session, query
 from gale.cli.output import CommandResult
 from gale.cli.times import TIME_FORMS, time_ms
-from gale.core.state import MAX_TRANSITIONS, Transition
+from gale.core.state.cluster_state import MAX_TRANSITIONS, Transition
 from gale.core.status.events import describe_event
 from gale.core.status.repeats import Repeated, group_repeats, operator_of
 from gale.core.steps import at_once

@@ -21,7 +21,7 @@ from gale.cli.subcommands.import_programs import program_at, unit_of
 from gale.cli.wording import CitingCommand
 from gale.config import load_lb
 from gale.config.text import decode, printable
-from gale.core.listing import join_some
+from gale.core.text.listing import join_some
 from gale.errors import ConfigError
 from gale.files import read_bounded
 from gale.importers import KINDS, ImportContext, InputFile, read, recognise

@@ -23,7 +23,7 @@ from gale.cli.setup.steps import (
 )
 from gale.config import load_lb
 from gale.config.lb import parse_lb
-from gale.core.host_port import host_of
+from gale.core.text.host_port import host_of
 from gale.errors import ConfigError, HostError, RemoteError
 from gale.installation import installation
 from gale.linux.bpf.capabilities import require_capabilities

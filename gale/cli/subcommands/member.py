@@ -11,8 +11,8 @@ from gale.cli.confirm import Confirmation
 from gale.cli.output import CommandResult, with_options
 from gale.cli.subcommands.config_changes import change, checked_members, commit_change, toml_keys
 from gale.cli.subcommands.node import wait_drained, wait_options
-from gale.core.admin_commands import WEIGHT_MAX
-from gale.core.services.service import PRIORITY_MAX
+from gale.core.admin.admin_commands import WEIGHT_MAX
+from gale.core.config.service import PRIORITY_MAX
 from gale.net.released_texts import is_still_connected
 from gale.rpc.v1 import api_pb2 as pb
 

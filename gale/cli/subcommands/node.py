@@ -16,10 +16,10 @@ import click
 from gale.cli.command import ClickFunction, Command, Session, complete_load_balancer, error_lines, node_argument
 from gale.cli.confirm import previewed
 from gale.cli.output import CommandResult, with_options
-from gale.core.admin_commands import WEIGHT_MAX
-from gale.core.host_port import host_of
-from gale.core.services.keys import duration
+from gale.core.admin.admin_commands import WEIGHT_MAX
+from gale.core.config.keys import duration
 from gale.core.status.terms import shown_state
+from gale.core.text.host_port import host_of
 from gale.errors import NoAnswerError, RemoteError
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb

@@ -5,7 +5,7 @@ import time
 from dataclasses import dataclass
 
 from gale.cli.command import Session
-from gale.core.listing import join_some
+from gale.core.text.listing import join_some
 from gale.errors import RemoteError
 from gale.rpc.v1 import api_pb2 as pb
 

@@ -14,10 +14,10 @@ from gale.cli.output import CommandResult
 from gale.cli.overview import service_row
 from gale.cli.tables import in_colour, members_cell, state_of, weight_text
 from gale.cli.wording import Wording
-from gale.core.host_port import with_port
-from gale.core.listing import join_some
-from gale.core.services.keys import duration_text
-from gale.core.services.service import KEEP, split_port
+from gale.core.config.keys import duration_text
+from gale.core.config.service import KEEP, split_port
+from gale.core.text.host_port import with_port
+from gale.core.text.listing import join_some
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
 

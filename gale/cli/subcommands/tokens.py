@@ -12,7 +12,7 @@ from gale.cli.confirm import previewed
 from gale.cli.output import CommandResult
 from gale.cli.subcommands.node import duration_ms, why_option
 from gale.config.reading import JOIN_PORT
-from gale.core.join_tokens import ROLES, digest_of
+from gale.core.admin.join_tokens import ROLES, digest_of
 from gale.installation import installation
 from gale.net.joining import Token
 from gale.rpc.to_dict import to_dict

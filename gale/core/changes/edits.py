@@ -9,13 +9,13 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from gale.core.changes.owners import owner_of
-from gale.core.config_change import FILE, Change
-from gale.core.listing import join_some
-from gale.core.services.check import Check
-from gale.core.services.keys import InvalidKeyError, from_table, keys_of, read_key, require, to_table
-from gale.core.services.service import NO_MEMBERS, OWN, Member, Service, read_member, read_service, split_port
-from gale.core.shared_config import label, table_of
-from gale.core.state import ClusterState, MemberState, NodeInfo, Phase
+from gale.core.config.check import Check
+from gale.core.config.config_change import FILE, Change
+from gale.core.config.keys import InvalidKeyError, from_table, keys_of, read_key, require, to_table
+from gale.core.config.service import NO_MEMBERS, OWN, Member, Service, read_member, read_service, split_port
+from gale.core.config.shared_config import label, table_of
+from gale.core.state.cluster_state import ClusterState, MemberState, NodeInfo, Phase
+from gale.core.text.listing import join_some
 
 ACTIONS = ("add", "remove", "drain", "undrain", "change")
 

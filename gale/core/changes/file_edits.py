@@ -10,11 +10,11 @@ from dataclasses import dataclass, replace
 
 from gale.core.changes.merge import Merge, merge_in_steps
 from gale.core.changes.owners import merged, owner_of
-from gale.core.config_change import FILE, Change
-from gale.core.listing import abridged, join_some
-from gale.core.shared_config import SharedConfig
-from gale.core.state import ClusterState
+from gale.core.config.config_change import FILE, Change
+from gale.core.config.shared_config import SharedConfig
+from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
+from gale.core.text.listing import abridged, join_some
 from gale.core.versions import MERGING_SINCE
 
 CONFLICTS_SHOWN = 5

@@ -11,9 +11,9 @@ from operator import attrgetter
 from typing import Any
 
 from gale.core.changes.owners import HEALTH
-from gale.core.services.keys import SHOWN_MAX, keys_of
-from gale.core.services.service import OWN, Service
-from gale.core.shared_config import SharedConfig, pairs_of
+from gale.core.config.keys import SHOWN_MAX, keys_of
+from gale.core.config.service import OWN, Service
+from gale.core.config.shared_config import SharedConfig, pairs_of
 from gale.core.steps import Steps
 
 ABSENT = "absent"

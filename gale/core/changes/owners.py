@@ -3,7 +3,7 @@
 An owner is a source of configuration, such as lb.toml, an operator or a Kubernetes cluster. Each service, listed node
 and floating address belongs to exactly one owner, and no other may change it. A change affects the entries of one
 owner, and is accepted or refused as a whole. A large one is staged in parts. Each committed change becomes a revision
-in the history. Until the first change, the leader's file is in force (legacy.py).
+in the history. Until the first change, the leader's file is in force (state/legacy.py).
 """
 
 import heapq
@@ -12,21 +12,21 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from gale.core.admin_commands import WHY_MAX
+from gale.core.admin.admin_commands import WHY_MAX
 from gale.core.changes.validation import Reserved, validate_config
-from gale.core.commands import Configure
-from gale.core.config_change import FILE, LONG_LISTS, Change, Revision, has_long_lists, joined
+from gale.core.config.config_change import FILE, LONG_LISTS, Change, Revision, has_long_lists, joined
+from gale.core.config.keys import InvalidKeyError, from_table, keys_of, read_key, require, to_table, within
+from gale.core.config.networks import SHOWN_MAX
+from gale.core.config.service import NO_MEMBERS, FloatingAddress, Member, Service
+from gale.core.config.shared_config import SharedConfig, SharedEntry, label, pairs_of, table_of
 from gale.core.dns.expansion import expanded, in_use
-from gale.core.legacy import NO_CONFIG_YET
-from gale.core.listing import abridged
-from gale.core.outcome import Applied, Outcome, Rejected
-from gale.core.services.keys import InvalidKeyError, from_table, keys_of, read_key, require, to_table, within
-from gale.core.services.networks import SHOWN_MAX
-from gale.core.services.service import NO_MEMBERS, FloatingAddress, Member, Service
-from gale.core.shared_config import SharedConfig, SharedEntry, label, pairs_of, table_of
-from gale.core.state import ClusterState, Reference
-from gale.core.state_builder import CAUSE_MAX, StateBuilder
+from gale.core.state.cluster_state import ClusterState, Reference
+from gale.core.state.commands import Configure
+from gale.core.state.legacy import NO_CONFIG_YET
+from gale.core.state.outcome import Applied, Outcome, Rejected
+from gale.core.state.state_builder import CAUSE_MAX, StateBuilder
 from gale.core.steps import Steps
+from gale.core.text.listing import abridged
 from gale.core.versions import CONFIGURATION_SINCE, REDACTION_SINCE
 
 HISTORY_MAX = 100  # revisions

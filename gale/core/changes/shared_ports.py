@@ -7,13 +7,13 @@ first therefore wait for ever. The service also loses the clients whose names th
 from collections.abc import Iterator, Mapping
 
 from gale.core.changes.owners import Preview
-from gale.core.listing import join_some
-from gale.core.services.endpoints import Endpoint, endpoints_of
-from gale.core.services.service import Service
-from gale.core.services.speaks_first import speaks_first
-from gale.core.shared_config import SharedConfig
-from gale.core.state import ClusterState
+from gale.core.config.endpoints import Endpoint, endpoints_of
+from gale.core.config.service import Service
+from gale.core.config.shared_config import SharedConfig
+from gale.core.config.speaks_first import speaks_first
+from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps, at_once
+from gale.core.text.listing import join_some
 
 Neighbours = Mapping[str, Mapping[str, Service]]
 """Neighbours maps the name of a service without server names to the services that share a port with it, by name."""

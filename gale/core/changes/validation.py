@@ -7,17 +7,17 @@ from collections import Counter
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, replace
 
-from gale.core.config_change import SERVICES_MAX
-from gale.core.services.address_ranges import RANGED_MAX, overlap
-from gale.core.services.endpoints import Endpoint, EndpointClaims
-from gale.core.services.hostnames import DNS_PREFIX, HOSTNAMES_MAX
-from gale.core.services.keys import InvalidKeyError, require, within
-from gale.core.services.listed_node import ListedNode
-from gale.core.services.networks import NETWORKS_MAX
-from gale.core.services.server_names import SERVER_NAMES_MAX
-from gale.core.services.service import OWN, FloatingAddress, Service, ip_version, is_address
-from gale.core.shared_config import SharedConfig, SharedEntry, label
-from gale.core.state import MAX_NODES
+from gale.core.config.address_ranges import RANGED_MAX, overlap
+from gale.core.config.config_change import SERVICES_MAX
+from gale.core.config.endpoints import Endpoint, EndpointClaims
+from gale.core.config.hostnames import DNS_PREFIX, HOSTNAMES_MAX
+from gale.core.config.keys import InvalidKeyError, require, within
+from gale.core.config.listed_node import ListedNode
+from gale.core.config.networks import NETWORKS_MAX
+from gale.core.config.server_names import SERVER_NAMES_MAX
+from gale.core.config.service import OWN, FloatingAddress, Service, ip_version, is_address
+from gale.core.config.shared_config import SharedConfig, SharedEntry, label
+from gale.core.state.cluster_state import MAX_NODES
 from gale.core.steps import Steps
 
 FLOATING_MAX = 64  # The leases of this many addresses fit into one datagram.

@@ -4,18 +4,18 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import replace
 from functools import partial
 
-from gale.core.commands import AdminCommand, Admit, Ban, Drain, Expel, SetRoster
-from gale.core.hosts import Host, fixed_addresses, unassigned_address_warning
-from gale.core.listed_nodes import info_of
-from gale.core.listing import join_some
-from gale.core.roster import failure_tolerance_warning
-from gale.core.services.hostnames import DNS_PREFIX
-from gale.core.services.ports import ranges
-from gale.core.services.service import Service, is_address
-from gale.core.services.speaks_first import cookie_warning
-from gale.core.shared_config import SharedConfig, table_of
-from gale.core.state import ClusterState, NodeInfo, Phase
+from gale.core.cluster.roster import failure_tolerance_warning
+from gale.core.config.hostnames import DNS_PREFIX
+from gale.core.config.ports import ranges
+from gale.core.config.service import Service, is_address
+from gale.core.config.shared_config import SharedConfig, table_of
+from gale.core.config.speaks_first import cookie_warning
+from gale.core.machine.hosts import Host, fixed_addresses, unassigned_address_warning
+from gale.core.state.cluster_state import ClusterState, NodeInfo, Phase
+from gale.core.state.commands import AdminCommand, Admit, Ban, Drain, Expel, SetRoster
+from gale.core.state.listed_nodes import info_of
 from gale.core.steps import Steps
+from gale.core.text.listing import join_some
 
 _NO_MEMBER_LEFT = "service {} has no member left that takes new connections"
 _WARNED_ELSEWHERE = ("nodes", "more_nodes", "except_nodes", "addresses", "port", "ports", "protocols", "server_names")

@@ -5,11 +5,11 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
-from gale.core.services.hostnames import DNS_PREFIX
-from gale.core.services.listed_node import ListedNode
-from gale.core.services.service import NO_MEMBERS, Member, Service, ip_version
-from gale.core.shared_config import SharedConfig, SharedEntry
-from gale.core.state import Answer
+from gale.core.config.hostnames import DNS_PREFIX
+from gale.core.config.listed_node import ListedNode
+from gale.core.config.service import NO_MEMBERS, Member, Service, ip_version
+from gale.core.config.shared_config import SharedConfig, SharedEntry
+from gale.core.state.cluster_state import Answer
 
 NAME_MAX = 64  # A node's name has at most this many characters.
 

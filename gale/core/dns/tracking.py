@@ -17,11 +17,11 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from itertools import chain, zip_longest
 
+from gale.core.config.service import ip_version
 from gale.core.dns.answers import SERVERS_MAX, why_unusable
-from gale.core.host_port import host_of
-from gale.core.listing import join_some
-from gale.core.services.service import ip_version
-from gale.core.state import Answer, ClusterState
+from gale.core.state.cluster_state import Answer, ClusterState
+from gale.core.text.host_port import host_of
+from gale.core.text.listing import join_some
 
 TTL_MIN_MS, TTL_MAX_MS = 1_000, 3_600_000
 RETRY_MAX_MS = 10_000  # After each failure, the pause grows by a second up to this.

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from gale.core.backoff import backoff_s
+from gale.core.config.service import FloatingAddress
 from gale.core.floating.without_quorum import GRACE_MS
-from gale.core.services.service import FloatingAddress
 
 GAINED, LOST = "gained", "lost"
 TIMEOUT_S = 30.0

@@ -9,7 +9,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from gale.core.floating.ranking import FLOWS_LAG_MAX_MS
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.core.versions import FLOWS_LAG_SINCE, parse_version
 
 CONFIRMATION_TIMEOUT_S = 4.0

@@ -5,9 +5,9 @@ Three rules avoid that one load balancer becomes both: a leader is the last choi
 balancer without addresses. If it happens all the same, the leader hands over, unless an operator has chosen it.
 """
 
-from gale.core.admin_commands import HAND_OVER_REQUEST, LEADER
+from gale.core.admin.admin_commands import HAND_OVER_REQUEST, LEADER
 from gale.core.floating.assignment import RETURNED_MS, LoadBalancerReadiness
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.core.versions import LEADER_PLACEMENT_SINCE
 
 ELECTED_WITHIN_MS = 10_000  # An election is the result of an operator's request if it follows within this time.

@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import product
 
-from gale.core.signing_keys import SigningKeys
+from gale.core.cluster.signing_keys import SigningKeys
 
 ROUND_MS = 500
 CONTACT_ROUNDS = 4

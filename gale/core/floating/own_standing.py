@@ -2,12 +2,12 @@
 
 from collections.abc import Mapping
 
+from gale.core.config.shared_config import FloatingAddress
 from gale.core.floating.assignment import candidate
 from gale.core.floating.ranking import Standing, rank
 from gale.core.floating.reach import ROUNDS, Reach
-from gale.core.host_port import host_of
-from gale.core.shared_config import FloatingAddress
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
+from gale.core.text.host_port import host_of
 
 
 class KnownReaches:

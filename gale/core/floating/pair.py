@@ -11,8 +11,8 @@ as a leader would wait (lease.py).
 
 from enum import Enum, auto
 
+from gale.core.cluster.patience import Silence
 from gale.core.floating.lease import EXPIRY_WAIT_MS
-from gale.core.patience import Silence
 
 DOUBT_MS, DOUBT_UNTIL_MS = 200, 2_500
 """Evidence is collected while the last exchange about leases lies so far back. Later, the usual wait is over anyway."""

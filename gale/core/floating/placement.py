@@ -9,8 +9,8 @@ from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network
 from typing import NamedTuple
 
-from gale.core.services.address_ranges import bounds
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.address_ranges import bounds
+from gale.core.config.shared_config import FloatingAddress
 
 
 class Subnet(NamedTuple):

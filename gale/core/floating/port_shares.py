@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Mapping
 
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.core.versions import BORROWED_PORTS_SINCE, FLOW_PROGRESS_SINCE
 
 PORTS = range(1_024, 65_536)

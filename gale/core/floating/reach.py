@@ -80,7 +80,7 @@ class Reach:
     load_balancer: str = ""
     public: Span = Span()  # NOBODY, NEIGHBOUR or ROUTER
     any_server: Span = Span()  # 1 if some server answers, and otherwise 0
-    servers: Span = Span()  # how many answer (evidence/server_reach.py), over a longer time
+    servers: Span = Span()  # how many answer (floating/evidence/server_reach.py), over a longer time
     peers: Span = Span()  # 1 if it has contact with another load balancer on the public network, and otherwise 0
     failures: tuple[Failure, ...] = ()
     witness: str = ""  # This neighbour answers it, so the others should try that one too.

@@ -2,5 +2,6 @@
 
 `nodes.py`, `services.py` and `load_balancers.py` describe the parts of a cluster, in the words of `terms.py`.
 `verdict.py` decides from those descriptions whether clients are served, and lists the problems. `events.py` turns
-stored events into sentences. gale-ctl, the status page, the metrics and the log only present the results.
+stored events into sentences, and `problems.py` has the remedies. gale-ctl, the status page, the metrics and the log
+only present the results.
 """

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from gale.core.status.facts import ClusterFacts, Problem
 
-# The verdict finds these problems itself. All other codes are those of gale/core/problems.py.
+# The verdict finds these problems itself. All other codes are those of gale/core/status/problems.py.
 OWN_ADDRESS = "own address"
 UNPLUGGED = "unplugged"
 ABSENT = "absent load balancer"

@@ -8,9 +8,9 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from gale.core.redaction import redact_record
-from gale.core.state import Transition
+from gale.core.state.cluster_state import Transition
 from gale.core.status.names import with_names
+from gale.core.text.redaction import redact_record
 
 _CHANGES = (
     # The pattern matches "SUBJECT|BEFORE|AFTER", and the first one that fits is used.

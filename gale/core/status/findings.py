@@ -6,14 +6,16 @@ A next step names a command only if the cluster would accept that command now.
 import shlex
 from collections.abc import Iterator
 
-from gale.core.installation import READ_LOG
-from gale.core.listing import counted, join_some
-from gale.core.problems import FAILED_JOB, KNOWN_BY, LOADING, LOST_OWN_ADDRESS, PROBLEM_KINDS
+from gale.core.machine.installation import READ_LOG
 from gale.core.status import causes
 from gale.core.status.facts import ClusterFacts, Impact, LoadBalancerHealth, Problem
+from gale.core.status.problems import FAILED_JOB, KNOWN_BY, LOADING, LOST_OWN_ADDRESS, PROBLEM_KINDS
 from gale.core.status.terms import CHECKS, EJECTED, FAILED, HEALTHY, IGNORED, SLOW, UNREACHABLE, members_text
+from gale.core.text.listing import counted, join_some
 
-_REJECTIONS = frozenset({"refused", "no_port", "no_room", "not_on_link", "no_address6"})  # See core/unanswered.py.
+_REJECTIONS = frozenset(
+    {"refused", "no_port", "no_room", "not_on_link", "no_address6"}
+)  # See core/flows/unanswered.py.
 
 
 def find_problems(cluster: ClusterFacts) -> Iterator[Problem]:

@@ -3,8 +3,8 @@
 from collections.abc import Collection, Mapping
 from typing import NamedTuple, Protocol
 
-from gale.core.roster import VOTER
-from gale.core.state import ClusterState, Phase
+from gale.core.cluster.roster import VOTER
+from gale.core.state.cluster_state import ClusterState, Phase
 from gale.core.status.events import lost_at_ms
 from gale.core.status.terms import CHECKS, HEARTBEATS, IGNORED
 

@@ -4,7 +4,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Mapping
 
-from gale.core.names import is_name
+from gale.core.text.names import is_name
 
 RAFT_ADDRESS = re.compile(r"(?<![\w.'])\d{1,3}(?:\.\d{1,3}){3}:\d+\b")
 """An address in quotes is not matched, because that is how a message repeats the user's input."""

@@ -3,13 +3,13 @@
 from functools import cached_property
 from typing import NamedTuple
 
-from gale.core.checks.failed_members import Reasons, failed_on
-from gale.core.listed_nodes import list_name
-from gale.core.listing import join_some
-from gale.core.redaction import redact_record
-from gale.core.state import ClusterState, Node, Phase
+from gale.core.health.checks.failed_members import Reasons, failed_on
+from gale.core.state.cluster_state import ClusterState, Node, Phase
+from gale.core.state.listed_nodes import list_name
 from gale.core.status.events import operators_reasons
 from gale.core.status.terms import node_state
+from gale.core.text.listing import join_some
+from gale.core.text.redaction import redact_record
 
 FAILED_IN_MAX = 20
 

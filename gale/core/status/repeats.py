@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from gale.core.state import Transition
+from gale.core.state.cluster_state import Transition
 from gale.core.status.names import RAFT_ADDRESS
 from gale.core.steps import Steps
 

@@ -5,10 +5,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
-from gale.core.checks.failed_members import FailedMember, Reasons, failed_members
-from gale.core.priorities import choose
-from gale.core.shared_config import Service
-from gale.core.state import DRAIN, Choice, ClusterState, MemberState, Node, Phase
+from gale.core.balancing.priorities import choose
+from gale.core.config.shared_config import Service
+from gale.core.health.checks.failed_members import FailedMember, Reasons, failed_members
+from gale.core.state.cluster_state import DRAIN, Choice, ClusterState, MemberState, Node, Phase
 from gale.core.status.nodes import NodeRows, by_operator
 from gale.core.status.terms import EJECTED, FAILED, FAILURES_MAX, HEALTHY, STANDBY, ServiceRow, urgency
 from gale.core.steps import Steps

@@ -6,8 +6,8 @@ gale-ctl applies them to the API's responses. This module must not import the re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from gale.core.listing import join_some
-from gale.core.phase import Phase
+from gale.core.state.phase import Phase
+from gale.core.text.listing import join_some
 
 FAILURES_MAX = 5
 HEALTHY, STANDBY, FAILED, EJECTED = "healthy", "standby", "failed", "ejected"

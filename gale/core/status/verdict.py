@@ -7,10 +7,10 @@ is not declared as harmless, and a load balancer that clients depend on but that
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from gale.core.listing import counted, join_some
 from gale.core.status.causes import OUTSIDERS, root_causes
 from gale.core.status.facts import ClusterFacts, Impact, Problem
 from gale.core.status.findings import find_problems
+from gale.core.text.listing import counted, join_some
 
 __all__ = ["Impact", "Problem", "Verdict", "judge"]
 

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping, Set
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 
-from gale.core.commands import Admit, Expel, Rekey, WireGuardCommand
-from gale.core.state import ClusterState, MeshNode, NodeInfo, Phase
-from gale.core.state_builder import StateBuilder
+from gale.core.state.cluster_state import ClusterState, MeshNode, NodeInfo, Phase
+from gale.core.state.commands import Admit, Expel, Rekey, WireGuardCommand
+from gale.core.state.state_builder import StateBuilder
 from gale.core.wireguard.peers import PeerState, WireGuardPeer, address6, is_key, own_addresses
 
 # These functions apply committed commands to the state.

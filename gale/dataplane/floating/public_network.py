@@ -15,11 +15,11 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Protocol
 
-from gale.core.evidence.traffic import Sent
+from gale.core.config.address_ranges import bounds
+from gale.core.config.shared_config import FloatingAddress
+from gale.core.floating.evidence.traffic import Sent
 from gale.core.floating.placement import Place
 from gale.core.floating.reach import Links
-from gale.core.services.address_ranges import bounds
-from gale.core.shared_config import FloatingAddress
 from gale.dataplane import packets
 from gale.dataplane.address import version
 from gale.dataplane.floating.announcer import AddressAnnouncer

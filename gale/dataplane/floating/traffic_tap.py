@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 
-from gale.core.evidence.traffic import Sent
+from gale.core.floating.evidence.traffic import Sent
 from gale.linux.netlink.socket_filter import JUMP_IF_EQUAL, LOAD_WORD, RETURN, attach_filter
 
 SAMPLE_MAX, ADDRESSES_MAX = 512, 128

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import cache
 from typing import TypeVar
 
-from gale.core.flow_rules import EndedFlow, FlowRules
+from gale.core.flows.flow_rules import EndedFlow, FlowRules
 from gale.dataplane.affinity import ClientAffinity
 from gale.dataplane.flows.ending import FlowEnder
 from gale.dataplane.flows.entry_state import generation_of

@@ -1,8 +1,8 @@
 """Decides which flows in a slice of the table must end, and why. ending.py then ends them.
 
-The cluster's state decides about members (gale/core/flow_rules.py). The maps show which nodes and listeners are gone,
-and which clients are denied. This module also remembers the names and addresses of removed nodes and services, because
-the resets and the records need them.
+The cluster's state decides about members (gale/core/flows/flow_rules.py). The maps show which nodes and listeners are
+gone, and which clients are denied. This module also remembers the names and addresses of removed nodes and services,
+because the resets and the records need them.
 """
 
 import time
@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from functools import cache
 from typing import NamedTuple
 
-from gale.core.flow_rules import EndCause, FlowRules, Reason
-from gale.core.view import table_for
+from gale.core.flows.flow_rules import EndCause, FlowRules, Reason
+from gale.core.forwarding.view import table_for
 from gale.dataplane.address import is_stand_in, unpacked, version
 from gale.dataplane.flows.entry_state import generation_of
 from gale.dataplane.flows.live_tables import FlowTables

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from gale.core.forwarding.view import NO_NODE
 from gale.core.steps import Steps
-from gale.core.view import NO_NODE
 from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, PinnedConnections, is_needed
 from gale.dataplane.flows.table import flow_filter, forget, idle_seconds, matching_flows, table_slices
 from gale.dataplane.listeners import NO_SERVICE, ListenerEntry

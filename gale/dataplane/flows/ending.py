@@ -24,7 +24,7 @@ from typing import Any
 
 import structlog
 
-from gale.core.flow_rules import EndCause, EndedFlow, FlowRules, Reason
+from gale.core.flows.flow_rules import EndCause, EndedFlow, FlowRules, Reason
 from gale.dataplane.address import packed, unpacked
 from gale.dataplane.flows.classifier import FlowClassifier
 from gale.dataplane.flows.client_resets import ClientResets, Destination

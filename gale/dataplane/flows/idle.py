@@ -8,8 +8,8 @@ import time
 from collections.abc import Mapping
 from functools import cache
 
-from gale.core.flow_rules import COPY_AGE_MAX_S, EndCause, Reason, idle_limit_s
-from gale.core.services.keys import duration_text
+from gale.core.config.keys import duration_text
+from gale.core.flows.flow_rules import COPY_AGE_MAX_S, EndCause, Reason, idle_limit_s
 from gale.dataplane.flows.entry_state import flags, flags_of
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.table import TableSlice, idle_seconds

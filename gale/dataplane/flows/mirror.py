@@ -14,7 +14,7 @@ from collections.abc import Container, Mapping
 from functools import lru_cache
 from typing import Any
 
-from gale.core.host_port import host_of, split_host_port
+from gale.core.text.host_port import host_of, split_host_port
 from gale.dataplane.next_hops.resolver import NextHop, Resolver
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.netlink.events import Freshness

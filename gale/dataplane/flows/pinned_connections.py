@@ -13,7 +13,7 @@ from functools import cache
 from ipaddress import ip_address
 from typing import Any
 
-from gale.core.view import NO_NODE
+from gale.core.forwarding.view import NO_NODE
 from gale.dataplane.address import unpacked
 from gale.dataplane.flows.table import NodeGenerations, idle_seconds
 from gale.dataplane.maps import Maps

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 
-from gale.core.connection_log import BATCH_RECORDS, RECORD, Batch, listeners_in, nodes_in
+from gale.core.flows.connection_log import BATCH_RECORDS, RECORD, Batch, listeners_in, nodes_in
 from gale.core.steps import Steps
 from gale.dataplane.flows.classifier import FlowClassifier
 from gale.dataplane.programs.program import LOG_PROGRAM, Program

@@ -10,7 +10,7 @@ A source's number is its key in the map. It is unrelated to the index of its flo
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.address import packed, version
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError

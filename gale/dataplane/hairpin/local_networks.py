@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network, ip_network
 
-from gale.core.local_networks import Link, container_interfaces, host_macvlan, transit_interfaces
+from gale.core.machine.local_networks import Link, container_interfaces, host_macvlan, transit_interfaces
 from gale.dataplane.settings import DataplaneSettings
 from gale.linux.netlink import constants as nl
 from gale.linux.netlink import dumps

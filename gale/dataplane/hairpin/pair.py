@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Mapping
 from contextlib import closing, suppress
 
-from gale.core.hooks import PAIR_MTU
+from gale.core.machine.hooks import PAIR_MTU
 from gale.dataplane.links import hairpin_mac
 from gale.errors import DataplaneError
 from gale.linux.bpf.syscall import program_info

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import structlog
 
-from gale.core.filter_order import Obstacle
+from gale.core.machine.filter_order import Obstacle
 from gale.core.steps import Steps
 from gale.dataplane.hairpin.hairpin import Hairpin
 from gale.dataplane.host.filter_order import FilterOrder, OwnFilter

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import structlog
 
-from gale.core.filter_order import Obstacle, Overtakings
+from gale.core.machine.filter_order import Obstacle, Overtakings
 from gale.errors import GaleError
 from gale.linux.bpf import tcx
 from gale.linux.bpf.by_id import program_name

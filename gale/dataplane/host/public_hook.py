@@ -1,4 +1,4 @@
-"""Attaches the public side of the packet path to its interface, in XDP or in TC (gale/core/hooks.py).
+"""Attaches the public side of the packet path to its interface, in XDP or in TC (gale/core/machine/hooks.py).
 
 In TC, the XDP program still handles the first packets of each flow. It then runs on the far end of a veth pair, which
 is called the detour (bpf/entry/public_tc.c).
@@ -13,7 +13,7 @@ from itertools import groupby
 
 import structlog
 
-from gale.core.hooks import PAIR_MTU, choose_hook
+from gale.core.machine.hooks import PAIR_MTU, choose_hook
 from gale.dataplane.hairpin.pair import DetourPair, is_far_end
 from gale.dataplane.links import PUBLIC_LINK
 from gale.dataplane.programs.program import HANDOVER_PROGRAM, PUBLIC_PROGRAM, PUBLIC_TC_PROGRAM, Program

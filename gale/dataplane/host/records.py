@@ -24,7 +24,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from ipaddress import ip_address
 
-from gale.core.services.ports import ranges
+from gale.core.config.ports import ranges
 from gale.dataplane.address import packed, unpacked
 from gale.dataplane.hairpin.hairpin import ACCEPT_LOCAL
 from gale.dataplane.host import arp

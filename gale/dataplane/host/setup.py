@@ -5,7 +5,7 @@ from functools import partial
 
 import structlog
 
-from gale.core.interface_checks import LARGE_RECEIVE_OFFLOAD
+from gale.core.machine.interface_checks import LARGE_RECEIVE_OFFLOAD
 from gale.dataplane import own_ports
 from gale.dataplane.address import canonical
 from gale.dataplane.hairpin.hairpin import ACCEPT_LOCAL, Hairpin

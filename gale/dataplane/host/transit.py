@@ -19,7 +19,7 @@ from contextlib import closing, suppress
 from itertools import accumulate
 from socket import AF_INET, AF_INET6, if_nametoindex, inet_ntop
 
-from gale.core.services.ports import PORT_MAX, ranges, span
+from gale.core.config.ports import PORT_MAX, ranges, span
 from gale.dataplane.address import plain
 from gale.dataplane.settings import PROTOCOLS, DataplaneSettings
 from gale.linux.bpf.relays import route_to_loopback

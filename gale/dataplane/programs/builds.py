@@ -6,7 +6,7 @@ all that it imports may use only the standard library.
 
 from collections.abc import Iterator
 
-from gale.core.shared_config import SLOTS
+from gale.core.config.shared_config import SLOTS
 from gale.errors import HostError
 from gale.linux.bpf import shipped
 from gale.linux.bpf.compiler import source, why_no_bcc

@@ -7,7 +7,7 @@ import os
 from dataclasses import replace
 from functools import cache
 
-from gale.core.shared_config import SLOTS, FloatingAddress
+from gale.core.config.shared_config import SLOTS, FloatingAddress
 from gale.dataplane.programs.program import (
     Secrets,
     compilation_request,

@@ -8,8 +8,8 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
-from gale.core.services.server_names import NAME_ENTRIES_MAX
-from gale.core.services.service import in_ranges
+from gale.core.config.server_names import NAME_ENTRIES_MAX
+from gale.core.config.service import in_ranges
 from gale.dataplane.listeners import Key
 from gale.dataplane.settings import DataplaneSettings, Listener, required_features
 

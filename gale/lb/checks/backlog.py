@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from gale.core.conditions import Condition
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 

@@ -10,7 +10,7 @@ import socket
 import struct
 from ipaddress import ip_address
 
-from gale.core.checks.tally import CheckTarget
+from gale.core.health.checks.tally import CheckTarget
 from gale.dataplane import packets
 from gale.linux.netlink.socket_filter import JUMP_IF_EQUAL, LOAD_HALF, RETURN, attach_filter
 from gale.net.probe import Result

@@ -4,8 +4,8 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 
-from gale.core.admin_commands import without_unsupported_fields
-from gale.core.state import MAX_NODES, ClusterState, NodeInfo, Phase
+from gale.core.admin.admin_commands import without_unsupported_fields
+from gale.core.state.cluster_state import MAX_NODES, ClusterState, NodeInfo, Phase
 from gale.errors import DataplaneError
 from gale.lb.controller import Controller
 from gale.types import NodeStatus

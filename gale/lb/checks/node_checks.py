@@ -9,10 +9,10 @@ import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 
-from gale.core.checks.data_paths import OwnSources
-from gale.core.checks.retirement import is_finishing_flows, may_leave, retiring_nodes
-from gale.core.checks.tally import CheckTally, CheckTarget, ProbeOutcome, Subject, usual_interval_s
-from gale.core.state import DOWN, ClusterState
+from gale.core.health.checks.data_paths import OwnSources
+from gale.core.health.checks.retirement import is_finishing_flows, may_leave, retiring_nodes
+from gale.core.health.checks.tally import CheckTally, CheckTarget, ProbeOutcome, Subject, usual_interval_s
+from gale.core.state.cluster_state import DOWN, ClusterState
 from gale.errors import DataplaneError
 from gale.lb.checks.port_probes import ClosedPortProber
 from gale.lb.checks.prober import Probe

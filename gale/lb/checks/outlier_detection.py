@@ -1,6 +1,7 @@
 """Probes members that seem to accept no connections, and keeps them ejected in the kernel until they do.
 
-The packet path finds the suspects (bpf/nat/retry.c), and gale/core/checks/outliers.py decides what the results mean.
+The packet path finds the suspects (bpf/nat/retry.c), and gale/core/health/checks/outliers.py decides what the results
+mean.
 """
 
 import asyncio
@@ -12,12 +13,12 @@ from itertools import islice
 import structlog
 
 from gale.contracts import Clock
-from gale.core.checks.data_paths import OwnSources, nat_sources, tcp_check
-from gale.core.checks.outliers import Outliers
-from gale.core.checks.tally import CheckTarget
 from gale.core.conditions import Condition
-from gale.core.listing import join_some
-from gale.core.services.service import ip_version
+from gale.core.config.service import ip_version
+from gale.core.health.checks.data_paths import OwnSources, nat_sources, tcp_check
+from gale.core.health.checks.outliers import Outliers
+from gale.core.health.checks.tally import CheckTarget
+from gale.core.text.listing import join_some
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.ejections import MemberPort
 from gale.errors import DataplaneError

@@ -1,15 +1,15 @@
 """Probes the services' own ports after a check has failed, to tell a graceful stop from other failures.
 
-gale/core/checks/closed_ports.py chooses the ports, and keeps the results.
+gale/core/health/checks/closed_ports.py chooses the ports, and keeps the results.
 """
 
 import asyncio
 from collections.abc import Sequence
 
-from gale.core.checks.causes import cause_of
-from gale.core.checks.closed_ports import Endpoint
-from gale.core.checks.data_paths import tcp_check
-from gale.core.checks.tally import CheckTarget, usual_interval_s
+from gale.core.health.checks.causes import cause_of
+from gale.core.health.checks.closed_ports import Endpoint
+from gale.core.health.checks.data_paths import tcp_check
+from gale.core.health.checks.tally import CheckTarget, usual_interval_s
 from gale.lb.checks.prober import Probe
 from gale.lb.controller import Controller
 

@@ -2,9 +2,9 @@
 
 from collections.abc import Awaitable, Callable
 
-from gale.core.checks.data_paths import OwnSources
-from gale.core.checks.tally import CheckTarget
-from gale.core.shared_config import SharedConfig
+from gale.core.config.shared_config import SharedConfig
+from gale.core.health.checks.data_paths import OwnSources
+from gale.core.health.checks.tally import CheckTarget
 from gale.lb.checks.direct_probe import DirectProbe
 from gale.lb.controller import Controller
 from gale.net.probe import Result, probe

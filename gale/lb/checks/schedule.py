@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from itertools import count
 
-from gale.core.checks.tally import CheckTally, CheckTarget, Tallies
+from gale.core.health.checks.tally import CheckTally, CheckTarget, Tallies
 
 BATCH_MAX = 25  # So many probes start in one turn of the loop. A command counts as a whole batch.
 BATCH_MIN = 4  # The batch shrinks to this while turns are slow, because each Raft message needs several turns.

@@ -1,7 +1,7 @@
 """Learns the TCP options of the servers behind spliced ports, and tells the packet path what it may offer clients.
 
 A server is asked as soon as it owns slots, and again every few seconds. One that does not answer keeps its last result.
-gale/core/splice_offers.py makes the decisions.
+gale/core/flows/splice_offers.py makes the decisions.
 """
 
 import asyncio
@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from gale.contracts import Clock
 from gale.core.conditions import Condition, Severity
-from gale.core.services.service import ip_version
-from gale.core.splice_offers import TcpOptions, best_options, common_options, drawbacks
-from gale.core.view import View, table_for
+from gale.core.config.service import ip_version
+from gale.core.flows.splice_offers import TcpOptions, best_options, common_options, drawbacks
+from gale.core.forwarding.view import View, table_for
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.listeners import Directory
 from gale.dataplane.settings import SPLICE

@@ -8,7 +8,7 @@ import asyncio
 import secrets
 from contextlib import closing, suppress
 
-from gale.core.splice_offers import TcpOptions
+from gale.core.flows.splice_offers import TcpOptions
 from gale.dataplane import packets
 from gale.dataplane.flows.segment_socket import SegmentSocket, Server
 from gale.lb.checks.direct_probe import PORT

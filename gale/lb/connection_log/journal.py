@@ -5,7 +5,7 @@ import sys
 import time
 from itertools import islice
 
-from gale.core.connection_log import Batch, Connection, Query
+from gale.core.flows.connection_log import Batch, Connection, Query
 
 LINES_MAX = 5_000
 WINDOW_S = 30.0

@@ -12,8 +12,8 @@ from typing import NamedTuple, TypeVar
 
 from gale.config.lb import ConnectionLogKeys
 from gale.core.conditions import Condition, Severity
-from gale.core.connection_log import Batch, Query, SearchResult
-from gale.core.state import ClusterState
+from gale.core.flows.connection_log import Batch, Query, SearchResult
+from gale.core.state.cluster_state import ClusterState
 from gale.dataplane.flows.records import KernelRecords
 from gale.lb.connection_log.journal import LINES_MAX, WINDOW_S, JournalCopy
 from gale.lb.connection_log.search import Indexes, Search

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from gale.core.connection_log import (
+from gale.core.flows.connection_log import (
     OPEN,
     Batch,
     Connection,

@@ -6,7 +6,7 @@ import re
 import shutil
 from pathlib import Path
 
-from gale.core.connection_log import MAGIC
+from gale.core.flows.connection_log import MAGIC
 
 SEGMENT_MAX = 4 << 20
 SEGMENTS_MIN = 16

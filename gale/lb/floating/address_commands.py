@@ -16,9 +16,9 @@ import structlog
 from gale.config.address_command import AddressCommand
 from gale.config.text import printable
 from gale.core.conditions import Condition
+from gale.core.config.shared_config import FloatingAddress
 from gale.core.floating.address_calls import GAINED, LOST, TIMEOUT_S, AddressCalls, Call, Possession, variables_of
-from gale.core.shared_config import FloatingAddress
-from gale.core.state import Floating
+from gale.core.state.cluster_state import Floating
 from gale.files import write_durably
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature

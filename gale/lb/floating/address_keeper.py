@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 import structlog
 
-from gale.core.commands import Assign, Release
+from gale.core.config.shared_config import FloatingAddress
 from gale.core.floating.address_state import (
     NEVER,
     AddressState,
@@ -26,7 +26,7 @@ from gale.core.floating.assignment import CLAIMED, assignment
 from gale.core.floating.own_standing import KnownReaches
 from gale.core.floating.pair import Partner
 from gale.core.floating.without_quorum import ASK_MS
-from gale.core.shared_config import FloatingAddress
+from gale.core.state.commands import Assign, Release
 from gale.errors import DataplaneError
 from gale.lb.controller import Controller
 

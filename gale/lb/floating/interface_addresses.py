@@ -6,8 +6,8 @@ stopped without a gap.
 
 from gale.contracts import Clock
 from gale.core.conditions import Condition
-from gale.core.listing import join_some
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
+from gale.core.text.listing import join_some
 from gale.lb.feature import Feature
 from gale.lb.floating.reach_monitor import ReachMonitor
 from gale.linux.netlink.events import Freshness

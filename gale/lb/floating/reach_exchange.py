@@ -6,7 +6,7 @@ from functools import lru_cache
 from gale.codec.fields import from_message, to_message
 from gale.core.floating.link_check import REPORT_LIFETIME_MS, Beacons
 from gale.core.floating.reach import Reach
-from gale.core.key_rotation import keys_in_force
+from gale.core.replication.key_rotation import keys_in_force
 from gale.dataplane.floating.beacon_socket import BeaconSocket
 from gale.lb.controller import Controller
 from gale.rpc.v1 import raft_pb2 as pb

@@ -9,14 +9,14 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Any
 
-from gale.core.checks.tally import CheckTarget
-from gale.core.evidence import reach_conditions
-from gale.core.evidence.address_check import Results, Side, Target, servers_to_probe
-from gale.core.evidence.own_reach import OwnReach
-from gale.core.evidence.server_reach import count_servers
-from gale.core.evidence.traffic import Traffic
+from gale.core.floating.evidence import reach_conditions
+from gale.core.floating.evidence.address_check import Results, Side, Target, servers_to_probe
+from gale.core.floating.evidence.own_reach import OwnReach
+from gale.core.floating.evidence.server_reach import count_servers
+from gale.core.floating.evidence.traffic import Traffic
 from gale.core.floating.link_check import ROUND_MS
 from gale.core.floating.reach import PROBE_ROUND_MS, Reach, Witness
+from gale.core.health.checks.tally import CheckTarget
 from gale.dataplane.floating.beacon_socket import BeaconSocket
 from gale.dataplane.floating.public_network import PublicNetwork
 from gale.lb.checks.prober import Probe

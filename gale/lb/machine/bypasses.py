@@ -1,16 +1,16 @@
-"""Keeps gale from taking a live site's clients before it can serve them. core/bypass.py has the rules for ports."""
+"""Keeps gale from taking a live site's clients before it can serve them (gale/core/machine/bypass.py)."""
 
 import math
 from contextlib import suppress
 
-from gale.core.bypass import at_ports_of, has_never_served, is_ready, rivalled, with_bypasses
+from gale.core.balancing.first_verdict import awaits_first_verdict, expected_members
 from gale.core.conditions import Condition
-from gale.core.first_verdict import awaits_first_verdict, expected_members
-from gale.core.hosts import Host
-from gale.core.listing import join_some
-from gale.core.services.service import split_port
-from gale.core.shared_config import Service, SharedConfig
-from gale.core.state import ClusterState
+from gale.core.config.service import split_port
+from gale.core.config.shared_config import Service, SharedConfig
+from gale.core.machine.bypass import at_ports_of, has_never_served, is_ready, rivalled, with_bypasses
+from gale.core.machine.hosts import Host
+from gale.core.state.cluster_state import ClusterState
+from gale.core.text.listing import join_some
 from gale.dataplane.listeners import service_tag
 from gale.dataplane.manager import DataplaneManager
 from gale.errors import HostError

@@ -13,12 +13,12 @@ from contextlib import closing
 from functools import partial
 
 from gale.config import LbConfig
-from gale.core.filter_order import FILTER_REMEDY, Obstacle, describe_obstacles
-from gale.core.hooks import choose_hook
-from gale.core.host_port import host_of
-from gale.core.listing import join_some
-from gale.core.readiness import not_on_load_balancer
-from gale.core.state import ClusterState
+from gale.core.machine.filter_order import FILTER_REMEDY, Obstacle, describe_obstacles
+from gale.core.machine.hooks import choose_hook
+from gale.core.machine.readiness import not_on_load_balancer
+from gale.core.state.cluster_state import ClusterState
+from gale.core.text.host_port import host_of
+from gale.core.text.listing import join_some
 from gale.dataplane.hairpin.hairpin import Endpoint
 from gale.dataplane.hairpin.local_networks import read_local_networks
 from gale.dataplane.host.filter_order import obstacles_to

@@ -1,11 +1,11 @@
-"""Reports other people's TC programs that may hide packets from gale. gale/core/filter_order.py makes the decision."""
+"""Reports other people's TC programs that may hide packets from gale (gale/core/machine/filter_order.py)."""
 
 from collections.abc import Callable
 
 from gale.contracts import Clock
 from gale.core.conditions import Condition
-from gale.core.filter_order import Obstacle, describe_obstacles, suspects
-from gale.core.listing import abridged
+from gale.core.machine.filter_order import Obstacle, describe_obstacles, suspects
+from gale.core.text.listing import abridged
 from gale.dataplane.manager import DataplaneManager
 from gale.lb.feature import Feature
 

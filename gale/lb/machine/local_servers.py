@@ -4,10 +4,10 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from ipaddress import IPv4Network, IPv6Network, ip_address
 
-from gale.core.listed_nodes import info_of
-from gale.core.services.service import ip_version
-from gale.core.shared_config import SharedConfig
-from gale.core.state import ClusterState, NodeInfo
+from gale.core.config.service import ip_version
+from gale.core.config.shared_config import SharedConfig
+from gale.core.state.cluster_state import ClusterState, NodeInfo
+from gale.core.state.listed_nodes import info_of
 from gale.dataplane.hairpin.hairpin import Endpoint
 from gale.dataplane.settings import DataplaneSettings
 from gale.linux.ports import listening

@@ -5,9 +5,9 @@ from dataclasses import replace
 from itertools import islice
 
 from gale.core.conditions import Condition, Severity
-from gale.core.host_port import host_of
-from gale.core.listing import join_some
-from gale.core.state import ClusterState, Phase
+from gale.core.state.cluster_state import ClusterState, Phase
+from gale.core.text.host_port import host_of
+from gale.core.text.listing import join_some
 from gale.dataplane.hairpin.hairpin import Endpoint
 from gale.dataplane.hairpin.local_networks import CONTAINER_INTERFACES_MAX
 from gale.dataplane.manager import DataplaneManager

@@ -8,8 +8,8 @@ import asyncio
 from collections.abc import Collection
 from contextlib import suppress
 
-from gale.core.listing import join_some
-from gale.core.local_networks import ALIASES
+from gale.core.machine.local_networks import ALIASES
+from gale.core.text.listing import join_some
 from gale.dataplane.hairpin.hairpin import Endpoint
 from gale.dataplane.settings import DataplaneSettings
 from gale.lb.checks.syn_probe import ask_for_options

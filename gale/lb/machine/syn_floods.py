@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from gale.contracts import Clock
 from gale.core.conditions import Condition, Severity
-from gale.core.syn_floods import SHARED_PORTS, Sighting, next_sightings
+from gale.core.flows.syn_floods import SHARED_PORTS, Sighting, next_sightings
 from gale.lb.feature import Feature
 from gale.types import LocalStatus
 

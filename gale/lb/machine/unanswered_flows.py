@@ -1,6 +1,6 @@
 """Reports services that lose new flows, and warns before source ports or the flow table run out.
 
-gale/core/unanswered.py and gale/core/occupancy.py make the decisions.
+gale/core/flows/unanswered.py and gale/core/flows/occupancy.py make the decisions.
 """
 
 from collections import Counter
@@ -10,12 +10,9 @@ from typing import Protocol
 
 from gale.contracts import Clock
 from gale.core.conditions import Condition, Severity
-from gale.core.filter_order import Obstacle, describe_obstacles
-from gale.core.listing import abridged, join_some
-from gale.core.occupancy import PORTS_LIMIT, TABLE_LIMIT, Occupancy
-from gale.core.shared_config import Service
-from gale.core.steps import Steps
-from gale.core.unanswered import (
+from gale.core.config.shared_config import Service
+from gale.core.flows.occupancy import PORTS_LIMIT, TABLE_LIMIT, Occupancy
+from gale.core.flows.unanswered import (
     MORE_PORTS,
     MORE_ROOM,
     SHORTAGES,
@@ -24,6 +21,9 @@ from gale.core.unanswered import (
     describe_cause,
     describe_loss,
 )
+from gale.core.machine.filter_order import Obstacle, describe_obstacles
+from gale.core.steps import Steps
+from gale.core.text.listing import abridged, join_some
 from gale.lb.feature import Feature
 from gale.types import LocalStatus
 

@@ -5,10 +5,10 @@ from ipaddress import ip_address
 
 from gale.contracts import Clock
 from gale.core.conditions import Condition
-from gale.core.hosts import Host, fixed_addresses, is_on_link, unassigned_address_warning
-from gale.core.listing import abridged
-from gale.core.shared_config import SharedConfig
-from gale.core.state import ClusterState
+from gale.core.config.shared_config import SharedConfig
+from gale.core.machine.hosts import Host, fixed_addresses, is_on_link, unassigned_address_warning
+from gale.core.state.cluster_state import ClusterState
+from gale.core.text.listing import abridged
 from gale.lb.feature import Feature
 from gale.linux.netlink import dumps
 from gale.linux.ports import listening

@@ -4,7 +4,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from gale.core.container_options import CAPABILITIES, PARTS_OF_SYS_ADMIN, ContainerFacts, refusal
+from gale.core.machine.container_options import CAPABILITIES, PARTS_OF_SYS_ADMIN, ContainerFacts, refusal
 from gale.errors import HostError
 from gale.installation import installation
 from gale.linux import container

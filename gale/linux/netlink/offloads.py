@@ -4,8 +4,8 @@ from collections.abc import Collection, Mapping
 from contextlib import closing
 from dataclasses import replace
 
-from gale.core.hooks import choose_hook
-from gale.core.interface_checks import (
+from gale.core.machine.hooks import choose_hook
+from gale.core.machine.interface_checks import (
     STACKED,
     Interfaces,
     LayeredInterface,

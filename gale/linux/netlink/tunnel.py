@@ -14,7 +14,7 @@ from pathlib import Path
 import structlog
 from pyroute2.netlink.exceptions import NetlinkError
 
-from gale.core.host_port import split_host_port
+from gale.core.text.host_port import split_host_port
 from gale.core.wireguard.peers import address6
 from gale.errors import HostError
 from gale.linux.netlink import dumps

@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeVar
 from pyroute2 import WireGuard
 from pyroute2.netlink.exceptions import NetlinkError
 
-from gale.core.host_port import split_host_port
+from gale.core.text.host_port import split_host_port
 from gale.core.wireguard.peers import PeerChanges, PeerState, WireGuardPeer
 from gale.errors import HostError
 

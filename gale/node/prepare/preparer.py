@@ -12,7 +12,7 @@ from pyroute2.netlink.exceptions import NetlinkError
 
 from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
-from gale.core.filter_order import describe_obstacles
+from gale.core.machine.filter_order import describe_obstacles
 from gale.dataplane.host.filter_order import FilterOrder
 from gale.errors import GaleError
 from gale.linux.host.plan import Key, Plan, in_revert_order

@@ -1,7 +1,7 @@
 """Builds the status of the floating addresses from the replicated state and from each load balancer's own report."""
 
-from gale.core.shared_config import FloatingAddress
-from gale.core.state import ClusterState, Floating
+from gale.core.config.shared_config import FloatingAddress
+from gale.core.state.cluster_state import ClusterState, Floating
 from gale.errors import RemoteError
 from gale.rpc.management.status import Answers, answering_for, rfc3339
 from gale.rpc.v1 import api_pb2 as pb

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.core.status.services import ServiceRows
 from gale.core.status.terms import ServiceRow
 from gale.core.status.verdict import Verdict

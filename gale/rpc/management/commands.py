@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from gale.contracts import Operator
-from gale.core import commands as c
-from gale.core.admin_commands import BAN_MAX_MS, BAN_TOO_LONG, WEIGHT_MAX
-from gale.core.host_port import host_of
-from gale.core.names import is_node_name
-from gale.core.state import Node, Transition
+from gale.core.admin.admin_commands import BAN_MAX_MS, BAN_TOO_LONG, WEIGHT_MAX
+from gale.core.state import commands as c
+from gale.core.state.cluster_state import Node, Transition
 from gale.core.status.events import redact_event
+from gale.core.text.host_port import host_of
+from gale.core.text.names import is_node_name
 from gale.errors import ConsensusError, ErrorKind, RemoteError
 from gale.rpc.audit import record_event
 from gale.rpc.auth import called_by_node

@@ -7,11 +7,11 @@ of its own, because a released version would ignore a field `dry_run` that it do
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from gale.core.admin_commands import apply_admin_command, why_command_unsupported
+from gale.core.admin.admin_commands import apply_admin_command, why_command_unsupported
 from gale.core.changes.warnings import command_warnings
-from gale.core.commands import AdminCommand
-from gale.core.outcome import Outcome, Rejected
-from gale.core.state_builder import StateBuilder
+from gale.core.state.commands import AdminCommand
+from gale.core.state.outcome import Outcome, Rejected
+from gale.core.state.state_builder import StateBuilder
 from gale.rpc.calls import Call, InvalidRequestError, Method, PreconditionError
 from gale.rpc.management.review import some_warnings
 from gale.rpc.v1 import api_pb2 as pb

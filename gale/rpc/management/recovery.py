@@ -1,10 +1,10 @@
-"""Lets a load balancer continue after the majority is lost (gale/core/lost_majority.py)."""
+"""Lets a load balancer continue after the majority is lost (gale/core/cluster/lost_majority.py)."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from gale.contracts import Operator
-from gale.core.readiness import REMOVED
+from gale.core.machine.readiness import REMOVED
 from gale.errors import ErrorKind, HostError, RemoteError
 from gale.rpc.calls import Call, PreconditionError, wait_until
 from gale.rpc.client import fetch_local_status

@@ -11,10 +11,10 @@ from hashlib import sha256
 from gale.core.changes.owners import Preview
 from gale.core.changes.shared_ports import sharing_warnings
 from gale.core.changes.warnings import conflicts, losses, services_with_new_endpoints
-from gale.core.config_change import Changed
-from gale.core.hosts import Host
-from gale.core.listing import abridged
-from gale.core.state import ClusterState
+from gale.core.config.config_change import Changed
+from gale.core.machine.hosts import Host
+from gale.core.state.cluster_state import ClusterState
+from gale.core.text.listing import abridged
 from gale.rpc.management.pages import truncate_lines
 from gale.rpc.v1 import api_pb2 as pb
 from gale.runner import run_steps

@@ -5,13 +5,13 @@ from collections.abc import Callable, Set
 from dataclasses import fields
 
 from gale.core.changes.owners import owner_of
-from gale.core.checks.failed_members import ABSENT, Reasons, failed_on
-from gale.core.services.service import Member, split_port
-from gale.core.shared_config import Service
-from gale.core.state import SLOW_START_STEPS, ClusterState, MemberState, Node
+from gale.core.config.service import Member, split_port
+from gale.core.config.shared_config import Service
+from gale.core.forwarding.view import NO_NODE, ipv6_table
+from gale.core.health.checks.failed_members import ABSENT, Reasons, failed_on
+from gale.core.state.cluster_state import SLOW_START_STEPS, ClusterState, MemberState, Node
 from gale.core.status.services import MemberRow, ServiceRows
 from gale.core.status.terms import FAILED, HEALTHY
-from gale.core.view import NO_NODE, ipv6_table
 from gale.rpc.v1 import api_pb2 as pb
 from gale.runner import in_slices, run_steps
 

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from datetime import UTC, datetime
 
-from gale.core.checks.failed_members import Reasons
-from gale.core.listed_nodes import nodes_to_show
-from gale.core.lost_majority import LogStatus, where_to_recover
-from gale.core.state import ClusterState, Node
+from gale.core.cluster.lost_majority import LogStatus, where_to_recover
+from gale.core.health.checks.failed_members import Reasons
+from gale.core.state.cluster_state import ClusterState, Node
+from gale.core.state.listed_nodes import nodes_to_show
 from gale.core.status.load_balancers import load_balancer_row
 from gale.core.status.nodes import NodeRows
 from gale.core.status.terms import IGNORED, UNREACHABLE

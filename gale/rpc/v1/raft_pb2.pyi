@@ -188,7 +188,7 @@ Global___Hello: _TypeAlias = Hello  # noqa: Y015
 
 @_typing.final
 class StateReport(_message.Message):
-    """A StateReport describes the sender's copy of the state. It is sent once a second; see gale/core/divergence.py."""
+    """A StateReport describes the sender's copy of the state. It is sent once a second; see core/replication/divergence.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

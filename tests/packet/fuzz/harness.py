@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from ipaddress import ip_address
 from pathlib import Path
 
-from gale.core.splice_offers import TcpOptions
+from gale.core.flows.splice_offers import TcpOptions
 from gale.dataplane import links as kernel
 from gale.dataplane.explain import explainers
 from gale.dataplane.flows.sources import numbers_of, write_sources

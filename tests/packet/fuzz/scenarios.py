@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from random import Random
 
-from gale.core.services.networks import AccessList
-from gale.core.shared_config import FloatingAddress
+from gale.core.config.networks import AccessList
+from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.settings import DataplaneSettings, Splicing
 from gale.dataplane.settings import Listener as Setting
 from tests.packet.fuzz.hellos import LONGEST_NAME

@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import groupby, pairwise
 
-from gale.core.state import Transition
+from gale.core.state.cluster_state import Transition
 from tests.sim.machine import EPOCH_MS
 from tests.sim.outages.faults import FIRST_SERVER, HOLDER, Kind
 from tests.sim.outages.histories import History

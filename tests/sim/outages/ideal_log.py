@@ -8,10 +8,10 @@ from collections.abc import Callable, Set
 from typing import TYPE_CHECKING
 
 from gale.core.apply import apply
-from gale.core.commands import Command, Proposal, ProposalId
-from gale.core.outcome import Outcome
-from gale.core.patience import USUAL_WAIT, Silence
-from gale.core.state import ClusterState
+from gale.core.cluster.patience import USUAL_WAIT, Silence
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import Command, Proposal, ProposalId
+from gale.core.state.outcome import Outcome
 from gale.errors import ConsensusError
 from gale.raft.lease_messages import LeaseMessage
 from gale.raft.leases import RaftLeases

@@ -11,15 +11,15 @@ from gale.codec.log import LogCodec
 from gale.codec.verdicts import decode_verdicts, encode_verdicts
 from gale.config.health import LocalProbe
 from gale.core.changes.validation import Reserved
-from gale.core.checks.data_paths import OwnSources
-from gale.core.checks.tally import CheckTarget
-from gale.core.commands import Announce
+from gale.core.cluster.handshake import Hello
+from gale.core.config.check import Check
 from gale.core.dns.tracking import Reply
-from gale.core.evidence.traffic import Sent
-from gale.core.handshake import Hello
-from gale.core.plan import Write
-from gale.core.services.check import Check
-from gale.core.view import View
+from gale.core.floating.evidence.traffic import Sent
+from gale.core.forwarding.plan import Write
+from gale.core.forwarding.view import View
+from gale.core.health.checks.data_paths import OwnSources
+from gale.core.health.checks.tally import CheckTarget
+from gale.core.state.commands import Announce
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.checks.prober import Prober

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from gale.core.view import View
+from gale.core.forwarding.view import View
 from tests.sim.outages.faults import Paths
 from tests.sim.outages.site import Site
 

@@ -4,8 +4,8 @@ import asyncio
 import errno
 from collections.abc import Collection, Iterable
 
-from gale.core.checks.tally import CheckTarget
 from gale.core.dns.tracking import Reply
+from gale.core.health.checks.tally import CheckTarget
 from gale.net.probe import Result
 
 ROUND_TRIP_S = 0.001

@@ -2,8 +2,8 @@
 
 from typing import NamedTuple
 
-from gale.core.services.service import Service, read_service
-from gale.core.shared_config import HealthPolicy
+from gale.core.config.service import Service, read_service
+from gale.core.config.shared_config import HealthPolicy
 from tests.sim.outages.load_balancer import ADDRESS
 from tests.sim.outages.servers import HOST_NAME, PATRONI_PORT, WEB_PORT
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import gale
 from gale.codec.log import LogCodec
 from gale.core.changes.validation import Reserved
-from gale.core.checks.data_paths import OwnSources
-from gale.core.commands import Announce
-from gale.core.handshake import Hello
+from gale.core.cluster.handshake import Hello
+from gale.core.health.checks.data_paths import OwnSources
+from gale.core.state.commands import Announce
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.configuration import Configurator

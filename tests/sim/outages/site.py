@@ -14,13 +14,13 @@ from itertools import permutations
 from types import SimpleNamespace
 from unittest import mock
 
-from gale.core.checks.tally import CheckTarget
-from gale.core.commands import Ban, BanClients, Command, Drain, Unban
-from gale.core.outcome import Applied
-from gale.core.services.check import PROBE_REASON_PREFIX
-from gale.core.services.service import read_service
-from gale.core.shared_config import FloatingAddress, HealthPolicy, SharedConfig
-from gale.core.state import NodeInfo
+from gale.core.config.check import PROBE_REASON_PREFIX
+from gale.core.config.service import read_service
+from gale.core.config.shared_config import FloatingAddress, HealthPolicy, SharedConfig
+from gale.core.health.checks.tally import CheckTarget
+from gale.core.state.cluster_state import NodeInfo
+from gale.core.state.commands import Ban, BanClients, Command, Drain, Unban
+from gale.core.state.outcome import Applied
 from gale.core.status.verdict import Verdict
 from gale.errors import RemoteError
 from gale.rpc.management.cluster_verdict import cluster_verdict

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.commands import Configure
-from gale.core.config_change import FILE, Change
-from gale.core.services.listed_node import ListedNode
-from gale.core.services.service import read_service
+from gale.core.config.config_change import FILE, Change
+from gale.core.config.listed_node import ListedNode
+from gale.core.config.service import read_service
+from gale.core.state.commands import Configure
 from tests.sim.outages.faults import HOLDER, STANDBY, Fault, Kind
 from tests.sim.outages.load_balancer import ADDRESS
 from tests.sim.outages.setups import NAMED_SERVERS, A, B, Setup

@@ -5,9 +5,9 @@ from unittest import mock
 
 import pytest
 
-from gale.core.commands import MoveAddress
-from gale.core.plan import SetNode, SetSlots
-from gale.core.state_builder import StateBuilder
+from gale.core.forwarding.plan import SetNode, SetSlots
+from gale.core.state.commands import MoveAddress
+from gale.core.state.state_builder import StateBuilder
 from tests.sim.outages.excused import check
 from tests.sim.outages.faults import HOLDER, STANDBY, Fault
 from tests.sim.outages.histories import SPLIT, all_histories, draw_history

@@ -4,10 +4,10 @@ from unittest import mock
 
 import pytest
 
-from gale.core.commands import MoveAddress
-from gale.core.evidence.address_check import RETRY_MS
 from gale.core.floating.assignment import SETTLED_MS
+from gale.core.floating.evidence.address_check import RETRY_MS
 from gale.core.floating.ranking import Shortfalls
+from gale.core.state.commands import MoveAddress
 from gale.core.status.verdict import Impact
 from tests.sim.outages.excused import check
 from tests.sim.outages.faults import HOLDER, SERVERS, STANDBY, Fault, Kind, Paths, all_cases
@@ -66,7 +66,7 @@ def test_every_fault_on_the_real_raft(batch):
 @pytest.mark.parametrize(
     ("target", "mutant", "name", "rule"),
     [
-        ("electorate.weighs_votes", lambda state: False, "2-listed-busy:standby.no_servers", "undisturbed"),
+        ("health.electorate.weighs_votes", lambda state: False, "2-listed-busy:standby.no_servers", "undisturbed"),
         (
             "floating.ranking.Shortfalls.of",
             lambda *_: Shortfalls(0, 0, 0, 0),
@@ -75,7 +75,7 @@ def test_every_fault_on_the_real_raft(batch):
         ),
         ("floating.reach.Reach.failure_of", lambda *_: None, "2-agents-rare:holder.source_filtered", "recovery"),
         ("floating.ranking._with_programs", iter, "2-listed-busy:holder.program_dead", "program"),
-        ("evidence.address_check.SideCheck.is_suspect", False, "2-agents-rare:address_unusable", "status"),
+        ("floating.evidence.address_check.SideCheck.is_suspect", False, "2-agents-rare:address_unusable", "status"),
     ],
 )
 def test_the_rules_notice_a_missing_mechanism(target, mutant, name, rule):

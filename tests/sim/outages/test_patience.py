@@ -7,8 +7,8 @@ from unittest import mock
 
 import pytest
 
-from gale.core.commands import AuditInfo, DrainLoadBalancer, HandOver, MoveAddress
-from gale.core.patience import RECENT_MS, REMEMBERED_MS, USUAL_WAIT
+from gale.core.cluster.patience import RECENT_MS, REMEMBERED_MS, USUAL_WAIT
+from gale.core.state.commands import AuditInfo, DrainLoadBalancer, HandOver, MoveAddress
 from tests.sim.outages.faults import HOLDER, STANDBY, Case, Fault, Kind
 from tests.sim.outages.load_balancer import ADDRESS
 from tests.sim.outages.site import Site

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gale.core.evidence.traffic import Sent
+from gale.core.floating.evidence.traffic import Sent
 from tests.sim.outages.faults import HOLDER, STANDBY, Case, Fault, Kind
 from tests.sim.outages.load_balancer import ADDRESS
 from tests.sim.outages.rules import RECOVERY_S

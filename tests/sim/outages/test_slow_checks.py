@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.services.service import read_service
+from gale.core.config.service import read_service
 from tests.sim.outages.faults import FIRST_SERVER, HOLDER, SECOND_SERVER, SERVERS, STANDBY, Case, Fault, Kind
 from tests.sim.outages.load_balancer import ADDRESS
 from tests.sim.outages.rules import RECOVERY_S, REMOVAL_S

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from gale.core.commands import Drain
+from gale.core.state.commands import Drain
 from gale.errors import ConsensusError
 from tests.sim.outages.faults import FIRST_SERVER, HOLDER, SECOND_SERVER, SERVERS, Case, Fault, Kind
 from tests.sim.outages.site import TIMEOUT_S, Site

@@ -16,10 +16,12 @@ from tests.rpc.box import load_balancer
 GROUPS = (ctl.COMMANDS, ctl.CLUSTER, ctl.NODE, config.HISTORY_COMMANDS, show.CHANGES)
 SLOW = {"asyncio", "cryptography", "google", "grpc", "msgspec", "rich", "structlog", "uvloop", "yaml"}
 STATUS_NEEDS = {
-    *("core", "core.host_port", "core.listing", "core.names", "core.phase", "core.problems"),
+    *("core", "core.text", "core.text.host_port", "core.text.listing", "core.text.names"),
+    *("core.state", "core.state.phase", "core.status.problems"),
     *("core.status", "core.status.causes", "core.status.facts", "core.status.findings"),
     *("core.status.names", "core.status.terms", "core.status.verdict"),
-    *("core.container_options", "core.installation", "installation", "linux", "linux.container", "manual"),
+    *("core.machine", "core.machine.container_options", "core.machine.installation"),
+    *("installation", "linux", "linux.container", "manual"),
     *("dataplane", "dataplane.interface_lock", "errors", "net", "net.released_texts", "net.streams"),
 }
 """Add a module only if it is quick to import. `python -m bench.idle --case ctl` measures the result."""

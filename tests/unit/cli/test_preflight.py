@@ -14,7 +14,7 @@ from gale.cli.config_check import check_lb_config
 from gale.cli.lb import main as gale_lb
 from gale.cli.preflight import lb_obstacles, node_obstacles
 from gale.config import LbConfig, NodeConfig, TlsFiles, load_lb
-from gale.core.services.check import Check
+from gale.core.config.check import Check
 from gale.dataplane.programs import builds
 from gale.errors import ConfigError
 from gale.linux.bpf import compiler

@@ -14,7 +14,7 @@ from gale.codec.backup import pack_backup
 from gale.config import load_lb, load_node
 from gale.config.lb import parse_lb
 from gale.core.backup import Origin
-from gale.core.state import ClusterState, Reference
+from gale.core.state.cluster_state import ClusterState, Reference
 from gale.core.steps import at_once
 from gale.dataplane.services import require_unassigned
 from gale.errors import ConfigError, HostError

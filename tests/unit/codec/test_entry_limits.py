@@ -13,10 +13,10 @@ from gale.cli.lb import main
 from gale.codec.changes import parts
 from gale.codec.commands import encode
 from gale.config import load_lb
-from gale.core.admin_commands import truncate_texts
-from gale.core.commands import AdminCommand, Announce, AuditInfo, Configure, Noted, Passed, Proposal, ProposalId, Report
-from gale.core.config_change import FILE, Change, joined
-from gale.core.log_limits import (
+from gale.core.admin.admin_commands import truncate_texts
+from gale.core.config.config_change import FILE, Change, joined
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.replication.log_limits import (
     ENTRY_MAX,
     EPOCH_MAX,
     SEQUENCE_MAX,
@@ -26,8 +26,18 @@ from gale.core.log_limits import (
     check_entry,
     too_long,
 )
-from gale.core.shared_config import HealthPolicy, Service, SharedConfig
-from gale.core.state import ClusterState, NodeInfo
+from gale.core.state.cluster_state import ClusterState, NodeInfo
+from gale.core.state.commands import (
+    AdminCommand,
+    Announce,
+    AuditInfo,
+    Configure,
+    Noted,
+    Passed,
+    Proposal,
+    ProposalId,
+    Report,
+)
 from tests.unit.strategies import orders, put
 
 TEXT = st.text(st.characters(codec="utf-8"), max_size=200)

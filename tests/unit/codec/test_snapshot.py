@@ -9,11 +9,20 @@ import pytest
 from gale.codec.commands import decode
 from gale.codec.snapshot import MAGIC, PIECE_BYTES, RECORD_MAX, VERSION, SnapshotReader, encode_snapshot
 from gale.core.apply import apply
-from gale.core.commands import Announce, Assign, AuditInfo, DrainLoadBalancer, Passed, Report, SetWeight, ShareSecret
-from gale.core.outcome import Applied
-from gale.core.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
-from gale.core.slots import SlotTable
-from gale.core.state import ClusterState, Floating, Node, NodeInfo
+from gale.core.config.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
+from gale.core.forwarding.slots import SlotTable
+from gale.core.state.cluster_state import ClusterState, Floating, Node, NodeInfo
+from gale.core.state.commands import (
+    Announce,
+    Assign,
+    AuditInfo,
+    DrainLoadBalancer,
+    Passed,
+    Report,
+    SetWeight,
+    ShareSecret,
+)
+from gale.core.state.outcome import Applied
 from gale.rpc.v1 import state_pb2
 from tests.unit.strategies import put
 

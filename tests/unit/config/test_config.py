@@ -11,8 +11,8 @@ from click.testing import CliRunner
 from gale.cli.lb import main as gale_lb
 from gale.cli.node import main as gale_node
 from gale.config import TlsFiles, load_lb, load_node
-from gale.core.services.check import Check
-from gale.core.shared_config import FloatingAddress, Service
+from gale.core.config.check import Check
+from gale.core.config.shared_config import FloatingAddress, Service
 from gale.errors import ConfigError, HostError
 from gale.lb.addresses import api_listen_addresses, node_listen_addresses, own_address
 from gale.net.certificates import issue, make_ca, write

@@ -7,7 +7,7 @@ import pytest
 from gale.config.address_command import AddressCommand
 from gale.config.health import LocalProbe
 from gale.config.lb import LbConfig, parse_lb
-from gale.core.services.check import Check
+from gale.core.config.check import Check
 from gale.errors import ConfigError
 
 

@@ -10,7 +10,7 @@ from gale.config import load_lb, load_node
 from gale.config.lb import LbFile
 from gale.config.node import NodeFile
 from gale.config.reading import keys_in, read, type_at
-from gale.core.config_change import OPERATOR, change_of
+from gale.core.config.config_change import OPERATOR, change_of
 from gale.errors import ConfigError
 from gale.kubernetes.config import load_kubernetes
 

@@ -5,11 +5,11 @@ from dataclasses import replace
 import gale
 from gale.codec.backup import unpack_backup
 from gale.codec.commands import decode, encode
-from gale.core import commands as c
 from gale.core.apply import apply
-from gale.core.config_change import FILE, Change, change_of
-from gale.core.outcome import Applied, Outcome
-from gale.core.state import Answer, ClusterState, NodeInfo
+from gale.core.config.config_change import FILE, Change, change_of
+from gale.core.state import commands as c
+from gale.core.state.cluster_state import Answer, ClusterState, NodeInfo
+from gale.core.state.outcome import Applied, Outcome
 from tests.unit.strategies import LOAD_BALANCERS, proposed
 
 NOW_MS = 1_700_000_000_000

@@ -4,7 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.commands import (
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.health.node_health import screen_report
+from gale.core.state.cluster_state import MAX_NODES, ClusterState, Node, NodeInfo, Phase
+from gale.core.state.commands import (
     Drain,
     Goodbye,
     LiftBans,
@@ -13,10 +16,7 @@ from gale.core.commands import (
     Passed,
     SetAlive,
 )
-from gale.core.node_health import screen_report
-from gale.core.outcome import Applied, Outcome, Rejected
-from gale.core.shared_config import HealthPolicy, Service, SharedConfig
-from gale.core.state import MAX_NODES, ClusterState, Node, NodeInfo, Phase
+from gale.core.state.outcome import Applied, Outcome, Rejected
 from tests.unit.states import DB, SHARED, WEB, A, B, C, announce, applied, cluster, node, owners, rise, routing, seen
 from tests.unit.strategies import put
 

@@ -10,13 +10,13 @@ import pytest
 import gale
 from gale.codec.backup import pack_backup, unpack_backup
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
-from gale.core import commands as c
 from gale.core.backup import LEFT_OUT, OBSERVED, Origin, differences, in_use, with_awaited_nodes
 from gale.core.changes.owners import undo
-from gale.core.checks.failed_members import AWAITED, Reasons
-from gale.core.config_change import FILE, change_of
-from gale.core.outcome import Applied, Outcome, Rejected
-from gale.core.state import ClusterState, Node, NodeInfo, Phase
+from gale.core.config.config_change import FILE, change_of
+from gale.core.health.checks.failed_members import AWAITED, Reasons
+from gale.core.state import commands as c
+from gale.core.state.cluster_state import ClusterState, Node, NodeInfo, Phase
+from gale.core.state.outcome import Applied, Outcome, Rejected
 from gale.core.status.services import ServiceRows
 from gale.core.steps import at_once
 from tests.unit.core.sample_clusters import (

@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 
 from gale.codec.commands import decode, encode
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
-from gale.core.commands import Announce, Command, Report, SetClock
-from gale.core.node_health import HealthChange, health_change, screen_report
-from gale.core.outcome import Applied
-from gale.core.plan import plan
-from gale.core.state import MAX_TRANSITIONS, ClusterState, NodeInfo, Phase
-from gale.core.view import View
+from gale.core.forwarding.plan import plan
+from gale.core.forwarding.view import View
+from gale.core.health.node_health import HealthChange, health_change, screen_report
+from gale.core.state.cluster_state import MAX_TRANSITIONS, ClusterState, NodeInfo, Phase
+from gale.core.state.commands import Announce, Command, Report, SetClock
+from gale.core.state.outcome import Applied
 from tests.support.fakes import after
 from tests.unit.strategies import LOAD_BALANCERS, PLAIN, announcements, commands, proposed, put
 

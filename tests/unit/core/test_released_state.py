@@ -12,9 +12,9 @@ import pytest
 from gale.codec.backup import unpack_backup
 from gale.codec.commands import encode
 from gale.codec.snapshot import encode_snapshot
-from gale.core import commands as c
-from gale.core.connection_log import RECORD, decoded_batch, stored_batches
-from gale.core.state import NodeInfo
+from gale.core.flows.connection_log import RECORD, decoded_batch, stored_batches
+from gale.core.state import commands as c
+from gale.core.state.cluster_state import NodeInfo
 from gale.core.steps import at_once
 from gale.lb.access import is_upgraded
 from gale.lb.loaded_files import LoadedFiles

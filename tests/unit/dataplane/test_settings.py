@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from gale.core.changes.validation import Reserved, validate_config
-from gale.core.services.endpoints import LISTENERS_MAX
-from gale.core.services.keys import InvalidKeyError, from_table
-from gale.core.services.service import read_service
-from gale.core.shared_config import FloatingAddress, SharedConfig, label
+from gale.core.config.endpoints import LISTENERS_MAX
+from gale.core.config.keys import InvalidKeyError, from_table
+from gale.core.config.service import read_service
+from gale.core.config.shared_config import FloatingAddress, SharedConfig, label
 from gale.core.steps import at_once
 from gale.dataplane.address import packed, unpacked, version
 from gale.dataplane.settings import DataplaneSettings, Listener

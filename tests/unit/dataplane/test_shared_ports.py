@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from gale.core.services.networks import AccessList
+from gale.core.config.networks import AccessList
 from gale.dataplane.listeners import (
     NO_SERVICE,
     Directory,

@@ -16,17 +16,17 @@ from gale.codec.verdicts import MAGIC as VERDICTS_MAGIC
 from gale.config.lb import load_lb
 from gale.config.node import load_node
 from gale.config.reading import SERVICES_MAX
-from gale.core import config_change as change
-from gale.core import connection_log
-from gale.core.admin_commands import WEIGHT_MAX
+from gale.core.admin.admin_commands import WEIGHT_MAX
 from gale.core.changes.validation import FLOATING_MAX
+from gale.core.cluster.membership import MEMBERS_MAX
+from gale.core.config import config_change as change
+from gale.core.config.endpoints import LISTENERS_MAX, ROUTED_LISTENERS_MAX
+from gale.core.config.hostnames import HOSTNAMES_MAX
+from gale.core.config.server_names import NAME_ENTRIES_MAX, SERVER_NAMES_MAX
+from gale.core.config.service import NODES_MAX
 from gale.core.dns.answers import ALL_SERVERS_MAX, SERVERS_MAX
-from gale.core.membership import MEMBERS_MAX
-from gale.core.services.endpoints import LISTENERS_MAX, ROUTED_LISTENERS_MAX
-from gale.core.services.hostnames import HOSTNAMES_MAX
-from gale.core.services.server_names import NAME_ENTRIES_MAX, SERVER_NAMES_MAX
-from gale.core.services.service import NODES_MAX
-from gale.core.state import MAX_NODES
+from gale.core.flows import connection_log
+from gale.core.state.cluster_state import MAX_NODES
 from gale.dataplane.programs import program
 from gale.dataplane.replacing.stages import AT_ONCE_MAX
 from gale.dataplane.settings import FLOWS_MAX, DataplaneSettings
@@ -168,7 +168,7 @@ def test_every_quoted_message_is_in_the_source_code() -> None:
 
 def causes() -> Iterator[str]:
     """Yield the fixed text in every argument that the modules of gale/core pass as the cause of an event."""
-    nodes = [node for file in (ROOT / "gale" / "core").glob("*.py") for node in ast.walk(ast.parse(file.read_text()))]
+    nodes = [node for file in (ROOT / "gale" / "core").rglob("*.py") for node in ast.walk(ast.parse(file.read_text()))]
     positions = {"_cause": 0}  # This function adds the operator's reason to its first argument.
     for function in (node for node in nodes if isinstance(node, ast.FunctionDef)):
         parameters = [parameter.arg for parameter in function.args.args if parameter.arg != "self"]

@@ -12,8 +12,8 @@ from docgen.commands import COMMON_OPTIONS, leaves
 from docgen.keys import declared_keys
 from docgen.markdown import REFERENCE, ROOT
 from gale.cli.ctl import main
-from gale.core.problems import PROBLEM_KINDS
-from gale.core.services.keys import boolean, key
+from gale.core.config.keys import boolean, key
+from gale.core.status.problems import PROBLEM_KINDS
 
 COMMANDS = dict(leaves(main))
 
@@ -60,7 +60,7 @@ def test_exactly_the_problems_that_gale_reports_have_a_remedy():
     """The code of a problem is that of a Condition with the default severity, or the name of a feature."""
     folders = ("core", "dataplane", "lb", "net", "raft", "rpc/management")
     files = [file for folder in folders for file in (ROOT / "gale" / folder).rglob("*.py")]
-    texts = [file.read_text() for file in files if file != ROOT / "gale" / "core" / "problems.py"]
+    texts = [file.read_text() for file in files if file != ROOT / "gale" / "core/status/problems.py"]
     codes = {
         call.args[0].value
         for text in texts
@@ -72,5 +72,5 @@ def test_exactly_the_problems_that_gale_reports_have_a_remedy():
     }
     features = {name for text in texts for name in re.findall(r'^    name = "(.+?)"', text, re.MULTILINE)}
     assert len(codes) > 20
-    assert not codes - PROBLEM_KINDS.keys(), "describe these problems in gale/core/problems.py"
+    assert not codes - PROBLEM_KINDS.keys(), "describe these problems in gale/core/status/problems.py"
     assert not PROBLEM_KINDS.keys() - codes - features

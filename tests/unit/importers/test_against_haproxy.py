@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from gale.core.services.check import TCP
+from gale.core.config.check import TCP
 from gale.net.probe import probe
 from tests.support import haproxy
 from tests.support.timeouts import WAIT_S

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.services.check import OWN_PORT, Check
+from gale.core.config.check import OWN_PORT, Check
 from gale.errors import ConfigError
 from tests.unit.importing import (
     checks,

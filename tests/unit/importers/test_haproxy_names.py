@@ -11,8 +11,8 @@ from random import Random
 import pytest
 
 from gale.config.lb import parse_lb
-from gale.core.services.server_names import patterns_for
-from gale.core.services.service import Service
+from gale.core.config.server_names import patterns_for
+from gale.core.config.service import Service
 from gale.importers.lb_toml import lb_toml
 from gale.importers.model import Effect
 from gale.importers.plan import ImportPlan

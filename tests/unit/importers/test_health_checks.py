@@ -4,8 +4,8 @@ import tomllib
 
 import pytest
 
-from gale.core.services.check import TCP, Check
-from gale.core.services.keys import from_table
+from gale.core.config.check import TCP, Check
+from gale.core.config.keys import from_table
 from gale.importers.lb_toml import lb_toml
 from gale.importers.model import Effect
 from gale.importers.plan import ImportPlan

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from gale.core.services.check import PING
+from gale.core.config.check import PING
 from tests.unit.importing import checks, different, lost, members, planned, silent
 
 SAVED = """\

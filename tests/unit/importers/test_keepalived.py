@@ -2,8 +2,8 @@
 
 import pytest
 
-from gale.core.services.check import OWN_PORT, PING, Check
-from gale.core.services.service import FloatingAddress
+from gale.core.config.check import OWN_PORT, PING, Check
+from gale.core.config.service import FloatingAddress
 from gale.errors import ConfigError
 from gale.importers.plan import plan
 from tests.unit.importing import (

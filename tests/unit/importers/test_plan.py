@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.services.check import Check
-from gale.core.services.service import Service
+from gale.core.config.check import Check
+from gale.core.config.service import Service
 from gale.importers.model import BoundAddress, ForeignServer, ForeignService, Imported
 from gale.importers.plan import ImportPlan, plan
 from tests.unit.importing import ELSEWHERE, TWO_CARDS, checks, different, imported, lost, members, planned

@@ -8,7 +8,7 @@ import pytest
 
 from gale.cli.subcommands import import_config
 from gale.config.lb import LbConfig, parse_lb
-from gale.core.services.service import Service
+from gale.core.config.service import Service
 from gale.importers import ImportContext, InputFile, read
 from gale.importers.lb_toml import lb_toml
 from gale.importers.plan import ImportPlan, plan

@@ -15,7 +15,7 @@ import pytest
 
 pytest.importorskip("lightkube", reason="needs lightkube: scripts/install --dev")
 
-from gale.core.services.keys import InvalidKeyError, from_table
+from gale.core.config.keys import InvalidKeyError, from_table
 from gale.errors import ConfigError, GaleError, NoAnswerError
 from gale.kubernetes import api_server
 from gale.kubernetes.api_server import BusyError, KubeApi

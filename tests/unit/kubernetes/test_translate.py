@@ -16,12 +16,12 @@ from hypothesis import strategies as st
 from gale.cli.kubernetes import main
 from gale.core.apply import apply_in_steps
 from gale.core.changes.validation import Reserved, validate_config
-from gale.core.commands import Configure, NotServing, Passed
-from gale.core.config_change import FILE, Change, change_of
-from gale.core.listed_nodes import info_of
-from gale.core.member_health import checks_to_run, next_report
-from gale.core.services.keys import first_version, from_table, keys_of
-from gale.core.state import UP, ClusterState
+from gale.core.config.config_change import FILE, Change, change_of
+from gale.core.config.keys import first_version, from_table, keys_of
+from gale.core.health.member_health import checks_to_run, next_report
+from gale.core.state.cluster_state import UP, ClusterState
+from gale.core.state.commands import Configure, NotServing, Passed
+from gale.core.state.listed_nodes import info_of
 from gale.core.steps import at_once
 from gale.errors import ConfigError
 from gale.kubernetes.config import AddressPool, KubernetesConfig, MetricsPort, load_kubernetes

@@ -2,9 +2,9 @@
 
 import asyncio
 
-from gale.core.commands import Announce
-from gale.core.shared_config import HealthPolicy, Service, SharedConfig
-from gale.core.state import NodeInfo, Phase
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.state.cluster_state import NodeInfo, Phase
+from gale.core.state.commands import Announce
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses

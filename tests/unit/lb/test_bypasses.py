@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from gale.core.bypass import rivalled, with_bypasses
-from gale.core.hosts import Host
-from gale.core.services.service import Member
-from gale.core.shared_config import Service
-from gale.core.state import NodeInfo, Phase
+from gale.core.config.service import Member
+from gale.core.config.shared_config import Service
+from gale.core.machine.bypass import rivalled, with_bypasses
+from gale.core.machine.hosts import Host
+from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.dataplane.listeners import service_tag
 from gale.lb.controller import Controller
 from gale.lb.machine import bypasses

@@ -11,8 +11,8 @@ import pytest
 
 from gale.config.lb import ConnectionLogKeys
 from gale.config.reading import Size
-from gale.core.connection_log import ENDING_NUMBERS, RECORD, Batch, Connection, Query, SearchResult
-from gale.core.state import ClusterState
+from gale.core.flows.connection_log import ENDING_NUMBERS, RECORD, Batch, Connection, Query, SearchResult
+from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
 from gale.dataplane.address import packed
 from gale.lb.connection_log import journal, recorder, segments

@@ -9,13 +9,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from gale.core.commands import Announce, Drain, Goodbye, Passed, Report
-from gale.core.outcome import Applied, Rejected
-from gale.core.plan import SetSlots, Write
-from gale.core.round_robin import round_of, with_weights
-from gale.core.shared_config import Service
-from gale.core.state import NodeInfo, Phase
-from gale.core.view import View
+from gale.core.balancing.round_robin import round_of, with_weights
+from gale.core.config.shared_config import Service
+from gale.core.forwarding.plan import SetSlots, Write
+from gale.core.forwarding.view import View
+from gale.core.state.cluster_state import NodeInfo, Phase
+from gale.core.state.commands import Announce, Drain, Goodbye, Passed, Report
+from gale.core.state.outcome import Applied, Rejected
 from gale.errors import ConsensusError, DataplaneError
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.commands import Drain
-from gale.core.state import ClusterState, Floating
+from gale.core.state.cluster_state import ClusterState, Floating
+from gale.core.state.commands import Drain
 from gale.errors import DataplaneError
 from gale.lb.drain_counts import PAUSE_MIN_MS, DrainCounter
 from gale.types import Flow, FlowChoice, FlowCounts

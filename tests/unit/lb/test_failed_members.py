@@ -7,10 +7,10 @@ from rich.console import Console
 
 from gale.cli.subcommands.show import service_table, share_table
 from gale.cli.tables import node_table
-from gale.core.checks.failed_members import Reasons
-from gale.core.commands import AuditInfo, Ban, Drain
-from gale.core.listed_nodes import nodes_to_show
-from gale.core.state import NodeInfo
+from gale.core.health.checks.failed_members import Reasons
+from gale.core.state.cluster_state import NodeInfo
+from gale.core.state.commands import AuditInfo, Ban, Drain
+from gale.core.state.listed_nodes import nodes_to_show
 from gale.core.status.nodes import NodeRows
 from gale.core.status.services import ServiceRows
 from gale.lb.checks.heartbeats import HeartbeatReceiver

@@ -6,8 +6,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from gale.core.commands import Announce, Assign, Barrier, MoveAddress, Release, SetAlive
 from gale.core.conditions import not_ready_reasons, warning_texts
+from gale.core.config.service import Service
+from gale.core.config.shared_config import FloatingAddress, SharedConfig
 from gale.core.floating.assignment import CLAIMED
 from gale.core.floating.confirmation import OVERDUE_MS, STOPS_UNCONFIRMED, Confirmation, Move
 from gale.core.floating.standby_readiness import WAIT_MS
@@ -17,8 +18,7 @@ from gale.core.floating.without_quorum import (
     UNTIL_REPLACED_MS,
     UNTIL_REPLACED_QUIETLY_MS,
 )
-from gale.core.services.service import Service
-from gale.core.shared_config import FloatingAddress, SharedConfig
+from gale.core.state.commands import Announce, Assign, Barrier, MoveAddress, Release, SetAlive
 from gale.errors import DataplaneError, RemoteError
 from gale.lb.controller import Controller
 from gale.lb.floating.confirmations import FORGET_MS, FlowConfirmations

@@ -7,11 +7,11 @@ from itertools import cycle
 
 import pytest
 
-from gale.core.commands import Announce, Ban, Command, Resolve
 from gale.core.dns.tracking import GONE_MS, RETRY_MAX_MS, NameTracker, Reply
-from gale.core.outcome import Outcome
-from gale.core.state import Answer
-from gale.core.view import ipv6_table
+from gale.core.forwarding.view import ipv6_table
+from gale.core.state.cluster_state import Answer
+from gale.core.state.commands import Announce, Ban, Command, Resolve
+from gale.core.state.outcome import Outcome
 from gale.lb.hostnames import HostnameLookups
 from gale.lb.missing_members import MissingMembers
 from gale.types import Counters

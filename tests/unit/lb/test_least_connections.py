@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from gale.core.conditions import problems_by_code
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
 from gale.errors import DataplaneError
 from gale.lb.least_connections import ConnectionRecount

@@ -7,11 +7,11 @@ from types import MappingProxyType, SimpleNamespace
 import pytest
 from structlog.testing import capture_logs
 
-from gale.core.commands import Announce
 from gale.core.conditions import not_ready_reasons, problems_by_code, warning_texts
-from gale.core.shared_config import Service, SharedConfig
-from gale.core.state import ClusterState, Reference
-from gale.core.unanswered import KEPT_S
+from gale.core.config.shared_config import Service, SharedConfig
+from gale.core.flows.unanswered import KEPT_S
+from gale.core.state.cluster_state import ClusterState, Reference
+from gale.core.state.commands import Announce
 from gale.dataplane.hairpin.local_networks import LocalNetworks
 from gale.dataplane.settings import DataplaneSettings
 from gale.lb.controller import Controller

@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 import gale
-from gale.core.commands import Announce
-from gale.core.shared_config import SharedConfig
+from gale.core.config.shared_config import SharedConfig
+from gale.core.state.commands import Announce
 from tests.unit.check_rig import ME, A, Rig, named, rig_fixture  # noqa: F401
 
 A6, PEER = "fd00::a", "10.0.0.2:9090"

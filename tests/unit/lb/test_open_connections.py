@@ -6,8 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from gale.core.services.service import Member, Service
-from gale.core.state import Reference
+from gale.core.config.service import Member, Service
+from gale.core.state.cluster_state import Reference
 from gale.errors import DataplaneError
 from gale.lb import open_connections
 from gale.lb.open_connections import OpenConnectionCounter, by_name

@@ -4,8 +4,8 @@ import asyncio
 from pathlib import Path
 
 import gale
-from gale.core.commands import Announce, Ban, BanClients, Drain, Missed, Passed, Report, SetAlive
-from gale.core.state import NodeInfo, Phase
+from gale.core.state.cluster_state import NodeInfo, Phase
+from gale.core.state.commands import Announce, Ban, BanClients, Drain, Missed, Passed, Report, SetAlive
 from gale.lb.controller import Controller
 from gale.lb.verdict_file import VerdictFile
 from tests.unit.lb.box import Box

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from gale.core.conditions import warning_texts
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.lb.wireguard import LoadBalancerWireGuard
 from gale.node.wireguard import NodeWireGuard
 from tests.support.timeouts import eventually

@@ -5,8 +5,8 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from gale.core.checks.causes import shows_life
-from gale.core.services.check import Check
+from gale.core.config.check import Check
+from gale.core.health.checks.causes import shows_life
 from gale.net import probe as probing
 from tests.support.timeouts import WAIT_S
 

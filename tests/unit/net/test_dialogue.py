@@ -12,10 +12,10 @@ from random import Random
 
 import pytest
 
-from gale.core.checks.causes import cause_of
-from gale.core.services.check import Check
-from gale.core.services.check_steps import Step, pattern
-from gale.core.services.keys import from_table
+from gale.core.config.check import Check
+from gale.core.config.check_steps import Step, pattern
+from gale.core.config.keys import from_table
+from gale.core.health.checks.causes import cause_of
 from gale.net import dialogue
 from gale.net.probe import probe
 from tests.support.timeouts import WAIT_S, eventually

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from gale.core.services.check import Check
-from gale.core.services.keys import InvalidKeyError, from_table, to_table
+from gale.core.config.check import Check
+from gale.core.config.keys import InvalidKeyError, from_table, to_table
 from gale.net.probe import Result, _verifying_context, probe
 from gale.net.prober import Prober
 from tests.support.timeouts import WAIT_S

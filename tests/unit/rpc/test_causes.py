@@ -9,11 +9,11 @@ import pytest
 from gale.cli.subcommands.address import address_table, candidate_lines, conflict_lines
 from gale.cli.wording import Wording
 from gale.core.conditions import Condition, Severity
-from gale.core.problems import KNOWN_BY, PROBLEM_KINDS
-from gale.core.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
-from gale.core.state import ClusterState, Floating, Node, NodeInfo, Phase, Reference
+from gale.core.config.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
+from gale.core.state.cluster_state import ClusterState, Floating, Node, NodeInfo, Phase, Reference
 from gale.core.status import causes
 from gale.core.status.load_balancers import servers_lost
+from gale.core.status.problems import KNOWN_BY, PROBLEM_KINDS
 from gale.core.status.terms import ServiceRow
 from gale.core.status.verdict import Impact
 from gale.errors import RemoteError

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gale.core.checks.failed_members import Reasons
+from gale.core.health.checks.failed_members import Reasons
 from gale.rpc.management.slot_shares import service_statuses
 from tests.unit.service_log import Log, file_of
 

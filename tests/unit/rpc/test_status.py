@@ -6,9 +6,9 @@ from typing import Any
 from google.protobuf.json_format import MessageToDict
 
 from gale.cli.status_tables import summary
-from gale.core.commands import Announce
-from gale.core.shared_config import HealthPolicy, Service, SharedConfig
-from gale.core.state import ClusterState, Node, NodeInfo, Reference
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.state.cluster_state import ClusterState, Node, NodeInfo, Reference
+from gale.core.state.commands import Announce
 from gale.errors import RemoteError
 from gale.rpc.management.status import REASON_MAX, REASONS_MAX, cluster_status, local_status
 from gale.rpc.v1 import api_pb2 as pb

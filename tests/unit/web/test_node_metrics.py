@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.node_counters import CheckCounters, Timing
+from gale.core.status.node_counters import CheckCounters, Timing
 from gale.web.exposition import exposition
 from gale.web.node_metrics import LoadBalancerChecks, NodeMetricsInput, collect_node_metrics, node_not_ready_reasons
 

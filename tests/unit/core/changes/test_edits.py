@@ -7,9 +7,9 @@ import pytest
 
 from gale.core.changes.edits import Edit, edited, node_removal
 from gale.core.changes.owners import undo, with_file_defaults
-from gale.core.commands import Announce
-from gale.core.hosts import Host, ban_warnings
-from gale.core.services.keys import InvalidKeyError, first_version
+from gale.core.config.keys import InvalidKeyError, first_version
+from gale.core.machine.hosts import Host, ban_warnings
+from gale.core.state.commands import Announce
 from tests.unit.service_log import NODES, ONE, TWO, WEB, Log, file_of
 from tests.unit.states import A, B, C
 

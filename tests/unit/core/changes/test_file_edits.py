@@ -14,10 +14,10 @@ from gale.config.writing import to_toml
 from gale.core.changes.file_edits import EditRefusedError, FileEdit, FileVersion, merge_file
 from gale.core.changes.owners import effects, preview_change, undo
 from gale.core.changes.validation import Reserved
-from gale.core.commands import Announce, Configure
-from gale.core.config_change import FILE, Change
-from gale.core.outcome import Rejected
-from gale.core.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.config.config_change import FILE, Change
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.state.commands import Announce, Configure
+from gale.core.state.outcome import Rejected
 from gale.core.steps import at_once
 from gale.lb.loaded_files import LoadedFiles
 from tests.unit.service_log import Log

@@ -6,16 +6,16 @@ from typing import Any
 import pytest
 
 from gale.config.services import shared_config
+from gale.core.balancing.ip_versions import why_clients_are_unserved
 from gale.core.changes.edits import Edit, edited, find_members, node_removal
 from gale.core.changes.validation import Reserved
-from gale.core.checks.failed_members import UNRESOLVED, absent_members
-from gale.core.commands import Announce
-from gale.core.config_change import FILE
-from gale.core.ip_versions import why_clients_are_unserved
-from gale.core.outcome import Applied, Rejected
-from gale.core.services.keys import InvalidKeyError
-from gale.core.shared_config import SharedConfig
-from gale.core.view import ipv6_table
+from gale.core.config.config_change import FILE
+from gale.core.config.keys import InvalidKeyError
+from gale.core.config.shared_config import SharedConfig
+from gale.core.forwarding.view import ipv6_table
+from gale.core.health.checks.failed_members import UNRESOLVED, absent_members
+from gale.core.state.commands import Announce
+from gale.core.state.outcome import Applied, Rejected
 from tests.unit.hostnames import HOST, NODE, THREE, cluster, resolve
 from tests.unit.service_log import MAIL, ONE, TWO, WEB, Log
 from tests.unit.states import A, B, C

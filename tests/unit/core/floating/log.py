@@ -3,7 +3,12 @@
 from dataclasses import replace
 
 from gale.core.apply import apply
-from gale.core.commands import (
+from gale.core.config.shared_config import FloatingAddress, SharedConfig
+from gale.core.floating.assignment import LoadBalancerReadiness, next_assignment
+from gale.core.floating.confirmation import Confirmation
+from gale.core.floating.reach import Reach
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import (
     SECRET_BYTES,
     Announce,
     Assign,
@@ -11,12 +16,7 @@ from gale.core.commands import (
     Proposal,
     ProposalId,
 )
-from gale.core.floating.assignment import LoadBalancerReadiness, next_assignment
-from gale.core.floating.confirmation import Confirmation
-from gale.core.floating.reach import Reach
-from gale.core.outcome import Applied, Outcome
-from gale.core.shared_config import FloatingAddress, SharedConfig
-from gale.core.state import ClusterState
+from gale.core.state.outcome import Applied, Outcome
 
 A, B, C = ALL = ("10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090")
 ONE = FloatingAddress(("203.0.113.10", "2001:db8::10"), ("10.0.0.110", "fd00::110"))

@@ -4,8 +4,15 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.admin_commands import why_command_unsupported
-from gale.core.commands import (
+from gale.core.admin.admin_commands import why_command_unsupported
+from gale.core.cluster.roster import LEAVING, VOTER, Roster, RosterEntry
+from gale.core.config.shared_config import Service, SharedConfig
+from gale.core.floating.assignment import REPORTS_MS, SETTLED_MS, STARTUP_GRACE_MS, LoadBalancerReadiness
+from gale.core.floating.confirmation import STARTS, STOPS, STOPS_UNCONFIRMED, Confirmation, Move, must_confirm
+from gale.core.floating.reach import Failure, Reach, Span
+from gale.core.replication.next_proposal import next_proposal
+from gale.core.state.cluster_state import ClusterState, Floating
+from gale.core.state.commands import (
     Announce,
     Assign,
     AuditInfo,
@@ -16,14 +23,7 @@ from gale.core.commands import (
     SetAlive,
     ShareSecret,
 )
-from gale.core.floating.assignment import REPORTS_MS, SETTLED_MS, STARTUP_GRACE_MS, LoadBalancerReadiness
-from gale.core.floating.confirmation import STARTS, STOPS, STOPS_UNCONFIRMED, Confirmation, Move, must_confirm
-from gale.core.floating.reach import Failure, Reach, Span
-from gale.core.next_proposal import next_proposal
-from gale.core.outcome import Applied, Rejected
-from gale.core.roster import LEAVING, VOTER, Roster, RosterEntry
-from gale.core.shared_config import Service, SharedConfig
-from gale.core.state import ClusterState, Floating
+from gale.core.state.outcome import Applied, Rejected
 from tests.unit.core.floating.log import ALL, ONE, SECRET, SHARED, TERM, TWO, A, B, C, Log, announce
 
 

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
+from gale.core.config.shared_config import SharedConfig
 from gale.core.floating.assignment import RETURNED_MS, LoadBalancerReadiness
 from gale.core.floating.leader_placement import ruled_out_by_operator, successors
-from gale.core.shared_config import SharedConfig
-from gale.core.state import ClusterState, Floating, LoadBalancer, Transition
+from gale.core.state.cluster_state import ClusterState, Floating, LoadBalancer, Transition
 
 A, B, C = ALL = "10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090"
 CALM = LoadBalancerReadiness(eligible_ms=dict.fromkeys(ALL, RETURNED_MS))

@@ -2,10 +2,10 @@
 
 import pytest
 
+from gale.core.cluster.patience import USUAL_WAIT, Silence
 from gale.core.floating.assignment import LoadBalancerReadiness
 from gale.core.floating.lease import EXPIRY_WAIT_MS, LEASE_MS, HeldLeases, LeaseGrant, LeaseGranter, LeaseRequest
-from gale.core.patience import USUAL_WAIT, Silence
-from gale.core.state import ClusterState, Floating
+from gale.core.state.cluster_state import ClusterState, Floating
 from gale.raft.heartbeat import Heartbeat
 from gale.raft.heartbeat import decode_datagram as heartbeat
 from gale.raft.heartbeat import encode_datagram as sealed_heartbeat

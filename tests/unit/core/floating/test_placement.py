@@ -4,13 +4,13 @@ from ipaddress import ip_network
 
 import pytest
 
-from gale.core.evidence.address_check import AddressChecks, Side, SideCheck
+from gale.core.config.shared_config import FloatingAddress
+from gale.core.floating.evidence.address_check import AddressChecks, Side, SideCheck
 from gale.core.floating.local_program import Program
 from gale.core.floating.own_standing import KnownReaches
 from gale.core.floating.placement import Place, Subnet, place_addresses
 from gale.core.floating.ranking import Candidate, rank
 from gale.core.floating.reach import Links, Reach, Witness
-from gale.core.shared_config import FloatingAddress
 from gale.dataplane.settings import DataplaneSettings, Listener
 from tests.unit.core.floating.log import ONE, A, B, Log
 

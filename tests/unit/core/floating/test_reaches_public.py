@@ -2,8 +2,8 @@
 
 import pytest
 
-from gale.core.evidence.own_reach import OwnReach
-from gale.core.evidence.server_reach import ServerCount
+from gale.core.floating.evidence.own_reach import OwnReach
+from gale.core.floating.evidence.server_reach import ServerCount
 
 
 @pytest.mark.parametrize(

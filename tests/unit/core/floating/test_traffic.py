@@ -2,7 +2,7 @@
 
 import pytest
 
-from gale.core.evidence.traffic import Sent, Traffic
+from gale.core.floating.evidence.traffic import Sent, Traffic
 
 SYN = True
 CASES = {  # Each segment has its time, its numbers, and perhaps the flag SYN.

@@ -1,6 +1,6 @@
 """Test the choice of neighbours to probe. tests/sim/outages covers what follows from their answers."""
 
-from gale.core.evidence.witnesses import PublicWitnesses
+from gale.core.floating.evidence.witnesses import PublicWitnesses
 from gale.core.floating.reach import Witness
 
 PEER, CLIENT = "10.0.0.2", "10.0.0.200"

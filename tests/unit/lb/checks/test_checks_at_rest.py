@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gale.core.state import ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.lb.feature import Feature
 from gale.lb.missing_members import MissingMembers
 from tests.unit.check_rig import BOTH, FAILING, MAIL_TOO, PASSING, WEB, A, B, Rig

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.checks.check_plan import CheckPlan, CheckPlanner
-from gale.core.checks.data_paths import OwnSources
-from gale.core.commands import Ban, Report
-from gale.core.member_health import node_check_plan
-from gale.core.services.check import Check
-from gale.core.state import NodeInfo
+from gale.core.config.check import Check
+from gale.core.health.checks.check_plan import CheckPlan, CheckPlanner
+from gale.core.health.checks.data_paths import OwnSources
+from gale.core.health.member_health import node_check_plan
+from gale.core.state.cluster_state import NodeInfo
+from gale.core.state.commands import Ban, Report
 from gale.core.steps import at_once
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
@@ -57,7 +57,7 @@ def test_a_load_balancer_that_cannot_keep_up_removes_only_nodes_that_fail(rig: R
 def test_each_node_is_planned_once_and_nodes_join_together(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     planned = Counter[str]()
     monkeypatch.setattr(
-        "gale.core.checks.check_plan.node_check_plan", lambda *a: planned.update([a[2]]) or node_check_plan(*a)
+        "gale.core.health.checks.check_plan.node_check_plan", lambda *a: planned.update([a[2]]) or node_check_plan(*a)
     )
     rig.load(WEB + 'node_health.checks_timeout = "60s"\n' + listing(300))
     planned.clear()

@@ -5,7 +5,7 @@ from itertools import cycle
 import pytest
 
 from gale.core.conditions import problems_by_code
-from gale.core.state import NodeInfo
+from gale.core.state.cluster_state import NodeInfo
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
 from tests.unit.check_rig import BOTH, BY_HTTP, FAIL_OPEN, FAILING, MAIL_TOO, PASSING, WEB, A, B, Rig, named

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from gale.core.checks.data_paths import OwnSources, tcp_check
-from gale.core.checks.outliers import Outliers
-from gale.core.checks.tally import CheckTarget
-from gale.core.state import ClusterState
+from gale.core.health.checks.data_paths import OwnSources, tcp_check
+from gale.core.health.checks.outliers import Outliers
+from gale.core.health.checks.tally import CheckTarget
+from gale.core.state.cluster_state import ClusterState
 from gale.dataplane.ejections import MemberPort
 from gale.dataplane.listeners import assign_numbers
 from gale.dataplane.settings import Listener
@@ -89,7 +89,7 @@ class Rig:
 @pytest.fixture
 async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
     monkeypatch.setattr(outlier_detection, "ROUND_PAUSE_S", 0.01)
-    monkeypatch.setattr("gale.core.checks.outliers.LATE_S", 3_600.0)  # No answer is late on a busy machine.
+    monkeypatch.setattr("gale.core.health.checks.outliers.LATE_S", 3_600.0)  # No answer is late on a busy machine.
     rig = Rig((await Box().routing(WEB)).consensus.state)
     yield rig
     rig.feature.close()
@@ -129,7 +129,7 @@ async def test_the_ports_of_a_silent_node_are_probed_before_any_client_is_refuse
 
 
 async def test_a_late_answer_ejects_the_member_in_advance(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gale.core.checks.outliers.LATE_S", 0.01)
+    monkeypatch.setattr("gale.core.health.checks.outliers.LATE_S", 0.01)
     rig.dataplane.suspects[MEMBER] = LISTENER
     rig.may_answer.clear()
     rig.step()

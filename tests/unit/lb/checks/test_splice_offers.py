@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from gale.core.splice_offers import TcpOptions
-from gale.core.state import ClusterState
-from gale.core.view import Addresses, View
+from gale.core.flows.splice_offers import TcpOptions
+from gale.core.forwarding.view import Addresses, View
+from gale.core.state.cluster_state import ClusterState
 from gale.dataplane.listeners import Directory, ListenerEntry
 from gale.dataplane.settings import Splicing
 from gale.lb.checks import splice_offers

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gale.core.splice_offers import TcpOptions
+from gale.core.flows.splice_offers import TcpOptions
 from gale.dataplane import packets
 from gale.lb.checks.syn_probe import options_in
 

@@ -1,0 +1,1 @@
+"""Decides which of a service's healthy members get its new connections."""

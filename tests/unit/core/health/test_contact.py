@@ -1,0 +1,83 @@
+"""Tests when a load balancer reports that it has no contact with any node."""
+
+import pytest
+
+from gale.core.health.checks.check_plan import CheckPlan
+from gale.core.health.checks.self_doubt import SelfDoubt
+from gale.core.machine.readiness import cut_off_condition
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import Ban, Drain, Missed, Report
+from tests.unit.minority import ME, NODES, OTHER, THIRD, TIMEOUT_MS, routing
+from tests.unit.strategies import put
+
+NO_ROUTE = "private is down"
+
+
+def missed(*load_balancers: str) -> ClusterState:
+    """Return a state in which these load balancers have missed every node."""
+    state = routing()
+    for load_balancer in load_balancers:
+        state, _ = put(state, Report(0, load_balancer, tuple(Missed(info.id) for info in NODES)))
+    return state
+
+
+def test_a_load_balancer_that_reaches_the_nodes_is_in_contact() -> None:
+    assert not cut_off_condition(routing(), ME, "", quorum=True, isolated=False).text
+    assert not cut_off_condition(routing(), ME, "", quorum=False, isolated=False).text
+
+
+@pytest.mark.parametrize("quorum", [True, False])
+def test_without_a_route_to_any_node_there_is_no_contact(quorum: bool) -> None:
+    assert cut_off_condition(routing(), ME, NO_ROUTE, quorum, isolated=False).text == (
+        "it cannot reach any healthy node (4 in total): private is down"
+    )
+
+
+def test_only_the_load_balancer_that_misses_all_nodes_has_no_contact() -> None:
+    state = missed(ME)
+    assert "the other load balancers do" in cut_off_condition(state, ME, "", quorum=True, isolated=True).text
+    assert not cut_off_condition(state, OTHER, "", quorum=True, isolated=False).text
+    one, *_ = NODES
+    state, _ = put(state, Report(0, ME, (Missed(one.id),)))
+    assert cut_off_condition(state, ME, "", quorum=True, isolated=True).text
+
+
+def test_nodes_that_all_load_balancers_miss_cut_none_of_them_off() -> None:
+    state = missed(ME, OTHER, THIRD)
+    assert not any(
+        cut_off_condition(state, address, "", quorum=True, isolated=True).text for address in (ME, OTHER, THIRD)
+    )
+
+
+def test_without_routing_nodes_no_load_balancer_is_cut_off() -> None:
+    drained = banned = routing()
+    for info in NODES:
+        drained, _ = put(drained, Drain(0, info.id, on=True))
+        banned, _ = put(banned, Ban(0, info.id))
+    for state in (ClusterState(), drained, banned):
+        assert not cut_off_condition(state, ME, NO_ROUTE, quorum=False, isolated=True).text
+
+
+def test_without_a_quorum_total_silence_means_no_contact() -> None:
+    assert (
+        "no contact with any node or other load balancer"
+        in cut_off_condition(routing(), ME, "", quorum=False, isolated=True).text
+    )
+
+
+def test_a_load_balancer_that_nodes_do_not_report_to_forwards_all_the_same() -> None:
+    assert not cut_off_condition(routing(), "10.0.0.4:9090", "", quorum=True, isolated=False).text
+
+
+def test_contact_can_be_lost_only_after_a_node_was_seen() -> None:
+    def is_lost_at(now_ms: int) -> bool:
+        doubt.update(
+            CheckPlan(), has_servers=True, has_agents=True, some_fail=False, timeout_ms=TIMEOUT_MS, now_ms=now_ms
+        )
+        return doubt.has_lost_contact
+
+    doubt, heard_ms = SelfDoubt(), 10 * TIMEOUT_MS
+    assert not any(map(is_lost_at, (0, heard_ms)))
+    doubt.note_heartbeat("10.4.0.1", heard_ms)
+    assert not any(is_lost_at(heard_ms + after_ms) for after_ms in (0, TIMEOUT_MS // 2, TIMEOUT_MS - 1))
+    assert is_lost_at(heard_ms + TIMEOUT_MS)

@@ -1,0 +1,114 @@
+"""Tests what becomes of a server that is full, and of two that both claim to be the primary."""
+
+import pytest
+
+from gale.core.health.checks.causes import ALIVE, cause_of, shows_life
+from gale.core.state.cluster_state import NodeInfo
+from gale.lb.checks.heartbeats import HeartbeatReceiver
+from gale.net.probe import Result
+from gale.net.prober import Prober
+from tests.unit.check_rig import FAIL_OPEN, PASSING, REFUSED, SILENT, WEB, A, B, Rig
+from tests.unit.check_rig import rig_fixture as rig_fixture
+
+FULL = Result(f'{ALIVE}: unexpected answer: "-ERR max number of clients reached"')
+REPLICA = Result('unexpected answer: "role:slave"')
+PRIMARY_CHECK = 'check = { protocol = "redis", role = "master" }'
+LONG = pytest.mark.thorough("many seconds of checks are simulated")
+
+
+def redis(keys: str = "", name: str = "web", port: int = 80, nodes: tuple[str, ...] = (A, B)) -> str:
+    head = f'[[service]]\nname = "{name}"\nport = {port}\ntarget_port = 80\n'
+    return f"{head}nodes = {list(nodes)}\n{PRIMARY_CHECK}\n{keys}\n"
+
+
+def answer(rig: Rig, a: Result, b: Result) -> None:
+    """Let the servers answer their checks like this. Their ports accept connections unless they refuse the check."""
+    results = {A: a, B: b}
+    rig.answer = lambda address, check: results[address] if check.protocol or results[address] is REFUSED else PASSING
+
+
+def problems(rig: Rig) -> list[str]:
+    return [condition.code for condition in rig.lb.health.conditions(rig.lb.state) if condition]
+
+
+@pytest.mark.parametrize("later", [REPLICA, pytest.param(SILENT, marks=LONG)], ids=["demoted", "hung"])
+def test_a_full_server_keeps_its_connections_until_it_fails_in_another_way(rig: Rig, later: Result) -> None:
+    answer(rig, PASSING, REPLICA)
+    rig.load(redis(), 2)
+    assert rig.serving() == {A}
+    answer(rig, FULL, REPLICA)
+    for _ in range(100):
+        rig.wait(0.1)
+        assert A in rig.open_flows()
+    assert rig.serving() == set()
+    answer(rig, later, PASSING)
+    rig.wait(8)
+    assert rig.serving() == rig.open_flows() == {B}
+
+
+@LONG
+def test_on_failure_reset_also_applies_to_a_full_server(rig: Rig) -> None:
+    answer(rig, PASSING, REPLICA)
+    rig.load(redis('on_failure = "reset"'), 2)
+    answer(rig, FULL, REPLICA)
+    rig.wait(8)
+    assert A not in rig.open_flows()
+
+
+def test_a_server_that_gale_node_finds_full_keeps_its_connections_until_it_is_demoted(rig: Rig) -> None:
+    agent = Prober(None, 1, 1)
+
+    def check_in(result: Result, seconds: int) -> None:
+        for _ in range(2 * seconds):
+            agent.record_result(result.problem or None)
+            HeartbeatReceiver(rig.lb).check(NodeInfo(A, A), agent.serving, agent.reason)
+            HeartbeatReceiver(rig.lb).check(NodeInfo(B, B), True, "")
+            rig.wait(0.5)
+
+    rig.load(WEB)
+    check_in(PASSING, 3)
+    check_in(FULL, 2)
+    agent.record_result(SILENT.problem)  # One late answer changes nothing.
+    check_in(FULL, 2)
+    assert (rig.serving(), rig.open_flows(), rig.cut) == ({B}, {A, B}, False)
+    check_in(REPLICA, 2)
+    assert rig.open_flows() == {B}
+
+
+def test_only_gale_can_say_that_a_server_is_alive() -> None:
+    assert shows_life(f"redis tcp 6379: {FULL.problem}")
+    assert cause_of(FULL.problem) == "unexpected answer"
+    for quoted in (f'unexpected answer: "{ALIVE}"', f"the answer is 503 {ALIVE}", f"not an HTTP answer: '{ALIVE}'"):
+        assert not shows_life(quoted)
+
+
+@LONG
+@pytest.mark.parametrize("settings", ["", FAIL_OPEN])
+def test_a_former_primary_that_returns_gets_no_connections(rig: Rig, settings: str) -> None:
+    answer(rig, PASSING, REPLICA)
+    rig.load(settings + redis(), 2)
+    answer(rig, REFUSED, PASSING)
+    rig.wait(10)
+    assert (rig.serving(), problems(rig)) == ({B}, [])
+    lost = {}  # Both claim to be the primary from now on, and each of them misses one probe.
+    rig.answer = lambda address, check: lost.pop(address, PASSING) if check.protocol else PASSING
+    for misses in ({}, {A: SILENT}, {B: SILENT}):
+        lost.update(misses)
+        for _ in range(40):
+            rig.wait(0.2)
+            assert rig.serving() == {B}
+        assert not lost
+    assert problems(rig) == ["two primaries"]
+    assert f"it claims to be the primary, but {B} already is" in rig.lb.health.check_reasons.values()
+    answer(rig, PASSING, REPLICA)
+    rig.wait(8)
+    assert (rig.serving(), problems(rig)) == ({A}, [])
+
+
+@LONG
+def test_a_primary_that_another_service_needs_stays_in_use_and_is_reported(rig: Rig) -> None:
+    answer(rig, PASSING, REPLICA)
+    rig.load(redis() + redis(name="own", port=81, nodes=(B,)), 2)
+    answer(rig, PASSING, PASSING)
+    rig.wait(8)
+    assert (rig.serving(), rig.serving("own"), problems(rig)) == ({A, B}, {B}, ["two primaries"])

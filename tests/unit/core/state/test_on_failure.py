@@ -1,0 +1,309 @@
+"""Tests what a failed check does to open connections, and when a check with its own timing fails."""
+
+from collections.abc import Callable
+
+import pytest
+
+from gale.codec.commands import decode, encode
+from gale.core.config.check import Check
+from gale.core.state.cluster_state import NodeInfo
+from gale.core.state.commands import Announce, Ban, RefusingPorts, Report, ReportMembers
+from gale.core.state.on_failure import MACHINE
+from gale.lb.checks.heartbeats import HeartbeatReceiver
+from gale.net.probe import Result
+from gale.net.prober import Prober
+from tests.unit.check_rig import (
+    BOTH,
+    FAIL_OPEN,
+    LONG,
+    ME,
+    PASSING,
+    REFUSED,
+    SILENT,
+    UNAVAILABLE,
+    WEB,
+    A,
+    B,
+    Rig,
+    commit,
+    web,
+)
+from tests.unit.check_rig import rig_fixture as rig_fixture
+
+Answer = Callable[[Check], Result]
+
+
+def only_a(answer: Answer) -> Callable[[str, Check], Result]:
+    return lambda address, check: answer(check) if address == A else PASSING
+
+
+def stopping(check: Check) -> Result:
+    """Respond like a server that has closed all its ports."""
+    return REFUSED
+
+
+def dead(check: Check) -> Result:
+    return SILENT
+
+
+def not_ready(check: Check) -> Result:
+    return UNAVAILABLE if check.http else PASSING
+
+
+def throughout(rig: Rig, seconds: float, holds: Callable[[], bool], at_each_step: Callable[[], object] = int) -> None:
+    """Assert that the condition holds in every state that the log goes through, and in the maps."""
+    for _ in range(int(10 * seconds)):
+        at_each_step()
+        rig.wait(0.1)
+        assert holds()
+    assert not rig.cut
+
+
+CHECK_VARIANTS = {
+    "default": WEB + BOTH,
+    "tcp": WEB + BOTH + "node_health.check = { tcp = 80 }",
+    "http": WEB + BOTH + 'node_health.check = { http = "/" }',
+    "url": WEB + BOTH + 'node_health.check = { http = "http://{address}/healthz" }',
+    "another port of the same server": WEB + BOTH + 'node_health.check = { http = "/", port = 81 }',
+    "command": WEB + BOTH + 'node_health.check = { command = ["check"] }',
+    "at once": WEB + BOTH + 'node_health.check = { tcp = true, fall = 1, interval = "1s" }',
+    "of the service": web('check = { http = "/" }') + BOTH,
+    "of the service at once": web("check = { tcp = true, fall = 1 }") + BOTH,
+    "two ports": 'service = [{ name = "web", port = 80 }, { name = "tls", port = 443 }]\n' + BOTH,
+    "members": web(f'nodes = ["{A}:8080", "{B}:8080"]'),
+    "members of a live node": web(f'nodes = ["{A}:8080", "{B}"]') + BOTH + "node_health.check = { tcp = 22 }",
+    "banned at once": WEB + BOTH + "node_health.black_list_after_fails = 1",
+}
+
+
+@pytest.mark.parametrize(
+    "variant",
+    [
+        variant if variant in ("default", "of the service") else pytest.param(variant, marks=LONG)
+        for variant in CHECK_VARIANTS
+    ],
+)
+def test_a_graceful_stop_keeps_connections_until_the_machine_dies(rig: Rig, variant: str) -> None:
+    rig.load(CHECK_VARIANTS[variant], 2)
+    rig.answer = only_a(lambda check: PASSING if check.tcp == 22 else REFUSED)
+    throughout(rig, 12, lambda: A in rig.open_flows())
+    assert rig.serving() == {B}
+    entries = len(rig.consensus.log)
+    rig.wait(5)
+    assert len(rig.consensus.log) == entries
+    rig.answer = only_a(dead)
+    rig.wait(10)
+    assert rig.open_flows() == {B}
+
+
+@LONG
+@pytest.mark.parametrize("variant", ["default", "of the service", "two ports"])
+def test_connections_outlive_a_restart_of_the_server_and_of_gale_lb(rig: Rig, variant: str) -> None:
+    rig.load(CHECK_VARIANTS[variant], 2)
+    rig.answer = only_a(stopping)
+    rig.wait(8)
+    rig.stop()
+    rig.load(CHECK_VARIANTS[variant], 0.1)
+    throughout(rig, 6, lambda: A in rig.open_flows())
+    rig.answer = only_a(lambda _: PASSING)
+    throughout(rig, 8, lambda: A in rig.open_flows())
+    assert (rig.serving(), rig.lb.state.nodes[A].refusing) == ({A, B}, ())
+    rig.answer = only_a(lambda check: UNAVAILABLE if check.http else SILENT)
+    rig.wait(8)
+    assert rig.open_flows() == {B}
+
+
+@pytest.mark.parametrize("whole_node", [False, True])
+@pytest.mark.parametrize(
+    ("answer", "kept"),
+    [
+        (stopping, {"keep", "usual"}),
+        (not_ready, {"keep"}),
+        (dead, {"keep"}),
+        (lambda check: REFUSED if check.http else PASSING, {"keep"}),  # Patroni has died, and PostgreSQL keeps running.
+        (
+            lambda check: PASSING if check.tcp == 3 else REFUSED,
+            {"keep"},
+        ),  # Only the ports of other services are closed.
+    ],
+)
+def test_each_service_chooses_for_itself(rig: Rig, whole_node: bool, answer: Answer, kept: set[str]) -> None:
+    check = 'check = { http = "/ready", port = 8008 }'
+    choices = {"keep": 'on_failure = "keep"\n', "reset": 'on_failure = "reset"\n', "usual": ""}
+    text = BOTH + "node_health." + (check if whole_node else "check = { ping = true }") + "\n"
+    for port, (name, key) in enumerate(choices.items(), 1):
+        text += f'[[service]]\nname = "{name}"\nport = {port}\n{key}{"" if whole_node else check}\n'
+    rig.load(text, 2)
+    rig.answer = only_a(lambda check: PASSING if check.ping else answer(check))
+    rig.wait(8)
+    assert rig.phases()[A] == ("failed" if whole_node else "routing")
+    assert all(rig.serving(name) == {B} for name in choices)
+    assert {name for name in choices if A in rig.open_flows(name)} == kept
+    commit(rig, Ban(0, A))
+    assert all(rig.open_flows(name) == {B} for name in choices)
+
+
+def test_an_earlier_refusal_at_another_check_keeps_nothing(rig: Rig) -> None:
+    """The primary of Patroni always fails the check for replicas."""
+    services = ((5432, "web", "primary"), (5433, "read", "replica"))
+    table = '[[service]]\nport = {}\ntarget_port = 5432\nname = "{}"\ncheck = {{ http = "/{}", port = 8008 }}\n'
+    rig.answer = only_a(lambda check: {"/primary": PASSING, "/replica": UNAVAILABLE}.get(check.http, REFUSED))
+    rig.load(BOTH + "".join(table.format(*service) for service in services), 6)
+    rig.answer = only_a(not_ready)
+    rig.wait(6)
+    assert rig.open_flows() == {B}
+
+
+@pytest.mark.parametrize(("answer", "left"), [(not_ready, {B}), (stopping, {A, B})])
+def test_in_l2_the_check_itself_must_be_refused(rig: Rig, answer: Answer, left: set[str]) -> None:
+    """A server that listens on the service's address alone always refuses at the node's address."""
+    rig.load(web('mode = "l2", check = { http = "/", port = 81 }') + BOTH, 2)
+    rig.answer = only_a(lambda check: answer(check) if check.http else REFUSED)
+    rig.wait(6)
+    assert rig.open_flows() == left
+
+
+@pytest.mark.parametrize("text", [WEB + BOTH, web(f'nodes = ["{A}:8080", "{B}"]'), web(f'nodes = ["{A}", "{B}"]')])
+def test_a_server_may_be_removed_first_and_stopped_then(rig: Rig, text: str) -> None:
+    rig.load(text, 2)
+    rig.load(text.replace(f'{{ address = "{A}" }}, ', "").replace(f'"{A}:8080", ', "").replace(f'"{A}", ', ""), 2)
+    rig.answer = only_a(stopping)
+    throughout(rig, 10, lambda: A in rig.open_flows())
+    rig.flows_ended = True
+    rig.wait(1)
+    assert (rig.phases()[A], rig.open_flows()) == ("left", {B})
+
+
+@pytest.mark.parametrize("quorum", [True, pytest.param(False, marks=LONG)])
+@pytest.mark.parametrize(
+    ("keys", "port", "kept"),
+    [
+        ("", REFUSED, True),
+        ("", PASSING, False),
+        ("", SILENT, False),
+        ("keep", PASSING, True),
+        ("reset", REFUSED, False),
+    ],
+)
+def test_nodes_with_gale_node(rig: Rig, quorum: bool, keys: str, port: Result, kept: bool) -> None:
+    def check_in(*failing: str, silent: str = "") -> None:
+        for address in {A, B} - {silent}:
+            HeartbeatReceiver(rig.lb).check(
+                NodeInfo(address, address), address not in failing, "the service is not well: why"
+            )
+
+    rig.load(web(f'on_failure = "{keys}"') if keys else WEB)
+    throughout(rig, 2, lambda: True, check_in)
+    rig.answer, rig.consensus.quorum = only_a(lambda _: port), quorum
+    for _ in range(80):
+        check_in(A)
+        rig.wait(0.1)
+    assert (rig.serving(), rig.open_flows(), bool(rig.cut)) == ({B}, {A, B} if kept else {B}, not kept)
+    for _ in range(7):
+        check_in(silent=A)
+        rig.wait(1)
+    assert rig.open_flows() == ({A, B} if keys == "keep" else {B})
+
+
+def test_with_an_older_load_balancer_the_log_gets_no_new_fields(rig: Rig) -> None:
+    rig.load(CHECK_VARIANTS["two ports"], 2)
+    rig.answer = only_a(stopping)
+    rig.wait(7)
+    assert rig.open_flows() == {A, B}
+    rig.consensus.connected = frozenset({ME})
+    commit(rig, Announce(0, "10.0.0.2:9090", "", "0.4.0", rig.lb.me.shared, False, False, (ME,)))
+    assert rig.open_flows() == {B}
+    before = len(rig.consensus.log)
+    rig.answer = lambda *_: REFUSED
+    rig.wait(7)
+    assert (rig.serving(), rig.open_flows()) == (set(), set())
+    reports = [proposal.command for proposal in rig.consensus.log[before:]]
+    assert {type(report) for report in reports} == {Report, ReportMembers}
+    assert "efus" not in repr(reports).replace("refusing=()", "")
+
+
+def test_a_report_of_closed_ports_that_is_committed_late_is_withdrawn(rig: Rig) -> None:
+    rig.load(WEB + BOTH)
+    commit(rig, ReportMembers(0, ME, (), (RefusingPorts(A, MACHINE, (80,)),)))
+    rig.wait(1)
+    assert rig.lb.state.nodes[A].refusing == ()
+
+
+def test_events_name_the_service_and_the_reason(rig: Rig) -> None:
+    rig.load('service = [{ name = "web", port = 80 }, { name = "mail", port = 25 }]\n' + BOTH, 2)
+    rig.answer = only_a(stopping)
+    rig.wait(7)
+    causes = [event.cause for event in rig.lb.state.transitions if event.after == "failed"]
+    assert "its check for mail says down: tcp 25: Connection refused" in causes
+    assert any(cause.endswith("Connection refused; it is out of web, mail; open connections go on") for cause in causes)
+    assert all(decode(encode(proposal)) == proposal for proposal in rig.consensus.log)
+
+
+# These tests cover the timing of a single check.
+
+TIMED = '{ http = "/", interval = "3s", fall = 3, rise = 2 }'
+
+
+@LONG
+@pytest.mark.parametrize("text", [web(f"check = {TIMED}") + BOTH, f"{WEB}{BOTH}node_health.check = {TIMED}"])
+def test_three_failures_at_three_seconds_survive_eight_slow_seconds(rig: Rig, text: str) -> None:
+    rig.load(text, 2)
+    for _ in range(8):  # Each round starts at another moment between two checks.
+        rig.answer = only_a(dead)
+        rig.wait(8)
+        rig.answer = only_a(lambda _: PASSING)
+        rig.wait(6.4)
+    assert rig.failures() == []
+    rig.answer = only_a(dead)
+    rig.wait(18.2)
+    assert rig.serving() == {B}
+
+
+@LONG
+@pytest.mark.parametrize("where", ["check = {}", "node_health.check = {}"])
+@pytest.mark.parametrize(("interval_s", "fall", "rise"), [(0.2, 2, 1), (1, 1, 5), (20, 2, 2), (2, 10, 3)])
+def test_a_check_falls_and_rises_by_its_own_counts(
+    rig: Rig, where: str, interval_s: float, fall: int, rise: int
+) -> None:
+    check = where.format(f'{{ http = "/", interval = "{int(1_000 * interval_s)}ms", fall = {fall}, rise = {rise} }}')
+    rig.load(web(check) + BOTH if check.startswith("check") else WEB + BOTH + check, 1 + rise * interval_s)
+    for result, count, after in ((UNAVAILABLE, fall, {B}), (PASSING, rise, {A, B})):
+        asked: list[float] = []
+
+        def answer(check: Check, result: Result = result, asked: list[float] = asked) -> Result:
+            asked += [rig.loop.time()] * bool(check.http)
+            return result if check.http else PASSING
+
+        rig.answer = only_a(answer)
+        while rig.serving() != after:
+            assert len(asked) <= count
+            rig.wait(0.1)
+        assert len(asked) == count
+        assert asked[-1] - asked[0] == pytest.approx((count - 1) * interval_s, abs=0.1)
+        assert rig.loop.time() - asked[-1] < 0.2
+
+
+@LONG
+def test_fail_open_holds_with_a_single_failure(rig: Rig) -> None:
+    rig.load(WEB + BOTH + FAIL_OPEN + 'node_health.check = { http = "/", port = 81, fall = 1 }', 2)
+    rig.answer = lambda _, check: not_ready(check)
+    rig.wait(12)
+    assert rig.failures() == []
+    rig.answer = only_a(not_ready)
+    rig.wait(14)
+    assert rig.serving() == {B}
+
+
+def test_a_short_timeout_does_not_delay_a_failure(rig: Rig) -> None:
+    rig.load(WEB + BOTH + 'node_health.check = { tcp = 80, timeout = "200ms" }', 1.6)
+    rig.answer = only_a(dead)
+    rig.wait(3.7)  # The last good result came at the start.
+    assert rig.serving() == {B}
+
+
+def test_gale_node_counts_its_probes() -> None:
+    prober, serving = Prober(Check(tcp=80, rise=2, fall=3), 1, 1), ""
+    for result in "++--+---+-++":
+        prober.record_result(None if result == "+" else "why")
+        serving += "+" if prober.serving else "-"
+    assert serving == "+++++++----+"
