@@ -1,4 +1,17 @@
-"""Carries out one chaos run: it opens connections continuously, causes faults, and then looks for harm."""
+"""Carries out one chaos run: it opens connections continuously, causes faults, and then looks for harm.
+
+The connections use every kind of service, in all three modes and both IP versions (workload.py). The run counts those
+that hang, are reset, stay open at the server or repeat a request, and UDP flows that change their server or source
+port. TCP silently discards foreign segments, so the run also captures packets (observers.py). Half of the connections
+share a few source ports, so that SNAT ports keep changing their owner. Afterwards, the run looks for leaked flows, and
+compares the connection log with what the clients saw. harms.py lists the few harms that are allowed.
+
+`python -m e2e.chaos --help` lists the faults and setups. The `standby_` faults must neither move the address nor leave
+a SYN unanswered. Connections that open during a `gap_` fault may be lost, but their data must reach nobody else.
+
+build/chaos/ has the report and the programs' logs. A seed fixes the order of faults and connections, but not their
+exact timing.
+"""
 
 import asyncio
 import resource

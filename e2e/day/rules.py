@@ -1,4 +1,12 @@
-"""Judges the records of a day, with pure functions."""
+"""Judges the records of a day, with pure functions.
+
+- No connection to a service of gale breaks. The local proxy loses no more connections than with keepalived.
+- New requests go unanswered for at most a second longer than at the other site, except in KNOWN_OUTAGES. Open
+  connections may stall for twice that time, because TCP backs off.
+- Without an event, no request fails, the address stays, and the status has no problem.
+- The status has a problem once an outage has lasted ten seconds, and says "NOT SERVING" only when clients notice.
+- In a day of 40 minutes or more, gale-lb's memory, descriptors, flows and log stay level.
+"""
 
 from bisect import bisect_right
 from collections import defaultdict

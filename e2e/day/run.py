@@ -1,4 +1,13 @@
-"""Takes both products through the steps of a day."""
+"""Takes both products through the steps of a day.
+
+The day checks that gale's defences against rare faults do no harm in ordinary use. The same site (site.py) is built
+twice: with a pair of gale load balancers, and with HAProxy, nginx and keepalived. All keep their default timers. Both
+sites go through the same events at the same time (events.py), and rules.py judges what their clients saw. build/day/
+has the records and logs. To play only some events, run `python -m e2e.day --events reboot night=60 wake`.
+
+A snapshot stops a machine's programs and drops its packets, but its clock goes on, so a paused standby's keepalived may
+take the address when it resumes. The day does not cover IPv6, XDP, the modes l2 and l3, or systemd.
+"""
 
 import re
 import time

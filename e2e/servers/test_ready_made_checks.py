@@ -1,6 +1,9 @@
 """Runs the ready-made checks against real servers, and reads in their logs and counters what the checks did to them.
 
 Each server gets a network namespace, and is checked while it starts, runs, is full, stalls, stops, and requires TLS.
+
+An unexpected line in a server's log fails the test, and so does an error that the server has counted.
+`scripts/release-check servers` installs MySQL, Valkey and a newer PostgreSQL from conda-forge.
 """
 
 import asyncio

@@ -2,6 +2,8 @@
 
 Run it as `python -m tests.packet.compile SUITE`. A build that is missing here is compiled by the first test that needs
 it.
+
+To make a test compile its programs itself, set `gale.linux.bpf.program_cache.DIRECTORY` to a folder of its own.
 """
 
 import os

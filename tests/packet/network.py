@@ -1,4 +1,11 @@
-"""Create networks of namespaces on this machine, for tests with real sockets."""
+"""Create networks of namespaces on this machine, for tests with real sockets.
+
+The offloads are set so that veth pairs behave like network cards: GRO is on where XDP sends frames to, and `tx`
+checksum offload is off at local senders and bridge ports. gale-lb would choose TC on a veth, so `DataplaneSettings` and
+`LabOptions` ask for XDP by default. test_tc_forwarding.py and test_public_hook.py cover TC, with offloads on.
+
+Interface numbers differ between namespaces, so code that writes one into a BPF map must run in the right namespace.
+"""
 
 import ctypes
 import itertools

@@ -1,4 +1,9 @@
-"""Check that a client's first bytes reach the right server intact, however they arrive and whoever else connects."""
+"""Check that a client's first bytes reach the right server intact, however they arrive and whoever else connects.
+
+A modelled client and node talk through the programs, without the oracle. The ClientHellos in
+tests/unit/samples/client-hellos were captured from Chromium, curl and OpenSSL. A second processor is tested only by
+imitating its locks and its reuse of an entry.
+"""
 
 import itertools
 from collections.abc import Iterator, Sequence

@@ -49,8 +49,7 @@ def test_no_wrong_checksum_in_any_combination(net: Network) -> None:
     - With tx off at the public interface, checksums are completed in software, and the client's kernel verifies them.
     - With GRO on, segments are merged before the programs see them.
 
-    The client's tx offload stays off, so that XDP sees complete checksums as it does behind every real NIC
-    (docs/contributing/TESTING.md).
+    The client's tx offload stays off, so that XDP sees complete checksums as it does behind every real NIC.
     """
     dataplane = started(net)
     data, before = os.urandom(TCP_BYTES), segments(net)

@@ -4,6 +4,9 @@ The simulator runs gale's real Raft, controller, leases and health tracker on vi
 (disk.py) and a virtual network (network.py). A workload (workload.py) keeps the cluster busy while a nemesis
 (nemesis.py) injects faults, and a checker (invariants.py) watches every step. All randomness comes from the seed, so a
 failing run can be repeated exactly. The mutants in mutants.py show that the checks can fail.
+
+`python -m tests.sim --seed 7` repeats one run, and `--profile` chooses its faults. CI runs a few fixed seeds of each
+profile. The release check runs many more, and all mutants.
 """
 
 import asyncio

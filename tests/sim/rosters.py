@@ -1,4 +1,7 @@
-"""Simulates operators who add and remove load balancers at run time, and checks that no two majorities exist."""
+"""Simulates operators who add and remove load balancers at run time, and checks that no two majorities exist.
+
+After every few steps, the check works out which elections could be won.
+"""
 
 import asyncio
 import itertools

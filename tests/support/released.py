@@ -1,4 +1,15 @@
-"""Extracts the source code of gale's releases from the history of this clone."""
+"""Extracts the source code of gale's releases from the history of this clone.
+
+These tests run the releases against the present code:
+
+- e2e/dataplane/test_upgrade.py upgrades load balancers one at a time, and no TCP connection may break.
+- e2e/dataplane/test_upgrade_procedure.py follows the manual, and kills leaders while versions are mixed.
+- e2e/containers/test_upgrade.py upgrades and downgrades the Debian package.
+- tests/packet/test_released_takeover.py replaces the programs of each release without losing a datagram.
+- tests/unit/core/test_released_state.py replays the log of each release.
+
+Upgrades from releases before 0.7.0 are untested with the Debian package, TLS, WireGuard or BGP.
+"""
 
 import os
 import subprocess

@@ -2,6 +2,9 @@
 
 A doubt (undecidable.py) only allows an entry in excused.txt. Every case has to break exactly the rules of its entry, so
 a test also fails when an excuse is no longer needed.
+
+`python -m tests.sim.outages --excuse` writes the file again, which takes minutes. Read its diff afterwards, because
+each new line is a case that has become worse.
 """
 
 from collections.abc import Iterable

@@ -2,6 +2,9 @@
 
 A history does not depend on what gale does. Machines and links change at any pace. The servers change only after the
 checks have had time to notice their previous change, because otherwise the phase of a timer would decide what is right.
+
+Histories always run on the real Raft. They have no flapping servers and no bans for repeated failures, and operators
+act only before the first fault.
 """
 
 import random

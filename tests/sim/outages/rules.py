@@ -10,6 +10,13 @@
 
 The rules are checked ten times a second, whether a client connects at that moment or not. undecidable.py has the cases
 in which no load balancer can know enough to keep them.
+
+A case is one fault or a pair of faults (faults.py), played against the real checks, votes and leases, and mostly on an
+ideal log instead of Raft (ideal_log.py). The site has one IPv4 address in mode l4, and its links fail in both
+directions. Histories also repair faults, and have their own rules (history_rules.py).
+
+`python -m tests.sim.outages 2-listed-busy:standby.no_servers` prints the trace of one case. To test a scenario of your
+own, make a `Site` from a `Setup`, and call methods such as `cut_power` and `boot`, as test_histories.py does.
 """
 
 import re
