@@ -5,7 +5,7 @@
   connections may stall for twice that time, because TCP backs off.
 - Without an event, no request fails, the address stays, and the status has no problem.
 - The status has a problem once an outage has lasted ten seconds, and says "NOT SERVING" only when clients notice.
-- In a day of 40 minutes or more, gale-lb's memory, descriptors, flows and log stay level.
+- In a day with at least four long quiet stretches, gale-lb's memory, descriptors, flows and log stay level.
 """
 
 from bisect import bisect_right
