@@ -27,7 +27,7 @@ pytestmark = [
 ]
 
 OPTIONS = ROUTED
-PAGES = [Path(__file__).parents[1] / "docs" / name for name in ("HIGH-AVAILABILITY.md", "reference/failover.md")]
+PAGE = Path(__file__).parents[1] / "docs/HIGH-AVAILABILITY.md"
 LOAD_BALANCERS = {"lb-0": "10.77.1.10", "lb-1": "10.77.1.11", "lb-2": "10.77.1.12"}
 ROUTER, SERVICE = "10.77.1.200", "10.77.9.50"
 """The lab's client acts as the router here."""
@@ -71,7 +71,7 @@ def frr_commands(name: str, file: Path) -> list[list[str]]:
 @pytest.fixture(params=["bird", pytest.param("frr", marks=needs_frr)])
 def routing_daemons(request: pytest.FixtureRequest, lab: Lab, tmp_path: Path) -> Iterator[None]:
     """Run a routing daemon on each load balancer and BIRD on the router, configured as on the page."""
-    bird, frr, routers = configurations("".join(page.read_text() for page in PAGES))
+    bird, frr, routers = configurations(PAGE.read_text())
     lb_config, commands = (frr, frr_commands) if request.param == "frr" else (bird, bird_commands)
     started: list[subprocess.Popen[bytes]] = []
     try:
