@@ -4,6 +4,9 @@
  * itself, and opens the node's connection only afterwards. It does that to read a TLS server name first, and to keep
  * forged SYNs from the nodes. splice_client.c describes the steps.
  *
+ * The node measures its first round trip to gale instead of to the client. That can slow the start of BBR, but not of
+ * CUBIC.
+ *
  * A new gale-lb compares the layouts of maps with those of the running one by name, so the struct and field names must
  * not change (abi.h).
  */

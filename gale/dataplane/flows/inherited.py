@@ -19,7 +19,8 @@ it tests the other end too. A copy's numbers may be outdated, and a reset that a
    the other probes, and this time a reset ends the flow.
 
 If both ends are in TIME-WAIT, they answer as if the connection were open, and each probe starts that state again. So
-the flows are probed once more after they have been left alone for longer than it lasts.
+the flows are probed once more after they have been left alone for longer than it lasts. If both ends have gone and the
+client's firewall drops the probes, the flow stays until it expires.
 
 If routers spread clients over all load balancers, a client's FIN or reset may pass another one at any time. The first
 rounds are then repeated, and the rounds never end, because they also probe the other flows that have had only one FIN.

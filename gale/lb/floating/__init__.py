@@ -2,7 +2,7 @@
 
 The log says which load balancer holds each address, and the holder also needs a short lease from the leader.
 floating.py writes the end of each lease into the kernel, so that a dead or stalled gale-lb loses its addresses. Without
-a quorum there are no leases, and takeover.py chooses the addresses instead. With `announce = "route"`, routes.py
+a quorum there are no leases, and address_keeper.py chooses the addresses instead. With `announce = "route"`, routes.py
 decides whether routers send clients here. local_check.py watches a program that shares the addresses, and
 address_commands.py runs the operator's command when one comes or goes.
 
