@@ -1,4 +1,4 @@
-"""Tests l2 nodes that are set up by hand as in docs/reference/nodes.md, and gale-node together with active checks."""
+"""Tests l2 nodes that are set up by hand as in docs/NODES.md, and gale-node together with active checks."""
 
 import os
 import re
@@ -18,7 +18,7 @@ from tests.support.reconfigure import reconfigure
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-NODES_PAGE = Path(__file__).parents[1] / "docs/reference/nodes.md"
+NODES_PAGE = Path(__file__).parents[1] / "docs/NODES.md"
 
 
 @pytest.mark.release

@@ -1,4 +1,4 @@
-"""Tests the Patroni example of docs/SERVICES.md with real PostgreSQL.
+"""Tests the Patroni example of docs/HEALTH-CHECKS.md with real PostgreSQL.
 
 One port follows the primary, and one the replicas. A third port comes from an imported haproxy.cfg of the kind that
 Patroni's users write.

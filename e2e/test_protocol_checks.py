@@ -13,7 +13,7 @@ from gale.config.writing import to_toml
 from gale_lab.cluster import Lab
 from tests.support.connections import self_signed, service_addresses, serving
 from tests.support.ctl import Ctl
-from tests.support.databases import POSTGRESQL, SERVICES_PAGE, imported_service
+from tests.support.databases import CHECKS_PAGE, POSTGRESQL, imported_service
 from tests.support.labs import BARE
 from tests.support.listed_nodes import edit, mismatch, status_page
 from tests.support.waiting import until
@@ -144,7 +144,7 @@ def servers(lab: Lab, logs: Path) -> Iterator[None]:
 
 def redis_services(lab: Lab, file: Path, first: str, second: str) -> str:
     """Return the manual's service at port 6379, two imported ones at 6400 and 6401, and the replica's at 6402."""
-    (tables,) = re.findall(r"<!-- redis -->\n```toml\n(.*?)```", SERVICES_PAGE.read_text(), re.DOTALL)
+    (tables,) = re.findall(r"<!-- redis -->\n```toml\n(.*?)```", CHECKS_PAGE.read_text(), re.DOTALL)
     tables = tables.replace("10.0.0.7", first).replace("10.0.0.8", second)
     replica = tables.replace('"redis"\nport', '"replica"\nport = 6402\ntarget_port').replace("master", "replica")
     imported = []

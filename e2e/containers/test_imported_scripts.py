@@ -16,7 +16,7 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(5400)]
 NETWORKS = {"eth0": ("public", "192.168.1")}
-SERVICES = ROOT / "docs/reference/services.md"
+SERVICES = ROOT / "docs/SERVICES.md"
 KEEPALIVED = """
 vrrp_instance entry {
     interface eth0

@@ -1,7 +1,7 @@
 """Writes to Patroni on the two machines of a pair, while one of them loses power and returns.
 
-gale has the services of docs/SERVICES.md. HAProxy with keepalived goes through the same schedule, with the same check
-timing. The pauses are recorded for pauses.py, and are not judged.
+gale has the services of docs/HEALTH-CHECKS.md. HAProxy with keepalived goes through the same schedule, with the same
+check timing. The pauses are recorded for pauses.py, and are not judged.
 """
 
 import random

@@ -82,14 +82,15 @@ class NodeEntry(Table, frozen=True):
     Default: the first global address of the interface towards them that is neither temporary nor deprecated.
     """
     drain_timeout: Reloadable[Duration] = Duration(30_000)
-    """When the agent stops, it [waits this long for open connections](docs/NODES.md#stopping-the-agent). Set it to the
-    duration of your longest response.
+    """When the agent stops, it [waits this long for open connections](docs/NODES.md#stopping-the-agent). If a load
+    balancer falls silent meanwhile, it waits for the whole time.
     """
     backup: Reloadable[bool] = False
     """With `true`, the node is a [backup](docs/SERVICES.md#backup-members) in its services."""
     weight_command: Reloadable[tuple[str, ...]] = ()
     """This command prints the node's weight, as a number or as a percentage of `node.weight`. gale-node runs it every
-    five seconds, and ignores changes of less than a tenth. If it fails, the last weight stays.
+    five seconds, and ignores changes of less than a tenth. If it fails, the last weight stays. `gale-ctl node weight`
+    overrides it.
     """
 
 

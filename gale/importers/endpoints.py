@@ -10,7 +10,7 @@ from gale.core.config.keys import service_address
 from gale.importers.machine import Machine
 from gale.importers.model import BoundAddress, Effect, ForeignServer, ForeignService, PlanNotes, VrrpAddress
 
-_RELAY = 'use a relay (docs/reference/services.md, "Listening on loopback")'
+_RELAY = 'use a relay (docs/SERVICES.md, "Listening on loopback")'
 
 
 class _Ports:

@@ -11,7 +11,7 @@ from gale_lab.cluster import Lab
 from tests.support.ctl import Ctl
 
 POSTGRESQL = max((initdb.parent for initdb in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)
-SERVICES_PAGE = Path(__file__).parents[2] / "docs/SERVICES.md"
+CHECKS_PAGE = Path(__file__).parents[2] / "docs/HEALTH-CHECKS.md"
 
 
 def imported_service(lab: Lab, file: Path) -> dict[str, Any]:
@@ -46,6 +46,6 @@ def patroni_command(folder: Path, name: str, address: str, settings: dict[str, A
 
 
 def recipe(name: str, servers: Iterable[str]) -> str:
-    """Return the services below the comment with this name in docs/SERVICES.md, with these servers as their nodes."""
-    (services,) = re.findall(rf"<!-- {name} -->\n```toml\n(.*?)```", SERVICES_PAGE.read_text(), re.DOTALL)
+    """Return the services below the comment with this name in docs/HEALTH-CHECKS.md, with these servers as nodes."""
+    (services,) = re.findall(rf"<!-- {name} -->\n```toml\n(.*?)```", CHECKS_PAGE.read_text(), re.DOTALL)
     return re.sub(r"(?m)^nodes = .*", f"nodes = {json.dumps(list(servers))}", services)

@@ -160,9 +160,9 @@ class Check:
     """The check passes if this command, a list of words, exits with code 0. gale replaces `{address}` with the node's
     address. You cannot define such a check with `gale-ctl` or the API.
 
-    The command runs as the user `gale`, inside the sandbox of the systemd unit, and gale kills any process that it
-    leaves behind. `ping` works under gale-lb, and `pgrep` and `pidof` work under gale-node. Use `pgrep -x` instead of
-    `killall -0`, which may not signal the processes of other users.
+    gale kills any process that the command leaves behind. In the sandbox of the systemd units, `ping` works under
+    gale-lb, and `pgrep` and `pidof` work under gale-node. Use `pgrep -x` instead of `killall -0`, which may not signal
+    the processes of other users.
     """
     ping: bool = key(boolean, False)
     """The check passes if the node answers a ping. Only load balancers can check this, so `node.toml` does not allow
@@ -179,24 +179,21 @@ class Check:
     steps: tuple[Step, ...] = key(read_steps, (), since=(0, 5))
     """The check runs up to 16 [steps](#step-keys) in order, over `tcp`, `tls` or `udp`."""
     protocol: str = key(one_of(*check_protocols.PROTOCOLS), "", since=(0, 5))
-    """This chooses a ready-made check. It goes to the member's port, unless `tcp`, `udp` or `tls` names another. In
-    `node.toml`, always name the port in that way.
+    """This chooses a [ready-made check](docs/HEALTH-CHECKS.md#ready-made-checks): `"redis"`, `"mysql"`, `"postgresql"`,
+    `"smtp"` or `"dns"`. It goes to the member's port, unless `tcp`, `udp` or `tls` names another. In `node.toml`,
+    always name the port in that way.
 
-    `"redis"` passes if the server answers `PING`. `"smtp"` passes if it greets, and accepts `HELO localhost`. `"dns"`
-    passes if the response to `query` has the code NOERROR, with or without records.
-
-    `"mysql"` passes if the server answers a login, even with "Access denied". Do not replace it with a step that only
-    reads the greeting. MySQL blocks an address after 100 such connections in a row, and in mode `l4` your clients may
-    come from the same address as the checks.
+    Do not replace `"mysql"` with a step that only reads the greeting. MySQL blocks an address after 100 such
+    connections in a row, and in mode `l4` your clients may come from the same address as the checks.
 
     Set `user` if MySQL runs `connection_control`, which delays each failed login a second longer than the last. Without
     `user`, the check still passes and logs a warning: it keeps one delayed login open, and only tests the port
     meanwhile. So it notices a hung or full server only after the delay, which reaches minutes within a day. To
     distinguish a delay from a hang, it tries a login under a random name that begins with `gale-`.
 
-    `"postgresql"` passes if PostgreSQL or PgBouncer answers a login, and is not starting, stopping or full. A database
-    that keeps its last connections for administrators passes until those are taken too. With `auth_delay`, each
-    check that is asked for a password occupies a connection for that delay, so use a `user` whom `pg_hba.conf` trusts.
+    A PostgreSQL server that keeps its last connections for administrators passes until those are taken too. With
+    `auth_delay`, each check that is asked for a password occupies a connection for that delay, so use a `user` whom
+    `pg_hba.conf` trusts.
 
     With `tls`, the connection starts with the handshake, as Redis and SMTP on port 465 expect. MySQL and PostgreSQL
     need no such key: if they require TLS for a login, the check switches to it, without verifying the certificate.

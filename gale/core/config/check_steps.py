@@ -101,6 +101,9 @@ class Step:
     """This regular expression, of up to 256 characters, must match somewhere in the answer. It matches bytes in linear
     time, so there are no back-references, look-around or named classes. It may begin with `(?i)`, `(?m)` or `(?s)`.
     Without `(?m)`, `$` matches only at the very end of what has arrived, and not before a final newline.
+
+    A large pattern, such as one with `{900}`, can take a second on a long answer. Such searches run one at a time, so
+    many of them can make each other's checks time out.
     """
     invert: bool = key(boolean, False)
     """With `true`, the answer must not contain what the step expects. Such a step needs the whole answer, so it waits

@@ -96,9 +96,14 @@ class ListedNode:
     again when its TTL ends, which counts as at least a second and at most an hour, when a server fails a check, and
     when you reload any gale-lb.
 
-    While DNS fails, the addresses stay. If the name disappears, they stay for 10 minutes, and the
-    servers then drain. `gale-lb --check` does not look a name up. Changes of addresses are events and are part of a
-    backup, but `config history` and `config export` show only the name.
+    Without a quorum, each load balancer looks the name up itself. Debian's `/etc/hosts` lists the machine's own name at
+    127.0.1.1, so list such a name at its real address unless DNS knows it.
+
+    If the name disappears, its addresses stay for 10 minutes, and the servers then drain. If each reply has only some
+    of the addresses, gale uses all that it has seen recently, and an old one can stay for three TTLs.
+
+    `gale-lb --check` does not look a name up. Changes of addresses are events and are part of a backup, but
+    `config history` and `config export` show only the name.
     """
 
     @property

@@ -232,8 +232,14 @@ class Service:
     affinity: str = key(one_of("none", "client"), "none", since=(0, 3))
     """With `"client"`, gale hashes only the client's address, so all its connections to this service reach one node.
     With few clients, the nodes get unequal shares. A QUIC client that changes its address can still lose its
-    connection. Changing this key affects open connections like a change of `mode`. In mode `l4`, a client stays with
-    the member that has its open connections, even during a drain.
+    connection. Changing this key affects open connections like a change of `mode`.
+
+    In mode `l4`, a client stays with the member that has its open connections. So a proxy whose connections always
+    overlap moves only in a drain, which ignores those opened after its first ten seconds. A second FTP session then
+    breaks when the first one ends. A backup gets no new connections once a better member serves. gale remembers 262,144
+    clients, and 15 connections of each.
+
+    In `l2` and `l3`, new connections always follow the hash, so a change of members can break FTP sessions.
     """
     slow_start_ms: int = key(duration, 0, since=(0, 3))
     """A node that has just become healthy reaches its full share after this time, from `"1s"` to `"1h"`. Its share
@@ -247,8 +253,12 @@ class Service:
     port on the node. If the service has no `port`, its nodes are checked at the lowest of these.
 
     FTP must use passive mode within the range. In `l4`, the server must also announce the service's address, for
-    clients without EPSV. For SIP with RTP, keep the media ports within the range. In `l4`, also put the service's
-    address into the SDP, and send media back to where they come from (symmetric RTP).
+    clients without EPSV. In vsftpd, set `pasv_min_port`, `pasv_max_port` and `pasv_address`.
+
+    For SIP with RTP, keep the media ports within the range. In `l4`, also put the service's address into the SDP, and
+    send media back to where they come from (symmetric RTP).
+
+    A refused connection to a port of a range ejects no member. It is retried once, or with `affinity` not at all.
     """
     nodes: tuple[Member, ...] = key(_read_members, (), since=(0, 4), write=_write_members)
     """These are the service's [members](#member-keys), and `[]` means none. A server that you give by its address
@@ -270,11 +280,12 @@ class Service:
     """gale chooses a member by `"hash"`, `"round_robin"` or `"least_connections"`. The last two need mode `l4`, and
     exclude `affinity`.
 
-    Round robin skips failed, draining and ejected members, and backups that are not in use. Each load balancer has one
-    rotation for each service and IP version, shared by all clients, addresses and ports. A retried connection takes the
-    next turn. `gale-ctl explain` shows which member is next, without using up its turn.
+    For round robin, each load balancer has one rotation for each service and IP version, which all clients share. So
+    one application's connections are spread exactly only if no others open between them. `gale-ctl explain` shows which
+    member is next.
 
-    For least connections, each load balancer counts the flows in its own table, for up to 65,536 members.
+    For least connections, each load balancer counts the flows in its own table, for up to 65,536 members. It compares a
+    random sample of the members for each new flow.
     """
     proxy_protocol: bool = key(boolean, False, since=(0, 4))
     """With `true`, TCP connections in `l4` begin with a [PROXY header](docs/SERVICES.md#seeing-the-clients-address).
@@ -306,12 +317,9 @@ class Service:
     """A failed check can `"keep"` or `"reset"` the member's open connections. Each service on a node follows its own
     setting, even while the node is banned for failing too often. `gale-ctl node ban` always resets.
 
-    Default: they are reset, unless the server is alive and only refuses new connections. That means that its port is
-    closed, or that it turns a ready-made check away with an error other than a wrong `role`. If a member falls silent
-    and no other one answers either, it keeps them for a minute, or until another member is healthy. If the two had
-    served and fallen silent together, gale waits one more `checks_timeout`. A wrong answer to the check, as from a
-    demoted primary, ends the wait at once. For the first `checks_timeout` of the wait, a member without gale-node also
-    gets new connections.
+    Default: they are reset, with [two exceptions](docs/HEALTH-CHECKS.md#open-connections). In `l2` and `l3`, a closed
+    port counts only if the check itself was refused too. If the last member falls silent and has no gale-node, it also
+    gets new connections for one more `checks_timeout`.
     """
     on_recovery: str = key(one_of(KEEP, RESET, STAY), KEEP, since=(0, 5))
     """When a member with a lower `priority` number gets the new flows, gale can `"keep"` or `"reset"` those of the
@@ -335,7 +343,8 @@ class Service:
     flow may be balanced again if it is older than the timeout, or older than three minutes without this key. With
     `balance = "hash"`, it normally keeps its member.
 
-    Default: `"0s"`. gale then sends no reset, but may forget a flow after about two hours, or three minutes with UDP.
+    Default: `"0s"`. gale then sends no reset, but may forget an [idle connection](docs/SERVICES.md#idle-connections) or
+    [UDP flow](docs/SERVICES.md#udp-services).
     """
     more_nodes: tuple[Member, ...] = key(_read_more_members, (), since=(0, 5), write=_write_members)
     """A service without `nodes` also has these members. The `member` commands write this key and the next two, so that
