@@ -1,5 +1,5 @@
 # This static pod runs gale-lb on a Kubernetes control plane machine, in front of the API servers. It needs no API server
-# itself. docs/reference/static-pod.md has the steps, and docs/reference/installation.md explains the privileges.
+# itself. docs/KUBERNETES-API-SERVER.md has the steps, and compose.yaml explains the privileges.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -22,6 +22,7 @@ spec:
       resources:
         requests: { cpu: 500m, memory: 300Mi }
       # These probes restart a gale-lb that hangs. /healthz depends neither on a quorum nor on the API servers.
+      # If you change web.port in lb.toml, change their port too.
       startupProbe:
         httpGet: { host: 127.0.0.1, port: 5556, path: /healthz }
         periodSeconds: 5

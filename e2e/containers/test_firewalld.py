@@ -14,7 +14,7 @@ REMEDY = re.compile(r"warning: firewalld .*: run (sudo .*)")
 
 
 def test_closed_ports_are_named_and_a_reload_costs_no_request() -> None:
-    (as_in_the_manual,) = blocks(ROOT / "docs/reference/distributions.md")
+    (as_in_the_manual,) = blocks(ROOT / "docs/NETWORKS.md")
     with lab.containers("firewalld-0", "firewalld-1") as machines:
         first, second = machines
         for machine in machines:

@@ -16,7 +16,7 @@ from gale_lab.cluster import Lab
 from tests.support.engines import ENGINES, Engine, running
 
 IMAGE = "localhost/gale"
-PAGES = (ROOT / "docs/INSTALLING.md", ROOT / "docs/reference/installation.md")
+PAGE = ROOT / "docs/INSTALLING.md"
 
 
 _COMMON = ("docker-compose", "docker.io", "iproute2", "iptables", "podman", "podman-compose", "runc")
@@ -60,7 +60,7 @@ KINDS = [Kind(engine, suite) for engine in ENGINES for suite in SUITES]
 
 def documented(where: str) -> str:
     """Return the commands that the manual tells the reader to type on this kind of machine."""
-    (text,) = (block.text for page in PAGES for block in blocks(page) if block.where == (where,))
+    (text,) = (block.text for block in blocks(PAGE) if block.where == (where,))
     return text.strip()
 
 

@@ -193,8 +193,9 @@ def test_a_single_container_is_operated_and_removed(host: Host, lab: Lab, engine
 
 
 def test_the_address_command_of_the_manual_calls_an_api(host: Host, lab: Lab) -> None:
-    (line,) = re.findall(r"(?m)^address_command = .*", (ROOT / "docs/HIGH-AVAILABILITY.md").read_text())
-    (script,) = re.findall(r"(?s)```sh\n(#!.*?)```", (ROOT / "docs/reference/failover.md").read_text())
+    page = (ROOT / "docs/HIGH-AVAILABILITY.md").read_text()
+    (line,) = re.findall(r"(?m)^address_command = .*", page)
+    (script,) = re.findall(r"(?s)```sh\n(#!.*?)```", page)
     assert '"https://api.example.com/' in script
     script = script.replace('"https://api.example.com/', '--cacert /etc/gale/api.crt "https://127.0.0.1:8443/')
     create_cluster(lab, host)

@@ -26,6 +26,7 @@ from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 PAGE = ROOT / "docs/KUBERNETES.md"
+API_PAGE = ROOT / "docs/KUBERNETES-API-SERVER.md"
 LBS = ("lb-0", "lb-1", "lb-2")
 CLIENT, SOURCE, OWNER = "10.77.1.200", "10.77.2.111", "kubernetes/k8s"
 PROGRAM = [sys.executable, "-m", "gale.cli.kubernetes"]
@@ -86,7 +87,7 @@ class _BareLab(Lab):
     """A _BareLab runs nothing of gale on its nodes, and its lb.toml has only the service from the manual's page."""
 
     def _configure(self, topology: Topology, options: LabOptions, instance: Instance, members: Sequence[Instance] = ()):
-        piece = re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL)[0]
+        (piece,) = re.findall(r"```toml\n(.*?)```", API_PAGE.read_text(), re.DOTALL)
         self.store.config(instance.name).write_text(
             LB_TOML.format(self.store.state(instance.name)) + with_lab_addresses(piece)
         )
@@ -104,7 +105,7 @@ class Cluster(ControlPlane):
         (self.folder / "cmd").symlink_to(ROOT / "cmd")
         self.web = {self.add_pod("web", node) for node in NODES}
         self.wait_for_api()
-        _, account, installation, _ = blocks(PAGE)
+        account, installation, _ = blocks(PAGE)
         self.type("client", account.text)
         self.type(LBS[0], installation.text)
         self.start_controllers()

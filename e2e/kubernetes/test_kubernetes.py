@@ -14,6 +14,7 @@ import pytest
 
 from e2e.containers.doc_commands import blocks
 from e2e.kubernetes.cluster import (
+    API_PAGE,
     CLIENT,
     LBS,
     MORE_POOLS,
@@ -85,7 +86,8 @@ def shares(cluster: Cluster, name: str, lb: str = LBS[0]) -> dict[str, int]:
 
 
 def test_the_commands_of_the_manual_serve_the_api_server_and_a_service(cluster: Cluster) -> None:
-    api, _, _, service = blocks(PAGE)
+    (api,) = (block for block in blocks(API_PAGE) if block.where == ("your machine",))
+    _, _, service = blocks(PAGE)
     cluster.wait_for_api()
     assert "node-2" in cluster.type("client", api.text)
     assert " sees " in cluster.type("client", service.text)

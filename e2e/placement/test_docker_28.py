@@ -15,7 +15,7 @@ WITH_IPV6 = "--ipv6 --subnet fd77:61::/64 --opt com.docker.network.bridge.gatewa
 
 
 def test_both_load_balancers_serve_a_container_at_its_own_address() -> None:
-    (create,) = (block.text for block in blocks(ROOT / "docs/reference/containers.md") if "Docker 28" in block.where[0])
+    (create,) = (block.text for block in blocks(ROOT / "docs/CONTAINERS.md") if "Docker 28" in block.where[0])
     system = make_minimal("forky", "docker", ("docker-cli", "docker.io", "iproute2", "iptables"))
     with running_site(Setup("docker", routed=True, engine_system=system), lab_prefix("gale-d28")) as site:
         host, other = site.machines

@@ -95,7 +95,10 @@ class KubernetesConfig:
     """This names the Kubernetes cluster, in up to 20 characters. Its entries in gale have the owner `kubernetes/NAME`.
     """
     kubeconfig: str = key(string, "/etc/gale/kubeconfig")
-    """This file has the credentials. It is read again every minute."""
+    """This file has the credentials. It is read again every minute.
+
+    It may use a token, a `tokenFile`, a client certificate, or an `exec` plugin that needs no terminal.
+    """
     servers: tuple[str, ...] = key(list_of(string), ())
     """These URLs of API servers are tried in turn.
 

@@ -1,4 +1,4 @@
-"""Types the commands of docs/reference/static-pod.md on three control plane machines."""
+"""Types the commands of docs/KUBERNETES-API-SERVER.md on three control plane machines."""
 
 import json
 import re
@@ -15,7 +15,7 @@ from e2e.kubernetes.static_pod.machines import GATEWAY, Machine, configure
 from gale_lab import netns
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-PAGE = ROOT / "docs/reference/static-pod.md"
+PAGE = ROOT / "docs/KUBERNETES-API-SERVER.md"
 ENDPOINT = "192.168.1.50"
 _PREFLIGHT = "--ignore-preflight-errors=SystemVerification"  # It wants to read the kernel's build configuration.
 

@@ -91,7 +91,7 @@ def test_the_static_pod_has_the_mounts_and_capabilities_of_the_compose_file() ->
 
 
 def test_the_advice_in_a_pod_has_the_commands_of_its_recipe() -> None:
-    pod, recipe = Installation("kubernetes"), (ROOT / "docs/reference/static-pod.md").read_text()
+    pod, recipe = Installation("kubernetes"), (ROOT / "docs/KUBERNETES-API-SERVER.md").read_text()
     advice = pod.while_running("gale-ctl status"), pod.while_stopped("gale-ctl cluster reset")
     assert [command for command in (*advice, pod.start, pod.stop, pod.log) if command not in recipe] == []
 
