@@ -94,7 +94,7 @@ def test_tls_is_turned_on_without_an_outage_and_forwarding_outlives_every_gale_l
 
 
 def turn_tls_on(lab: Lab) -> None:
-    """Follow the procedure of SECURITY.md under traffic."""
+    """Follow the procedure of CLUSTERS.md under traffic."""
     lbs, nodes = ([instance.name for instance in kind] for kind in (lab.topology.lbs, lab.topology.node_instances))
     certificates.issue_all(lab.store.tls, lab.topology)
     tables = {name: certificates.toml(lab.store.tls, name) for name in (*lbs, *nodes)}

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from e2e.containers.base import ROOT
 
-GUIDES = ("RECOVERY.md", "OPERATING.md", "UPGRADING.md", "SECURITY.md")
+GUIDES = ("RECOVERY.md", "OPERATING.md", "UPGRADING.md", "SECURITY.md", "CLUSTERS.md")
 _HEADING = re.compile(r"(?m)^##+ (.*)\n")
 _BLOCK = re.compile(r"(?ms)^ *```(\w*)\n(.*?)^ *```")
 
@@ -20,7 +20,7 @@ class Procedure:
     text: str
 
     @staticmethod
-    def named(title: str, guides: Sequence[str] = GUIDES) -> "Procedure":
+    def named(title: str, guides: Sequence[str] = (*GUIDES, "PAIR.md")) -> "Procedure":
         (found,) = (section for section in _sections(guides) if section.title == title)
         return found
 
@@ -42,5 +42,9 @@ def _sections(guides: Sequence[str] = GUIDES) -> Iterator[Procedure]:
 
 
 def procedures() -> list[Procedure]:
-    """Return the sections that have a block to type, numbered steps, or a command with sudo."""
-    return [section for section in _sections() if section.blocks or re.search(r"(?m)^1\. |`sudo ", section.text)]
+    """Return the sections that have a block to type, numbered steps, or a command with sudo.
+
+    PAIR.md has only one procedure for a running cluster. Its other sections are recipes for setting one up.
+    """
+    sections = [*_sections(), Procedure.named("Working alone for a while")]
+    return [section for section in sections if section.blocks or re.search(r"(?m)^1\. |`sudo ", section.text)]

@@ -19,8 +19,8 @@ PLACES = ("etc/gale", "var/lib/gale")
 
 
 def recovery_section(title: str) -> str:
-    """Return the text of a procedure, which is in the guide or among the rare repairs."""
-    pages = "".join((DOCS / name).read_text() for name in ("RECOVERY.md", "reference/repairs.md"))
+    """Return the text of a procedure, which is in the guide to recovery or in that to pairs."""
+    pages = "".join((DOCS / name).read_text() for name in ("RECOVERY.md", "PAIR.md"))
     return pages.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
 
 

@@ -29,7 +29,8 @@ async def recover(session: Session, temporary: bool, dry_run: bool, yes: bool, w
     and has a quorum by itself afterwards. Load balancers that answer copy its log and vote again. Those that do not
     answer are given up, and stay out if they come back. Changes that only they had received are lost.
 
-    With --temporary, those that do not answer copy the log and vote again by themselves when they return.
+    With --temporary, those that do not answer copy the log and vote again by themselves when they return. With
+    enforce_single_configuration, their lb.toml must first match the survivor's.
 
     The command is refused while the cluster has a quorum, or while a load balancer that answers has a newer log.
     Exit code 1 after the recovery means that a load balancer that answers does not vote yet.
