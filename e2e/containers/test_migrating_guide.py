@@ -1,6 +1,7 @@
-"""Types the switches of MIGRATING.md on booted machines, forth and back, while a client makes 20 requests a second.
+"""Types the switches of PAIR.md and MIGRATING.md on booted machines, forth and back.
 
-No request may fail or reach the backup, and no open connection may break before the guide says so.
+A client makes 20 requests a second meanwhile. No request may fail or reach the backup, and no open connection may break
+before the guide says so.
 """
 
 import re
@@ -25,12 +26,14 @@ pytestmark = [pytest.mark.release, pytest.mark.timeout(3600)]
 # The master has the higher address, so gale would not choose it by itself.
 NUMBERS = {"standby": 2, "master": 3, "web-1": 21, "web-2": 22}
 FLOWS = 10
-REPLACING, ONE_MACHINE, PAIR = (
-    Procedure.named(title, ["MIGRATING.md"])
+REPLACING, BACK_TO_KEEPALIVED, PAIR, BACK_TO_HAPROXY, ONE_MACHINE = (
+    Procedure.named(title, ["PAIR.md", "MIGRATING.md"])
     for title in (
         "Replacing keepalived in front of a local program",
+        "Going back to keepalived",
+        "Moving a live HAProxy pair to gale",
+        "Going back to HAProxy",
         "One machine",
-        "A pair with HAProxy and keepalived",
     )
 )
 HAPROXY = """\
@@ -88,35 +91,35 @@ class Site:
             machine.run(f"systemctl enable --now {proxy} keepalived")
         self.await_output("ip -brief address", ADDRESS)
 
-    def create_cluster(self):
-        printed = self.type(self.master, REPLACING.blocks[0])
+    def create_cluster(self, init):
+        printed = self.type(self.master, init)
         self.type(self.standby, re.search("sudo gale-ctl cluster join .*", printed)[0])
 
-    def stop_keepalived(self):
-        self.await_output(REPLACING.quotes("sudo gale-ctl status"), "with 1 problem.*keepalived may still be running")
+    def stop_keepalived(self, page):
+        self.await_output(page.quotes("sudo gale-ctl status"), "with 1 problem.*keepalived may still be running")
         for machine in self.both:
-            self.type(machine, REPLACING.quotes("sudo systemctl disable --now keepalived"))
+            self.type(machine, page.quotes("sudo systemctl disable --now keepalived"))
         self.await_output("sudo gale-ctl status", "with no problems")
 
     def return_to_keepalived(self):
-        start = REPLACING.quotes("sudo systemctl enable --now keepalived")
+        start = BACK_TO_KEEPALIVED.quotes("sudo systemctl enable --now keepalived")
         self.type(self.master, start)
         self.await_output("sudo gale-ctl status", "keepalived may still be running")
         for machine in self.both:
-            self.type(machine, REPLACING.quotes("sudo gale-ctl cluster reset"))
+            self.type(machine, BACK_TO_KEEPALIVED.quotes("sudo gale-ctl cluster reset"))
         self.type(self.standby, start)
 
-    def take_the_port(self):
-        self.await_output(ONE_MACHINE.quotes("sudo gale-ctl service show web"), "bypass.*web-1 +healthy.*web-2 +backup")
+    def take_the_port(self, page, block):
+        self.await_output(page.quotes("sudo gale-ctl service show web"), "bypass.*web-1 +healthy.*web-2 +backup")
         with self.connections(through_proxy=True):
-            self.type(self.master, ONE_MACHINE.blocks[1])
+            self.type(self.master, block)
             self.await_output("sudo gale-ctl status", "^Serving 1 of 1(?!.*bypass)")
 
-    def return_the_port(self):
+    def return_the_port(self, page, block):
         with self.connections(through_proxy=False):
-            self.type(self.master, ONE_MACHINE.blocks[2])
+            self.type(self.master, block)
             self.await_output("sudo gale-ctl status", "^Serving 1 of 1.*has bypass = true, so another program")
-        self.await_output(ONE_MACHINE.quotes("sudo gale-ctl flows list"), "^(?!.*(established|rror))")
+        self.await_output(page.quotes("sudo gale-ctl flows list"), "^(?!.*(established|rror))")
 
     @contextmanager
     def connections(self, through_proxy):
@@ -180,10 +183,10 @@ def test_replacing_keepalived_in_front_of_nginx(site, option):
     site.start_keepalived("nginx", option)
     with site.connections(through_proxy=True):
         with site.requests("from keepalived"):
-            site.create_cluster()
+            site.create_cluster(REPLACING.blocks[0])
             for machine in site.both:
                 site.type(machine, REPLACING.blocks[1])
-            site.stop_keepalived()
+            site.stop_keepalived(REPLACING)
         with site.requests("back to keepalived"):
             site.return_to_keepalived()
 
@@ -195,27 +198,29 @@ def test_replacing_haproxy_on_one_machine(site):
         with site.connections(through_proxy=True):
             site.type(site.master, "gale-ctl import /etc/haproxy/haproxy.cfg > lb.toml")
             site.type(site.master, ONE_MACHINE.blocks[0])
-            site.take_the_port()
+            site.take_the_port(ONE_MACHINE, ONE_MACHINE.blocks[1])
         site.type(site.master, ONE_MACHINE.quotes("sudo systemctl disable --now haproxy"))
     with site.requests("back to HAProxy"):
-        site.return_the_port()
+        site.return_the_port(ONE_MACHINE, ONE_MACHINE.blocks[2])
         site.type(site.master, ONE_MACHINE.quotes("sudo systemctl disable --now gale-lb && sudo gale-lb --detach"))
 
 
 def test_replacing_a_pair_with_haproxy_and_keepalived(site):
+    convert, init, append, switch = PAIR.blocks
     site.start_keepalived("haproxy")
     with site.requests("from the pair"):
         with site.connections(through_proxy=True):
-            site.create_cluster()
-            site.type(site.master, "gale-ctl import /etc/haproxy/haproxy.cfg > lb.toml")
-            site.type(site.master, PAIR.blocks[0])
-            site.take_the_port()
+            site.type(site.master, convert)
+            site.create_cluster(init)
+            site.type(site.master, append)
+            site.take_the_port(PAIR, switch)
             with site.connections(through_proxy=False):
-                site.stop_keepalived()
+                site.stop_keepalived(PAIR)
         for machine in site.both:
-            site.type(machine, "sudo systemctl disable --now haproxy")
+            site.type(machine, PAIR.quotes("sudo systemctl disable --now haproxy"))
     with site.requests("back to the pair"):
-        site.type(site.standby, "sudo systemctl enable --now haproxy")
-        site.return_the_port()
+        for machine in site.both:
+            site.type(machine, BACK_TO_HAPROXY.quotes("sudo systemctl enable --now haproxy"))
+        site.return_the_port(BACK_TO_HAPROXY, BACK_TO_HAPROXY.blocks[0])
         with site.connections(through_proxy=True):
             site.return_to_keepalived()

@@ -21,7 +21,7 @@ _BETTER_THAN = {
     SOME_FAIL: {ALL_SERVED},
 }
 """A connection that works is not better than one that has ended, because the operator may have wanted it to end."""
-PAGE = Path(__file__).parents[2] / "docs/reference/import.md"
+PAGE = Path(__file__).parents[2] / "docs/MIGRATING.md"
 TABLE_HEAD = "| event | connections | HAProxy or nginx | gale | what to do |"
 
 
@@ -78,9 +78,9 @@ def complaint(cell: Cell, peer: Outcome, gale: Outcome, rows: Iterable[Row]) -> 
     row = next((row for row in rows if row.covers(cell)), None)
     seen = f"{cell}: the peer: {peer}; gale: {gale}"
     if row is None:
-        return None if gale.is_as_good_as(peer) else f"{seen}. import.md has no row for this difference"
+        return None if gale.is_as_good_as(peer) else f"{seen}. MIGRATING.md has no row for this difference"
     if gale.is_as_good_as(peer):
-        return f"{seen}. import.md has a row, but there is no difference"
+        return f"{seen}. MIGRATING.md has a row, but there is no difference"
     if (row.peer, row.gale) != (str(peer), str(gale)):
-        return f"{seen}. import.md says {row.peer!r} and {row.gale!r}"
+        return f"{seen}. MIGRATING.md says {row.peer!r} and {row.gale!r}"
     return None

@@ -145,7 +145,7 @@ class KeepalivedPair(Pair):
 
 
 class GalePair(Pair):
-    """In a GalePair, each machine imports the file, and gets the list of load balancers as docs/MIGRATING.md says."""
+    """In a GalePair, each machine imports the file, and gets a hand-written list of load balancers."""
 
     def __init__(self, lab: Lab, folder: Path, address: str) -> None:
         super().__init__(lab, folder, address)

@@ -229,7 +229,7 @@ class Gale:
             policy = rf'(?ms)(^name = "{allocation.name}-\d"$.*?)^on_failure = \S+\n'
             imported, count = re.subn(policy, r"\1", imported)
             assert count == len(allocation.services), imported
-        # As MIGRATING.md says, the operator lists the other load balancers. The lab also needs its own directories.
+        # The operator lists the other load balancers. The lab also needs its own directories.
         machine = r"(?ms)^\[(?:load_balancer_quorum|state|api|web)\]\n.*?(?=^\[|\Z)"
         edit(self.lab, lambda text: re.sub(machine, "", imported) + "\n" + "".join(re.findall(machine, text)))
 

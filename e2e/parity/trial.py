@@ -30,7 +30,7 @@ POLL_S = 1.0
 class Scenario:
     """A Scenario is an event and the peer's known reaction to it. It fails if the peer does something else."""
 
-    name: str  # The table of differences in docs/reference/import.md uses this name.
+    name: str  # The table of differences in docs/MIGRATING.md uses this name.
     event: Callable[["Trial"], None]
     old: str  # The peer's clients see this in connections from before the event.
     new: str  # The peer's clients see this in new connections after the event.

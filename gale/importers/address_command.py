@@ -63,7 +63,7 @@ def _differences(notifier: Notifier, machine: Machine) -> Iterator[str]:
     if scripts.has_shell_syntax(words):
         yield f"{scripts.NO_SHELL}; gale uses no shell"
     if obstacle := scripts.obstacle(words, machine):
-        yield f'it will fail: {obstacle} (docs/reference/failover.md, "Address commands")'
+        yield f"it will fail: {obstacle} (docs/PAIR.md#importing-keepaliveds-scripts)"
         return
     if tool := scripts.process_lookup(words, machine):
         yield f"it uses {tool}, which finds no other user's process under gale-lb.service"

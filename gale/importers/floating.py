@@ -78,7 +78,7 @@ def _note_moved(
 ) -> None:
     step = "take it out of keepalived.conf" if keepalived_stays else "stop keepalived"
     for vip in moved:
-        advice = [f"gale moves it: make a cluster of the load balancers and then {step}, as docs/MIGRATING.md says"]
+        advice = [f"gale moves it: make a cluster of the load balancers and then {step}, as docs/PAIR.md says"]
         if vip.preempts:
             advice.append("gale does not move it back to a machine that has recovered, unless its key prefer names it")
         if vip.group in split:

@@ -7,7 +7,7 @@ from enum import IntEnum
 from gale.core.config.check import Check
 from gale.core.config.service import Service
 
-UNKNOWN = "gale-ctl does not know this line: see docs/reference/import.md"
+UNKNOWN = "gale-ctl does not know this line: see docs/MIGRATING.md"
 NAMES_LOST = "until a service has these names, their clients reach another service of the port, or get a reset"
 LINE_MAX = 16_384
 """A line may have this many characters, both before and after its variables are expanded."""

@@ -13,7 +13,7 @@ _WRITE = re.compile(
 )
 _SPECIAL = re.compile(r"/(home|root|tmp|var/tmp|proc|sys|run/user|(run|var)/lock)/|/[^/]*$|.*[^\w./@+-]")
 _ALLOW = "a script writes this file, which needs the commands below"
-_MOVE = 'a script cannot change this file as before: see docs/reference/import.md, "Scripts that write files"'
+_MOVE = 'a script cannot change this file as before: see docs/PAIR.md, "Scripts that write files"'
 _COMMANDS = """to let the scripts write their files, run this on every load balancer, and restart gale-lb if it runs:
   printf 'f %s - gale gale\\n' {} | sudo tee /etc/tmpfiles.d/gale-scripts.conf
   sudo systemd-tmpfiles --create gale-scripts.conf

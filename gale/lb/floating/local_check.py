@@ -1,4 +1,8 @@
-"""Watches the program on this machine that [local_check] names, and reports its state to the ranking of holders."""
+"""Watches the program on this machine that [local_check] names, and reports its state to the ranking of holders.
+
+The result goes to the other load balancers over both networks, and never enters the Raft log, so it also moves
+addresses without a quorum. A failure blocks /readyz only once the addresses have left for a machine whose check passes.
+"""
 
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Tests gale-ctl import with the example of docs/MIGRATING.md, and with files in the forms in which people save them.
+"""Tests gale-ctl import with the examples of the manual, and with files in the forms in which people save them.
 `gale-lb --check` must accept everything that the import prints.
 """
 
@@ -24,7 +24,7 @@ from gale.importers.plan import plan
 from tests.support.ctl import Ctl, Finished
 from tests.unit.importing import imported
 
-PAGES = [Path(__file__).parents[3] / "docs" / name for name in ("reference/import.md", "MIGRATING.md")]
+PAGES = [Path(__file__).parents[3] / "docs" / name for name in ("PAIR.md", "MIGRATING.md")]
 OUTPUT = re.compile(
     r"```text\n(?P<sample>[^`]*)```\n\n`gale-ctl import` prints:\n\n```toml\n(?P<toml>.*?)```", re.DOTALL
 )
