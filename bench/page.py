@@ -15,7 +15,6 @@ from bench.sustained.summary import event_rows, rate_rows, steady_rows
 from tests.support.about import RESULTS, ROOT
 
 DOCUMENTS = ROOT / "docs/PERFORMANCE.md", RESULTS / "README.md", ROOT / "README.md"
-FAILOVER = ROOT / "docs/HIGH-AVAILABILITY.md"
 MARKED = re.compile(r"(<!-- begin: ([\w-]+) -->\n)(.*?)(<!-- end -->\n)", re.DOTALL)
 
 Results = Mapping[str, Any]
@@ -29,7 +28,6 @@ SUMMARIES: dict[str, Callable[[Results], str]] = {
     "sustained-events": lambda results: tables.by_row(event_rows(results["sustained"]["results"])),
 }
 TABLES: dict[str, Callable[[Any], str]] = {
-    "cpu": tables.cpu,
     "packet": tables.packets,
     "control": tables.control,
     "idle": tables.idle,
@@ -60,7 +58,7 @@ def filled(text: str, results: Results) -> str:
 
 def rendered(results: Results) -> dict[Path, str]:
     """Return the text that each document should have with these results."""
-    return {document: filled(document.read_text(), results) for document in (*DOCUMENTS, FAILOVER)}
+    return {document: filled(document.read_text(), results) for document in DOCUMENTS}
 
 
 def stale(results: Results) -> list[str]:

@@ -5,7 +5,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
-from bench.cpu import RATIO
 from bench.packet import FLOWS, MODES, RANDOM_READ, SHUFFLED
 
 Figure = Mapping[str, Any]
@@ -82,11 +81,6 @@ def packets(figures: Sequence[Figure]) -> str:
         ["nanoseconds per packet", *(f"{flows:,} flows" if flows > 1 else "one flow" for flows in FLOWS)],
         (row for row in rows if any(row[1:])),
     )
-
-
-def cpu(figures: Mapping[str, Figure]) -> str:
-    """Leave out the median of the rounds' ratios, which would seem to contradict the two medians beside it."""
-    return by_row({name: {key: cell for key, cell in row.items() if key != RATIO} for name, row in figures.items()})
 
 
 def idle(figures: Mapping[str, Figure]) -> str:

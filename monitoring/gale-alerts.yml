@@ -29,8 +29,7 @@ groups:
           runbook: docs/MONITORING.md#health
           summary: "{{ $labels.instance }} is not ready for client traffic"
           description: >-
-            Its /readyz gives the reason. For example, it has not caught up with the Raft log, its BPF programs are not
-            attached, or the other load balancers ignore it. Do not send clients there until it is ready.
+            Its /readyz gives the reason. Do not send clients there until it is ready.
 
       - alert: GaleNoQuorum
         expr: gale_raft_quorum == 0
@@ -40,9 +39,8 @@ groups:
           runbook: docs/TROUBLESHOOTING.md#no-quorum
           summary: "{{ $labels.instance }} has no quorum"
           description: >-
-            It cannot reach a majority of the load balancers, so it refuses operators' changes. Forwarding, health
-            checks, lookups of host names and the expiry of bans continue. Start the missing load balancers, or repair
-            the private network.
+            It cannot reach a majority of the load balancers, so it refuses operators' changes. Forwarding and health
+            checks continue. Start the missing load balancers, or repair the private network.
 
       - alert: GalePeerLost
         expr: gale_raft_peer_connected == 0
@@ -71,11 +69,11 @@ groups:
         for: 10s
         labels: { severity: warning }
         annotations:
-          runbook: docs/reference/symptoms.md#flows-are-not-replicated
+          runbook: docs/TROUBLESHOOTING.md#flows-are-not-replicated
           summary: "The replication of flows to {{ $labels.peer }} is behind"
           description: >-
-            If the holder of a floating address dies now, the connections that have not been replicated may break. This
-            load balancer or the private network is overloaded.
+            If the holder of a floating address dies now, the connections that have not been replicated may break. Run
+            "gale-ctl address list" to see the delay.
 
       - alert: GaleServiceWithoutNodes
         expr: min by (job, service) (gale_service_nodes) == 0
@@ -92,16 +90,16 @@ groups:
         expr: gale_service_unanswered{cause!~"unconfirmed|silent_udp"} == 1
         labels: { severity: critical }
         annotations:
-          runbook: docs/reference/symptoms.md#new-flows-get-no-answer
+          runbook: docs/TROUBLESHOOTING.md#new-flows-get-no-answer
           summary: "New clients of {{ $labels.service }} get no answer through {{ $labels.instance }} ({{ $labels.cause }})"
           description: >-
-            Run "gale-ctl cluster status", or read the log of gale-lb, to see the most likely cause.
+            Run "gale-ctl status" to see the most likely cause.
 
       - alert: GaleServiceSeemsUnanswered
         expr: gale_service_unanswered{cause=~"unconfirmed|silent_udp"} == 1
         labels: { severity: warning }
         annotations:
-          runbook: docs/reference/symptoms.md#new-flows-get-no-answer
+          runbook: docs/TROUBLESHOOTING.md#new-flows-get-no-answer
           summary: "No new flow of {{ $labels.service }} seems to succeed through {{ $labels.instance }} ({{ $labels.cause }})"
           description: >-
             Port scans and forged packets look the same while the service has no real clients. Try the service from a
@@ -111,7 +109,7 @@ groups:
         expr: gale_service_lost_flows_ratio > 0
         labels: { severity: critical }
         annotations:
-          runbook: docs/reference/symptoms.md#some-flows-fail
+          runbook: docs/TROUBLESHOOTING.md#some-flows-fail
           summary: "The service {{ $labels.service }} loses flows at {{ $labels.instance }} ({{ $labels.cause }})"
           description: >-
             Run "gale-ctl status" to see the member and the remedy.
@@ -121,7 +119,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          runbook: docs/reference/symptoms.md#ports-or-the-table-are-running-out
+          runbook: docs/TROUBLESHOOTING.md#ports-or-the-table-are-running-out
           summary: "{{ $labels.instance }} has little room left for new flows ({{ $labels.resource }})"
           description: >-
             Run "gale-ctl status" to see what is running out, and the remedy.
@@ -179,7 +177,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/reference/symptoms.md#kernel-state-was-repaired
+          runbook: docs/TROUBLESHOOTING.md#kernel-state-was-repaired
           summary: "The kernel of {{ $labels.instance }} does not have the committed state"
           description: >-
             This load balancer may be sending packets to nodes that are gone. The log of gale-lb says what the kernel
@@ -193,8 +191,8 @@ groups:
           runbook: docs/TROUBLESHOOTING.md#the-disk-is-full
           summary: "{{ $labels.instance }} cannot write to its state directory"
           description: >-
-            It keeps forwarding, but may miss configuration changes, bans and node failures. Run "gale-ctl cluster
-            status" to see the file and the error.
+            It keeps forwarding, but may miss configuration changes, bans and node failures. Run "gale-ctl status" to
+            see the file and the error.
 
       - alert: GaleStateDiverged
         expr: gale_trouble{part="diverged"} == 1
@@ -205,7 +203,7 @@ groups:
           summary: "The state of {{ $labels.instance }} differs from that of other load balancers"
           description: >-
             It may be serving different services than they do, and it has not been able to recover by itself. Run
-            "gale-ctl cluster status" to see what differs.
+            "gale-ctl status" to see what differs.
 
       - alert: GaleStateReplaced
         expr: gale_trouble{part="replaced_state"} == 1
@@ -214,8 +212,8 @@ groups:
           runbook: docs/reference/repairs.md#a-replica-has-diverged
           summary: "{{ $labels.instance }} had diverged, and has copied the state of the majority"
           description: >-
-            Its former state may contain changes that the cluster has lost. Run "gale-ctl cluster status" to find the
-            backup of that state, and review it.
+            Its former state may contain changes that the cluster has lost. Run "gale-ctl status" to find the backup of
+            that state, and review it.
 
       - alert: GaleTrouble
         expr: gale_trouble{part!~"consensus|answers|lost flows|disk|diverged|replaced_state"} == 1
@@ -225,24 +223,23 @@ groups:
           runbook: docs/reference/problems.md
           summary: "gale-lb on {{ $labels.instance }} has a problem with {{ $labels.part }}"
           description: >-
-            Run "gale-ctl cluster status", or read the log of gale-lb, to see the reason.
+            Run "gale-ctl status" to see the reason.
 
       - alert: GaleKernelMended
         expr: increase(gale_dataplane_mended_total[15m]) > 0
         labels: { severity: warning }
         annotations:
-          runbook: docs/reference/symptoms.md#kernel-state-was-repaired
+          runbook: docs/TROUBLESHOOTING.md#kernel-state-was-repaired
           summary: "Another program has changed the BPF maps or programs on {{ $labels.instance }}"
           description: >-
-            gale-lb has repaired them. Look for a person or program that uses bpftool or "ip link", for a network
-            manager, or for another agent that attaches XDP programs.
+            gale-lb has repaired them. Find that program, so that it does not happen again.
 
       - alert: GaleConfigurationDiffers
         expr: max by (job, load_balancer) (gale_configuration_differs) == 1
         for: 10m
         labels: { severity: warning }
         annotations:
-          runbook: docs/reference/symptoms.md#a-load-balancer-is-ignored
+          runbook: docs/TROUBLESHOOTING.md#a-load-balancer-is-ignored
           summary: "The configuration of {{ $labels.load_balancer }} differs from that of the cluster"
           description: >-
             Run "gale-ctl config diff" to see which keys differ.
@@ -252,7 +249,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/reference/symptoms.md#a-load-balancer-is-ignored
+          runbook: docs/TROUBLESHOOTING.md#a-load-balancer-is-ignored
           summary: "The other load balancers ignore {{ $labels.load_balancer }}"
           description: >-
             Its configuration differs, and enforce_single_configuration is on. Its health reports do not count, and it

@@ -14,17 +14,16 @@ HEAD = """\
 # Faults
 
 The fault tests break one thing at a time in a lab of real programs, mostly with three load balancers. Each row shows
-what a test requires, and whether gale passed.
+what a test requires. gale has passed it, unless the row is marked as failed or slower.
 
 A **request** goes from a client through gale to a node. A **command** is an operator's change, such as draining a node,
 which a majority must commit. Commands are **linearizable** if there is one order of them that explains every response
 that the operators got. Raft's **term** counts elections.
 
 `make faults` runs the tests in their long form, which repeats each fault and enforces the required times. These are
-upper limits, so plan with the [failover times](../../docs/HIGH-AVAILABILITY.md#failover-times) and the
-[performance figures](../../docs/PERFORMANCE.md) instead. Each row is the latest run of its test, which may have shared
-the machine with other tests, and may have been repeated alone after it was too slow. `faults.json` in this folder has
-what each run observed.
+upper limits, so plan with the [failover times](../../docs/PERFORMANCE.md#failover-times) instead. Each row is the
+latest run of its test, which may have shared the machine with other tests, and may have been repeated alone after it
+was too slow. `faults.json` in this folder has what each run observed.
 
 The results are from:
 """
@@ -92,9 +91,8 @@ def markdown(rows: Sequence[Row]) -> str:
     for group, faults in (GROUPS | ({"Others": others} if others else {})).items():
         lines += ["", f"## {group}"]
         for fault, heading in faults.items():
-            table = [_line(row) for row in rows if row.fault == fault]
-            head = ["| case | required | result |", "|---|---|---|"]
-            lines += ["", f"### {heading}", "", *(head + table if table else ["No result is stored for this test."])]
+            table = _table([row for row in rows if row.fault == fault])
+            lines += ["", f"### {heading}", "", *(table or ["No result is stored for this test."])]
     return "\n".join([*lines, ""])
 
 
@@ -104,8 +102,14 @@ def _result(row: Row) -> str:
     return "passed, but **slower**" if row.late else "passed"
 
 
-def _line(row: Row) -> str:
-    return f"| {row.done} | {row.bound} | {_result(row)} |"
+def _table(rows: Iterable[Row]) -> list[str]:
+    """Return the lines of a table with one row for each requirement, or none if there are no results."""
+    cases: dict[str, list[str]] = {}
+    for row in rows:
+        mark = f" ({_result(row)})" if row.late or not row.held else ""
+        cases.setdefault(row.bound, []).append(row.done + mark)
+    lines = [f"| {'<br>'.join(done)} | {bound} |" for bound, done in cases.items()]
+    return ["| cases | required |", "|---|---|", *lines] if lines else []
 
 
 def read(files: Iterable[Path]) -> list[Row]:

@@ -80,7 +80,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "answers": ProblemKind(
         "A service's new flows get no answer from its members.",
         "Follow a client's packets to a member and back, beginning with the cause in the message.",
-        "docs/reference/symptoms.md#new-flows-get-no-answer",
+        "docs/TROUBLESHOOTING.md#new-flows-get-no-answer",
         is_local=True,
     ),
     "backup": ProblemKind(
@@ -222,7 +222,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "lost flows": ProblemKind(
         "A service loses flows, because source ports or the flow table are used up, or a member serves no client.",
         "Apply the remedy in the message. The report ends within 15 seconds of the last loss.",
-        "docs/reference/symptoms.md#some-flows-fail",
+        "docs/TROUBLESHOOTING.md#some-flows-fail",
         is_local=True,
     ),
     "machine": ProblemKind(

@@ -78,7 +78,7 @@ def test_the_readme_says_which_version_each_figure_is_from() -> None:
 
 
 def test_results_have_no_aims_and_no_lists_of_commits() -> None:
-    for file in {*page.DOCUMENTS, page.FAILOVER, *page.RESULTS.iterdir()}:
+    for file in {*page.DOCUMENTS, *page.RESULTS.iterdir()}:
         assert re.findall(r"\baims?\b|MISSED|commit [0-9a-f]{7}", file.read_text()) == [], file
 
 
@@ -158,8 +158,8 @@ def test_the_page_of_faults_shows_the_latest_run_with_what_was_slow_or_failed(tm
     with pytest.raises(AssertionError):
         results.check("an unlisted fault", "wrong", "b", "m", False)
     text = markdown(read(tmp_path.iterdir()))
-    shown = dict(re.findall(r"\| (.+) \| b \| (.+) \|", text))
-    assert shown == {"slow": "passed, but **slower**", "fast": "passed", "wrong": "**failed**"}
+    shown = re.findall(r"\| (.+) \| b \|", text)
+    assert shown == ["fast<br>slow (passed, but **slower**)", "wrong (**failed**)"]
     assert {row.measured for row in read(tmp_path.iterdir())} == {"m"}
     assert f"- short form, version {gale.__version__}, " in text
     assert "1 passed, but **slower**" in text
