@@ -49,8 +49,10 @@
 struct stray_key {
     union address client, address;
     __be16 client_port, port;
-    __u32 zero; /* Despite its name, this is a type tag: 0 pins to a node, and KEY_PINS_LISTENER to a listener. */
+    __u32 zero; /* Use PIN_KIND(). */
 };
+/* This is 0 in the key of a pin to a node, and KEY_PINS_LISTENER in that of a pin to a listener. */
+#define PIN_KIND(key) ((key)->zero)
 
 /* An entry with this key pins a connection to a listener (previous_listener.c). Its `node` and `next` are listener
  * numbers. */

@@ -43,7 +43,7 @@ static __always_inline bool describe_copy(struct import *import, const int versi
     meta.nat_source = FLOW_SOURCE(flow);
     describe_flow(&import->copy, &meta, listener, node, routed, version);
     import->copy.path.source_port = flow->source_port;
-    import->copy.path.isn = flow->isn;
+    ACK_OR_LIFETIME(&import->copy.path) = flow->ack_or_lifetime;
     import_return_route(&import->copy.path, flow);
     return true;
 }
@@ -64,7 +64,8 @@ static __always_inline bool is_same_connection(const struct return_path *path, _
                                                const struct return_path *copy) {
     return (word & (USED | LOCKED)) == USED && has_same_port(path, copy) &&
            is_for_client(path, &copy->client, copy->client_port, copy->listener) &&
-           (copy->protocol == IPPROTO_UDP || (word & ANSWERED && (path->isn == copy->isn || !path->isn || !copy->isn)));
+           (copy->protocol == IPPROTO_UDP || (word & ANSWERED && (HANDSHAKE_ACK(path) == HANDSHAKE_ACK(copy) ||
+                                                                  !HANDSHAKE_ACK(path) || !HANDSHAKE_ACK(copy))));
 }
 
 /*
@@ -128,7 +129,7 @@ long refresh_if_known(struct import *import) {
         import_numbers(import);
     }
     if (copy->protocol == IPPROTO_UDP && lifetime_of(copy) > lifetime_of(path))
-        path->isn = copy->isn;
+        UDP_LIFETIME_S(path) = UDP_LIFETIME_S(copy);
     update_word(&path->word, word, ESTABLISHED, timestamp, 0);
     update_flow_word(&match.entry->word, match.word, ESTABLISHED | EXPORTED, timestamp - JIFFIES_PER_S, 0);
     return true;
@@ -328,7 +329,7 @@ long import_report(struct import *import) {
         return 0;
     if (copy->protocol == IPPROTO_TCP) {
         /* The client has answered a probe with a reset. The node never will if it has another connection here. */
-        if (import->flow.ended && word & UNPROVEN && path->isn == copy->isn)
+        if (import->flow.ended && word & UNPROVEN && HANDSHAKE_ACK(path) == HANDSHAKE_ACK(copy))
             CALL(end_copy, path);
         else if (needs_proof(path, word))
             store_client_numbers(path, word, import->progress.numbers, false);

@@ -67,9 +67,9 @@ static __always_inline __be16 port_in_own_share(__u32 random) {
     return port_in_range(random, GLOBALS->cluster.udp_ports, NO_RESERVE);
 }
 
-/* Return the lifetime of a UDP flow in jiffies, or 0 if it has none. Its return path has it in `isn`, in seconds. */
+/* Return the lifetime of a UDP flow in jiffies, or 0 if it has none. */
 static __always_inline __u32 lifetime_of(const struct return_path *path) {
-    return bpf_ntohl(path->isn) * JIFFIES_PER_S;
+    return bpf_ntohl(UDP_LIFETIME_S(path)) * JIFFIES_PER_S;
 }
 
 /*

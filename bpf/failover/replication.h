@@ -37,8 +37,8 @@ struct shared_flow {
     __u8 mac[6];
     __be16 vlan[2];
     __u8 tags;
-    __u8 is_report; /* This is 1 if the sender is not the holder, and only reports a packet of the client. */
-    __be32 isn;     /* This is as in struct return_path, or 0 if it is unknown. It travels with the route. */
+    __u8 is_report;         /* This is 1 if the sender is not the holder, and only reports a packet of the client. */
+    __be32 ack_or_lifetime; /* This is ACK_OR_LIFETIME(), or 0 if it is unknown. It travels with the route. */
 
     /* Its state is SPLICE_OPEN for a spliced flow, and otherwise it is all zeroes. Messages carry it separately too. */
     struct splice splice;
@@ -61,7 +61,7 @@ struct streamed_flow {
 struct flow_end {
     __u64 node;
     __be16 node_port, source_port;
-    __be32 isn; /* This is 0 in an unused entry. */
+    __be32 handshake_ack; /* This is 0 in an unused entry. */
 };
 #define RECENT_ENDS 256    /* This many ends can wait for a message. */
 #define ENDS_PER_MESSAGE 2 /* Connections end as often as they open, so a backlog shrinks. */
@@ -95,7 +95,7 @@ _Static_assert(sizeof(struct mirror_message) == 184, "it must have no padding");
 
 /* This is a SYN cookie whose connection no node has accepted yet. */
 struct pending_cookie {
-    struct return_path path; /* This has only the time, the client, its route, the listener and `isn`. */
+    struct return_path path; /* This has only the time, the client, its route, the listener and the ACK. */
     __u32 first;             /* This is the sequence number of the client's first byte. */
     __u32 zero;
 };
@@ -112,7 +112,7 @@ struct mirror_peer {
     __be32 source, address;
     __be16 source_port, port;
     __u8 macs[12];
-    __u32 zero; /* This is the index of the highest serial number in `seen`. */
+    __u32 zero; /* Use HIGHEST_SEEN(). */
 
     __u64 own_token; /* Messages from the peer must carry this. */
     __u64 received;  /* This counts the genuine ones. */
@@ -120,6 +120,8 @@ struct mirror_peer {
     /* This has the highest serial number received for each remainder, so that no message is accepted twice. */
     __u8 seen[8 * MIRROR_WINDOW];
 };
+/* This is the index of the highest serial number in `seen`. */
+#define HIGHEST_SEEN(peer) ((peer)->zero)
 
 /* The next start continues with this map, so the names of the structs and their fields must not change (abi.h). */
 struct mirror {

@@ -121,7 +121,7 @@ long note_client_segment(struct client_packet *packet) {
 /* Return true if a node's SYN/ACK answers the latest SYN of the flow's client, or repeats the flow's own SYN/ACK. */
 static __always_inline bool answers_client(const struct arrived_segment *segment, const struct reply_flow *reply,
                                            const struct sequences *known) {
-    if (reply->word & ANSWERED && segment->seq + 1 == bpf_ntohl(reply->path->isn))
+    if (reply->word & ANSWERED && segment->seq + 1 == bpf_ntohl(HANDSHAKE_ACK(reply->path)))
         return true;
     if (!(known->awaited | known->next)) /* The SYN has passed programs whose numbers were not taken over. */
         return !(reply->word & ANSWERED);

@@ -25,7 +25,7 @@ struct log_step {
     struct logged_key key;
     __u64 word; /* This is the state word of the flow's return path. */
     __u32 sequence, acknowledged;
-    __be32 isn;
+    __be32 handshake_ack;
     __u32 size; /* This is the size of the payload. */
     __u16 node;
     __be16 source_port;
@@ -239,7 +239,7 @@ long start_record(struct log_step *step) {
         .record.resumed = !step->opens,
         .next[IN] = step->direction == IN ? step->sequence : step->acknowledged,
         .next[OUT] = step->direction == IN ? step->acknowledged : step->sequence,
-        .isn = step->isn,
+        .isn = step->handshake_ack,
         .source = step->source,
     };
     struct logged_key key = step->key;
@@ -316,8 +316,8 @@ static __always_inline void log_packet(struct log_step *step, bool may_resume) {
 
     struct logged_flow *logged = logged_flows.lookup(&step->key);
 
-    /* A new connection has the ports of an earlier one. UDP has no ISN, and opens a flow only once. */
-    if (logged && step->opens && (!step->isn || step->isn != logged->isn)) {
+    /* A new connection has the ports of an earlier one. UDP has no handshake, and opens a flow only once. */
+    if (logged && step->opens && (!step->handshake_ack || step->handshake_ack != HANDSHAKE_ACK(logged))) {
         if (!CALL(finish_record, &step->key)) {
             logged_flows.delete(&step->key);
             count_dropped_record();
@@ -383,7 +383,7 @@ long describe_logged_flow(struct log_step *step) {
     if (!path)
         return false;
     step->word = word;
-    step->isn = path->isn;
+    step->handshake_ack = HANDSHAKE_ACK(path);
     return true;
 }
 
@@ -402,7 +402,7 @@ static __always_inline long log_client_frame(const struct packet_meta *meta, voi
 
     bool completes = (meta->tcp_flags & (TCP_ACK | TCP_RST)) == TCP_ACK &&
                      (step.word & (ANSWERED | ESTABLISHED | ENDED)) == ANSWERED &&
-                     step.acknowledged - bpf_ntohl(step.isn) < NODE_FIRST_FLIGHT;
+                     step.acknowledged - bpf_ntohl(step.handshake_ack) < NODE_FIRST_FLIGHT;
 
     /* The former holder has probably logged the start of a copied flow. */
     step.opens = meta->protocol == IPPROTO_UDP ? meta->opens : completes && !is_copied(step.word);
@@ -435,7 +435,7 @@ long log_node_packet(struct call call) {
     struct log_step step = {.word = read_word(&path->word), .direction = OUT};
 
     step.key = (struct logged_key){path->client, path->client_port, path->listener};
-    step.isn = path->isn;
+    step.handshake_ack = HANDSHAKE_ACK(path);
     step.node = path->number;
     step.source_port = path->source_port;
     step.source = FLOW_SOURCE(path);

@@ -52,7 +52,7 @@ _Static_assert(sizeof(struct connection_record) == 88, "the size must match gale
 struct logged_flow {
     struct connection_record record;
     __u32 next[2];   /* In each direction, this is the position after the last byte that was counted. */
-    __be32 isn;      /* This tells a connection from an earlier one with the same ports. */
+    __be32 isn;      /* HANDSHAKE_ACK() distinguishes connections with the same ports. */
     __u8 closing[2]; /* In each direction, this says whether a FIN or a RST was seen. */
     __u8 first;      /* This is the ending that the first FIN or RST stands for. */
     __u8 source;     /* This is the number of the flow's SNAT address. */

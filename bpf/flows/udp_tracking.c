@@ -82,7 +82,7 @@ long extend_lifetime(struct client_packet *packet) {
     __u32 lifetime = next_lifetime(path, packet->word, now);
 
     if (lifetime > lifetime_of(path)) /* It never shrinks, because some copy may have the longer one. */
-        path->isn = bpf_htonl(lifetime / JIFFIES_PER_S);
+        UDP_LIFETIME_S(path) = bpf_htonl(lifetime / JIFFIES_PER_S);
     return true;
 }
 

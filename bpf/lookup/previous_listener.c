@@ -24,8 +24,8 @@ static __always_inline __u32 changed_at(const struct directory *directory, __u16
 }
 
 /*
- * Return the listener that owns a DSR connection: the current or the previous one. This also updates its pin. The key's
- * field `zero` tags the entry as a pin to a listener, and in such an entry `node` and `next` hold listener numbers.
+ * Return the listener that owns a DSR connection: the current or the previous one. This also updates its pin. In such a
+ * pin, `node` and `next` hold listener numbers.
  */
 static __always_inline __u16 dsr_connection_listener(const struct directory *directory, const union address *client,
                                                      __be16 client_port, const struct packet *packet, bool is_segment,
@@ -40,8 +40,8 @@ static __always_inline __u16 dsr_connection_listener(const struct directory *dir
         .address = listener->address,
         .client_port = client_port,
         .port = listener->port,
-        .zero = KEY_PINS_LISTENER,
     };
+    PIN_KIND(&key) = KEY_PINS_LISTENER;
     struct stray *pinned = strays.lookup(&key);
 
     is_segment = is_segment && (void *)(tcp + 1) <= packet->end;

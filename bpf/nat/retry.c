@@ -65,7 +65,7 @@ long may_retry(struct failed_attempt *failed) {
 
 /* Return true if the flow's handshake has made no progress. */
 static __always_inline bool is_unanswered(const struct return_path *path, __u64 word) {
-    return !(word & ANSWERED) && !path->isn;
+    return !(word & ANSWERED) && !HANDSHAKE_ACK(path);
 }
 
 /* Delete both entries of a flow, so that late packets from its node do not reach the client. */

@@ -58,10 +58,10 @@ static __always_inline enum step guard_syn(struct tcphdr *tcp, const struct pack
 
     bool repeated = !(word & ENDED) && handshake && !handshake->missed && handshake->first == sequence + 1;
 
-    if (!DRY_RUN && !repeated && (word & state_flags || path->isn)) {
+    if (!DRY_RUN && !repeated && (word & state_flags || HANDSHAKE_ACK(path))) {
         if (__sync_val_compare_and_swap(&path->word, word, word & ~state_flags) != word)
             return decided(PROXY_AWAITED);
-        path->isn = 0;
+        HANDSHAKE_ACK(path) = 0;
         CALL(restart_flow, path);
     }
     renumber(tcp, sequence - header_size, tcp->ack_seq, meta->tcp_flags & ~TCP_URG);
@@ -166,11 +166,12 @@ long update_cookie_flag(struct return_path *path) {
  * without, and the node's duplicate ACK fetches the header. If the node has reset such a segment, the header is sent in
  * place of the data.
  */
-static __always_inline enum step guard_handshake(struct tcphdr *tcp, const struct packet_meta *meta, __be32 isn,
-                                                 struct handshake *handshake, __u32 header_size, bool fits) {
+static __always_inline enum step guard_handshake(struct tcphdr *tcp, const struct packet_meta *meta,
+                                                 __be32 handshake_ack, struct handshake *handshake, __u32 header_size,
+                                                 bool fits) {
     __u32 offset = bpf_ntohl(tcp->seq) - handshake->first, start = handshake->first - header_size;
 
-    if (tcp->ack_seq != isn || offset >= CLIENT_FLIGHT)
+    if (tcp->ack_seq != handshake_ack || offset >= CLIENT_FLIGHT)
         return decided(PROXY_REFUSED);
 
     bool carries = !offset && fits && (handshake->reset || !handshake->sent || !payload_size(meta, tcp));
@@ -186,7 +187,7 @@ static __always_inline enum step guard_handshake(struct tcphdr *tcp, const struc
     }
     if (!carries && !replaces_data)
         return AVOID_COOKIES;
-    renumber(tcp, start, isn, (replaces_data ? TCP_ACK : meta->tcp_flags) | TCP_PSH);
+    renumber(tcp, start, handshake_ack, (replaces_data ? TCP_ACK : meta->tcp_flags) | TCP_PSH);
     if (replaces_data)
         return REPLACE_PAYLOAD_BY_HEADER;
     return payload_size(meta, tcp) || tcp->fin ? ADD_HEADER : SAVE_AND_ADD_HEADER;
@@ -224,8 +225,8 @@ enum step proxy_guard(struct call call) {
         return CALL(update_cookie_flag, path) ? AVOID_COOKIES : GO_ON;
 
     __u32 header_size = prepare_header(&meta->source, meta->source_port, meta->listener, meta->version);
-    struct handshake_key key = handshake_key(path, path->isn);
-    struct handshake *handshake = key.isn ? handshakes.lookup(&key) : NULL;
+    struct handshake_key key = handshake_key(path, HANDSHAKE_ACK(path));
+    struct handshake *handshake = HANDSHAKE_ACK(&key) ? handshakes.lookup(&key) : NULL;
     struct tcphdr *tcp = FRAME(ctx) + segment_offset(meta);
 
     if ((void *)(tcp + 1) > FRAME_END(ctx) || tcp->doff < 5 || payload_size(meta, tcp) < 0 ||
@@ -241,12 +242,12 @@ enum step proxy_guard(struct call call) {
         return turn_into_probe(tcp);
     if (word & ESTABLISHED)
         return AVOID_COOKIES;
-    if (!key.isn || word & ENDED || (meta->tcp_flags & (TCP_ACK | TCP_URG)) != TCP_ACK)
+    if (!HANDSHAKE_ACK(&key) || word & ENDED || (meta->tcp_flags & (TCP_ACK | TCP_URG)) != TCP_ACK)
         return decided(PROXY_REFUSED);
-    if (WITH_FLOATING && is_copied(word) && tcp->ack_seq != key.isn)
+    if (WITH_FLOATING && is_copied(word) && tcp->ack_seq != HANDSHAKE_ACK(&key))
         return turn_into_probe(tcp); /* The connection got further on the former holder, as the node will confirm. */
     if (handshake && !handshake->missed)
-        return guard_handshake(tcp, meta, key.isn, handshake, header_size,
+        return guard_handshake(tcp, meta, HANDSHAKE_ACK(&key), handshake, header_size,
                                meta->length + header_size <= hop_to(node, meta->version)->mtu);
     if (!handshake || bpf_ntohl(tcp->seq) != handshake->first)
         return turn_into_probe(tcp);

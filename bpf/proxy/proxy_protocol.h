@@ -13,7 +13,7 @@
  * connection however often the ports are reused.
  */
 struct handshake_key {
-    __be32 isn;
+    __be32 isn; /* Use HANDSHAKE_ACK(). */
     __be16 client_port, source_port;
 };
 
@@ -67,8 +67,8 @@ struct proxy_header {
 };
 
 /* Return the key of the handshake with this initial sequence number on a return path. */
-static __always_inline struct handshake_key handshake_key(const struct return_path *path, __be32 isn) {
-    return (struct handshake_key){isn, path->client_port, path->source_port};
+static __always_inline struct handshake_key handshake_key(const struct return_path *path, __be32 handshake_ack) {
+    return (struct handshake_key){handshake_ack, path->client_port, path->source_port};
 }
 
 /* Return true if the listener sends a PROXY header to its nodes. */

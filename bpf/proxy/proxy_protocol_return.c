@@ -37,7 +37,7 @@ long establish_flow(struct return_path *path) {
     if (!path)
         return 0;
 
-    struct handshake_key key = handshake_key(path, path->isn);
+    struct handshake_key key = handshake_key(path, HANDSHAKE_ACK(path));
 
     CALL(confirm_flow, path);
     count_mirrored_completed(listener_at(path->listener));
@@ -67,12 +67,13 @@ enum verdict proxy_track_reply(struct call call) {
     __u32 size = prepare_header(&reply.client, reply.client_port, reply.listener, meta->version);
     __u32 awaited = bpf_ntohl(tcp->ack_seq);
     struct handshake_key key =
-        handshake_key(reply.path, tcp->syn ? bpf_htonl(bpf_ntohl(tcp->seq) + 1) : reply.path->isn);
-    struct handshake *handshake = key.isn ? handshakes.lookup(&key) : NULL, entry = {};
+        handshake_key(reply.path, tcp->syn ? bpf_htonl(bpf_ntohl(tcp->seq) + 1) : HANDSHAKE_ACK(reply.path));
+    struct handshake *handshake = HANDSHAKE_ACK(&key) ? handshakes.lookup(&key) : NULL, entry = {};
 
     if (tcp->syn) {
         const struct node *node = node_at(reply.node);
-        struct cookie cookie = {node ? node->address : 0, bpf_ntohl(key.isn) - awaited, meta->destination_port};
+        struct cookie cookie = {node ? node->address : 0, bpf_ntohl(HANDSHAKE_ACK(&key)) - awaited,
+                                meta->destination_port};
 
         entry.first = awaited + size;
         if (!DRY_RUN) {
@@ -90,7 +91,7 @@ enum verdict proxy_track_reply(struct call call) {
             handshake->reset = true;
         return PROXY_AWAITED;
     }
-    if (!tcp->ack || !key.isn)
+    if (!tcp->ack || !HANDSHAKE_ACK(&key))
         return UNDECIDED;
     if (!handshake) {
         entry = (struct handshake){.first = awaited, .missed = true};
@@ -151,7 +152,7 @@ static __always_inline enum verdict reflect_with_header(struct __sk_buff *skb, s
         return PROXY_AWAITED;
 
     __u32 size = sizeof(struct header_segment) + header->pending.size;
-    struct handshake_key key = handshake_key(reply.path, reply.path->isn);
+    struct handshake_key key = handshake_key(reply.path, HANDSHAKE_ACK(reply.path));
     const struct handshake *handshake = handshakes.lookup(&key);
 
     if (!handshake || bpf_skb_change_tail(skb, at + size, 0) ||
@@ -182,7 +183,7 @@ static __always_inline enum verdict reflect_with_header(struct __sk_buff *skb, s
         .source = meta->destination_port,
         .dest = meta->source_port,
         .seq = bpf_htonl(handshake->first - header->pending.size),
-        .ack_seq = key.isn,
+        .ack_seq = HANDSHAKE_ACK(&key),
         .doff = 8,
         .psh = 1,
         .ack = 1,
@@ -222,7 +223,7 @@ long proxy_raise_quoted(struct call call) {
         return 0;
 
     __u32 header_size = prepare_header(&reply.client, reply.client_port, reply.listener, meta->version);
-    struct handshake_key key = handshake_key(reply.path, reply.path->isn);
+    struct handshake_key key = handshake_key(reply.path, HANDSHAKE_ACK(reply.path));
     const struct handshake *handshake = handshakes.lookup(&key);
     struct icmp_header *icmp = FRAME(skb) + segment_offset(meta);
     struct tcphdr *quoted = (void *)(icmp + 1) + (meta->quoted_offset & OFFSET_MASK);
@@ -232,7 +233,7 @@ long proxy_raise_quoted(struct call call) {
 
     __u32 raised = bpf_ntohl(quoted->seq) + header_size;
 
-    if (key.isn && (!handshake || handshake->first - raised > 1))
+    if (HANDSHAKE_ACK(&key) && (!handshake || handshake->first - raised > 1))
         return 0;
     icmp->check = csum_apply(icmp->check, csum_change32(quoted->seq, bpf_htonl(raised)));
     quoted->seq = bpf_htonl(raised);

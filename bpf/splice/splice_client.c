@@ -122,7 +122,8 @@ enum step sort_client_segment(struct call call) {
         return sort_syn(meta, work, is_open);
     if (is_open || (work->state == SPLICE_OPEN && acknowledges_flow_cookie(work)))
         return ordinary_step(work);
-    if (work->state == NOT_SPLICED && work->word & ANSWERED && work->segment.ack - work->isn < NODE_FIRST_FLIGHT)
+    if (work->state == NOT_SPLICED && work->word & ANSWERED &&
+        work->segment.ack - work->handshake_ack < NODE_FIRST_FLIGHT)
         return GO_ON; /* The client has made its handshake with the node. */
     return FIND_OPENING;
 }

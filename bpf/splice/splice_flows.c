@@ -117,7 +117,7 @@ static __always_inline void note_flow(struct splice_work *work, const struct ret
 
     work->word = word;
     work->index = index;
-    work->isn = bpf_ntohl(path->isn);
+    work->handshake_ack = bpf_ntohl(HANDSHAKE_ACK(path));
     work->state = splice ? splice->state : NOT_SPLICED;
     work->cookie = splice ? splice->cookie : 0;
 }

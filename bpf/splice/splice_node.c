@@ -53,7 +53,7 @@ enum step sort_node_packet(struct call call) {
     if (meta->fragment != UNFRAGMENTED || !note_segment(work, meta, FRAME(skb), FRAME_END(skb)))
         return decided(SPLICE_AWAITED);
     if (work->state == SPLICE_OPEN) /* The client answers a repeated SYN/ACK with the ACK that the node is missing. */
-        return work->segment.seq + 1 == work->isn ? GO_ON : decided(sort_unexpected_synack(&reply, work));
+        return work->segment.seq + 1 == work->handshake_ack ? GO_ON : decided(sort_unexpected_synack(&reply, work));
     return DRY_RUN ? decided(HELLO_KEPT) : FIND_CLIENT;
 }
 
@@ -141,9 +141,9 @@ static __always_inline enum step sort_while_owing(const struct packet_meta *meta
     const struct arrived_segment *segment = &work->segment;
 
     if (meta->tcp_flags & TCP_SYN)
-        return segment->seq + 1 == work->isn ? REPLAY_HELLO : decided(SPLICE_AWAITED);
+        return segment->seq + 1 == work->handshake_ack ? REPLAY_HELLO : decided(SPLICE_AWAITED);
     if (meta->tcp_flags & TCP_RST) {
-        if (!is_near(segment->seq, work->isn))
+        if (!is_near(segment->seq, work->handshake_ack))
             return decided(SPLICE_AWAITED);
         return meta->tcp_flags & TCP_ACK ? RESET_CLIENT : sort_bare_reset(opening);
     }
@@ -226,8 +226,8 @@ long learn_splice(struct call call) {
 
     __u32 client_scale = client_scale_of(&hello->opening), mss = options->mss ?: DEFAULT_MSS;
 
-    work->isn = work->segment.seq + 1;
-    splice->seq_delta = work->isn - work->cookie;
+    work->handshake_ack = work->segment.seq + 1;
+    splice->seq_delta = work->handshake_ack - work->cookie;
     splice->stamp_delta = options->stamp_at ? options->stamp - work->cookie : 0;
     if (client_scale) {
         splice->our_scale = OUR_SCALE;
@@ -262,13 +262,13 @@ long join_node(struct packet_meta *meta) {
     struct handshake_counts *counts = handshake_counts_of(listener, IPPROTO_TCP, meta->version);
 
     if (tcp_state)
-        *tcp_state = (struct sequences){work->segment.ack, work->isn};
+        *tcp_state = (struct sequences){work->segment.ack, work->handshake_ack};
     if (counts) {
         counts->answered++;
         counts->confirmed++;
         COUNT_MEMBER(listener, IPPROTO_TCP, meta->version, path->number, MEMBER_COUNTER(answered));
     }
-    path->isn = bpf_htonl(work->isn);
+    HANDSHAKE_ACK(path) = bpf_htonl(work->handshake_ack);
     *(volatile __u8 *)&splice->state = SPLICE_OWING;
 
     __u64 flags = work->replay.header_size ? ANSWERED : ANSWERED | ESTABLISHED;
@@ -291,11 +291,11 @@ long log_spliced(struct packet_meta *meta) {
     if (!path || !hello || !(listener_at(path->listener)->options & LOGGED))
         return 0;
 
-    struct log_step step = {.word = work->word, .isn = path->isn, .direction = IN, .opens = true};
+    struct log_step step = {.word = work->word, .handshake_ack = HANDSHAKE_ACK(path), .direction = IN, .opens = true};
 
     step.key = (struct logged_key){path->client, path->client_port, path->listener};
     step.sequence = hello->first;
-    step.acknowledged = work->isn;
+    step.acknowledged = work->handshake_ack;
     step.size = hello->have;
     step.closing = hello->fin * CLOSING_FIN;
     step.node = path->number;
@@ -329,7 +329,7 @@ long plan_replayed_segment(struct splice_work *work) {
     most = most < REPLAY_PIECE_MIN + options ? REPLAY_PIECE_MIN : most - options;
     if (most > OWN_DATA_MAX)
         most = OWN_DATA_MAX;
-    *own = (struct own_segment){.seq = hello->first - replay->header_size + replay->from, .ack = work->isn};
+    *own = (struct own_segment){.seq = hello->first - replay->header_size + replay->from, .ack = work->handshake_ack};
     own->size = size < most ? size : most;
     own->flags = TCP_ACK | (size > most ? 0 : is_less(0, size) * TCP_PSH | replay->fin * TCP_FIN);
     own->window = rescaled(opening->window, splice->client_scale, 0);

@@ -60,17 +60,17 @@ struct replay {
 };
 
 struct splice_work {
-    __u64 word;       /* This is the state word of the flow's return path, or 0 if the packet has no usable flow. */
-    __u64 cache_tag;  /* This is the result of cache_tag() for the flow. */
-    __u32 flow_index; /* This is the flow's index in `flows`. */
-    __u32 index;      /* This is its index in `returns` and `splices`. */
-    __u32 isn;        /* This is the return path's field of that name, in host byte order. */
-    __u32 cookie;     /* This and `state` are copied from the flow's struct splice. */
-    __u32 ticket;     /* This is the connection's ticket for `hellos`. */
-    __u16 dispatcher; /* This is the listener in the hash chain for the packet's address and port. */
-    __u16 owner;      /* This is the listener that has an entry in `flows` for the client, or NO_LISTENER. */
-    __u8 state;       /* This is NOT_SPLICED unless the packet has a spliced flow. */
-    __u8 displaced;   /* This is 1 if the connection has taken another one's entry in `hellos`. */
+    __u64 word;          /* This is the state word of the flow's return path, or 0 if the packet has no usable flow. */
+    __u64 cache_tag;     /* This is the result of cache_tag() for the flow. */
+    __u32 flow_index;    /* This is the flow's index in `flows`. */
+    __u32 index;         /* This is its index in `returns` and `splices`. */
+    __u32 handshake_ack; /* This is HANDSHAKE_ACK() of the return path, in host byte order. */
+    __u32 cookie;        /* This and `state` are copied from the flow's struct splice. */
+    __u32 ticket;        /* This is the connection's ticket for `hellos`. */
+    __u16 dispatcher;    /* This is the listener in the hash chain for the packet's address and port. */
+    __u16 owner;         /* This is the listener that has an entry in `flows` for the client, or NO_LISTENER. */
+    __u8 state;          /* This is NOT_SPLICED unless the packet has a spliced flow. */
+    __u8 displaced;      /* This is 1 if the connection has taken another one's entry in `hellos`. */
     __u8 zero[6];
     __u8 macs[16]; /* The first 12 bytes are the MAC addresses for gale's own segment in XDP. */
     struct arrived_segment segment;

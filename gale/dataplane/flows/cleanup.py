@@ -13,7 +13,7 @@ from typing import Any
 
 from gale.core.forwarding.view import NO_NODE
 from gale.core.steps import Steps
-from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, PinnedConnections, is_needed
+from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, PinnedConnections, is_needed, pins_listener
 from gale.dataplane.flows.table import flow_filter, forget, idle_seconds, matching_flows, table_slices
 from gale.dataplane.listeners import NO_SERVICE, ListenerEntry
 from gale.dataplane.maps import Maps
@@ -87,8 +87,7 @@ class PinnedConnectionSweeper:
     def _examine(self, sweep: _Sweep, service: str, key: Any, connection: Any) -> None:
         """Delete one entry, or record the slot or the listener that it still needs."""
         idle_s = idle_seconds(connection.seen, sweep.now)
-        pins_listener = bool(key.zero)  # Despite its name, this field holds 0 or KEY_PINS_LISTENER.
-        if pins_listener:  # The field `node` then holds the number of a listener.
+        if pins_listener(key):  # The field `node` then holds the number of a listener.
             if sweep.has_previous_listeners and is_needed(connection, idle_s):
                 sweep.needed_listeners.add(connection.node)
             else:

@@ -1,4 +1,4 @@
-"""Interprets the 64-bit state word of a flow entry (bpf/flows/flow.h).
+"""Interprets the 64-bit state word of a flow entry (bpf/flows/flow.h), and the field with two meanings.
 
 From the highest bits to the lowest, the word holds the flag SPLICED, a version (13 bits), flags (10), the generation of
 the node (8), and the time of the last packet in jiffies (32). Flags and timeouts are read from the C headers, so that
@@ -6,7 +6,9 @@ they have only one definition.
 """
 
 import re
+import socket
 from functools import cache
+from typing import Any
 
 from gale.linux.bpf.headers import BPF_DIRECTORY
 
@@ -53,3 +55,11 @@ def emptied(word: int) -> int:
     """Return the word for an entry that is no longer in use. It has the next version, so that readers notice."""
     next_version = ((word >> _VERSION_SHIFT) + 1) & 0x1FFF
     return next_version << _VERSION_SHIFT
+
+
+def handshake_ack(path: Any) -> int:
+    """Return HANDSHAKE_ACK() of a TCP flow's return path (bpf/abi.h), in host byte order."""
+    return socket.ntohl(path.isn)
+
+
+udp_lifetime_s = handshake_ack  # UDP flows keep their lifetime in the same field.

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from gale.dataplane.address import is_ipv6
-from gale.dataplane.flows.entry_state import FLAGS_SHIFT, WORD, flags, flags_of, generation_of
+from gale.dataplane.flows.entry_state import FLAGS_SHIFT, WORD, flags, flags_of, generation_of, udp_lifetime_s
 from gale.dataplane.flows.sequences import SequenceCopier
 from gale.dataplane.flows.splices import SpliceCopier
 from gale.dataplane.flows.table import is_port_reusable
@@ -333,7 +333,7 @@ def _reserves_port(path: Any) -> bool:
     """Return whether a return path is a killed UDP flow that other load balancers may still have copies of."""
     state, flag = flags_of(path.word), flags()
     is_killed = state & (flag["used"] | flag["ended"]) == flag["ended"]
-    return bool(is_killed and path.protocol == PROTOCOLS["udp"] and path.isn)  # In UDP, `isn` holds the lifetime.
+    return bool(is_killed and path.protocol == PROTOCOLS["udp"] and udp_lifetime_s(path))
 
 
 def _priority(word: int) -> int:

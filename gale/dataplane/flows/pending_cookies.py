@@ -4,7 +4,6 @@ Their ACK may have been lost, for example with the former holder (bpf/failover/c
 keepalive with the same ACK, which opens its connection here, or is reset if the cookie has expired.
 """
 
-import socket
 from collections import Counter
 from contextlib import suppress
 from functools import cache
@@ -12,6 +11,7 @@ from typing import Any
 
 from gale.dataplane.address import packed
 from gale.dataplane.flows.client_resets import ClientResets, Destination, stale_acks
+from gale.dataplane.flows.entry_state import handshake_ack
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.stalled_openings import AT_ONCE
 from gale.dataplane.flows.table import idle_seconds
@@ -55,6 +55,6 @@ class PendingCookies:
 
     def _send_keepalive(self, cookie: Any) -> None:
         listener = self._tables.maps.directory.entries[cookie.path.listener]
-        numbers = socket.ntohl(cookie.path.isn) - 1, cookie.first
+        numbers = handshake_ack(cookie.path) - 1, cookie.first
         for frame in stale_acks(cookie.path, Destination(packed(listener.address), listener.port), numbers):
             self._clients.send(frame)

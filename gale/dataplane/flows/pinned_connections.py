@@ -63,7 +63,7 @@ class PinnedConnections:
     def batches(self) -> Iterator[list[tuple[str, Any, Any]]]:
         """Yield the service, key and value of the connections that are pinned to a node, in batches."""
         for batch in self.all_batches():
-            yield [(service, key, connection) for service, key, connection in batch if not key.zero]
+            yield [(service, key, connection) for service, key, connection in batch if not pins_listener(key)]
 
     def all_batches(self) -> Iterator[list[tuple[str, Any, Any]]]:
         """Yield the same as `batches`, including the connections that are pinned to a previous listener.
@@ -120,6 +120,11 @@ class PinnedConnections:
     def forget(self, key: Any) -> None:
         self._table.delete(key)
         self.copies.pop(hash(bytes(key)), None)
+
+
+def pins_listener(key: Any) -> bool:
+    """Return whether an entry pins its connection to a listener instead of a node (PIN_KIND in the packet path)."""
+    return bool(key.zero)
 
 
 def is_needed(connection: Any, idle_s: float) -> bool:

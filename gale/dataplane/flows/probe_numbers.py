@@ -7,11 +7,11 @@ answers with a reset, although the connection is open. That reset has the number
 So a probe has either the flow's current numbers, or a guess whose reset the packet path recognises and ignores.
 """
 
-import socket
 from collections.abc import Mapping
 from itertools import product
 from typing import Any, NamedTuple
 
+from gale.dataplane.flows.entry_state import handshake_ack
 from gale.dataplane.flows.splices import as_client_sees
 from gale.linux.bpf.bpf_map import BpfMap
 
@@ -42,7 +42,7 @@ class Numbers(NamedTuple):
 def numbers_of(path: Any, index: int, maps: Mapping[str, BpfMap]) -> tuple[Numbers, Numbers]:
     """Return the last known numbers of the client and of the node, for the return path at this index."""
     known = maps["sequences"][index]
-    next_byte = known.next or socket.ntohl(path.isn)
+    next_byte = known.next or handshake_ack(path)
     client = Numbers(as_client_sees(next_byte, path.word, index, maps["splices"]), known.awaited)
     return client, Numbers(known.awaited, next_byte)
 
