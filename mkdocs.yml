@@ -39,22 +39,27 @@ nav:
   - gale: README.md
   - Start:
       - Getting started: docs/GETTING-STARTED.md
+      - A pair: docs/PAIR.md
       - Installing: docs/INSTALLING.md
       - Concepts: docs/CONCEPTS.md
       - Migrating: docs/MIGRATING.md
   - Set up:
-      - Services and health checks: docs/SERVICES.md
+      - Services: docs/SERVICES.md
+      - Health checks: docs/HEALTH-CHECKS.md
       - High availability: docs/HIGH-AVAILABILITY.md
+      - Clusters: docs/CLUSTERS.md
       - The agent and direct server return: docs/NODES.md
       - Networks: docs/NETWORKS.md
+      - Containers and guests: docs/CONTAINERS.md
       - Security: docs/SECURITY.md
-      - Kubernetes: docs/KUBERNETES.md
+      - Kubernetes Services: docs/KUBERNETES.md
+      - Kubernetes API servers: docs/KUBERNETES-API-SERVER.md
   - Run:
       - Operating: docs/OPERATING.md
-      - Recovery: docs/RECOVERY.md
       - Monitoring: docs/MONITORING.md
       - Upgrading: docs/UPGRADING.md
       - Troubleshooting: docs/TROUBLESHOOTING.md
+      - Recovery: docs/RECOVERY.md
   - Reference:
       - Overview: docs/reference/README.md
       - Configuration keys: docs/reference/keys.md
@@ -64,28 +69,10 @@ nav:
       - Events: docs/reference/events.md
       - Metrics: docs/reference/metrics.md
       - Alerts: docs/reference/alerts.md
-      - Failover: docs/reference/failover.md
-      - The list of load balancers: docs/reference/clusters.md
-      - Rare repairs: docs/reference/repairs.md
-      - Routes, drivers and tunnels: docs/reference/networks.md
-      - Containers and guests: docs/reference/containers.md
-      - Files, units and backups: docs/reference/files.md
-      - Readiness, the page and the connection log: docs/reference/monitoring.md
-      - Rarer symptoms: docs/reference/symptoms.md
+      - Files: docs/reference/files.md
       - Limits: docs/reference/limits.md
-      - The import: docs/reference/import.md
-      - Services in detail: docs/reference/services.md
-      - Nodes in detail: docs/reference/nodes.md
-      - Flows in detail: docs/reference/flows.md
-      - Security in detail: docs/reference/security.md
-      - Installation in detail: docs/reference/installation.md
-      - Ubuntu and Red Hat: docs/reference/distributions.md
-      - Upgrades in detail: docs/reference/upgrades.md
-      - A static pod for the API servers: docs/reference/static-pod.md
-      - Kubernetes in detail: docs/reference/kubernetes.md
       - Glossary: docs/reference/glossary.md
       - gRPC API: docs/reference/api.md
-      - Backup file format: docs/reference/backup-format.md
   - Look up:
       - Performance and sizing: docs/PERFORMANCE.md
       - Changelog: CHANGELOG.md

@@ -51,7 +51,7 @@
     VERDICT(NOT_A_REPLY, PASS, "private side: the packet is not a reply in any flow")                                  \
     /* If there are many, clients are arriving from another load balancer, or `forwarding.flows` is too small. TCP     \
      * gets a reset, unless the connection is [the machine's                                                           \
-     * own](docs/reference/networks.md#sharing-the-machine-with-other-programs). */                                    \
+     * own](docs/NETWORKS.md#sharing-the-machine-with-other-programs). */                                              \
     VERDICT(NO_FLOW, PASS, "l4: the packet belongs to no flow and cannot open one")                                    \
     /* `gale-ctl flows resets` shows why the node was removed. TCP gets a reset. */                                    \
     VERDICT(NODE_GONE, PASS, "l4: the flow's node no longer receives traffic")                                         \
@@ -76,7 +76,7 @@
      * moment. See [A node gets no traffic](docs/TROUBLESHOOTING.md#a-node-gets-no-traffic). */                        \
     VERDICT(NO_NODE, DROP, "no node owns the packet's slot")                                                           \
     /* This is normal in a node's first second. Otherwise see [A node has no next                                      \
-     * hop](docs/reference/symptoms.md#a-node-has-no-next-hop). */                                                     \
+     * hop](docs/TROUBLESHOOTING.md#a-node-has-no-next-hop). */                                                        \
     VERDICT(NO_NEIGHBOUR, DROP, "the MAC address of the node's next hop is not known yet")                             \
     /* Use `l3` or `l4`, or move the node to the load balancer's private segment. */                                   \
     VERDICT(NOT_ON_LINK, DROP, "l2: the node is behind a router")                                                      \
@@ -84,7 +84,7 @@
      * gale-node may need `node.address6`. */                                                                          \
     VERDICT(NO_ADDRESS6, DROP, "the node has no IPv6 address")                                                         \
     /* `gale-ctl flows count` shows which node has no [free source port](docs/PERFORMANCE.md#source-ports). Add        \
-     * nodes, or use `l2` or `l3`. [Containers](docs/reference/containers.md#clients) have a limit of their own. */    \
+     * nodes, or use `l2` or `l3`. [Containers](docs/CONTAINERS.md#clients) have a limit of their own. */              \
     VERDICT(NO_PORT, DROP, "l4, new flow: every source port that was tried towards its node is in use")                \
     /* Raise [`forwarding.flows`](docs/PERFORMANCE.md#flows). */                                                       \
     VERDICT(NO_ROOM, DROP, "l4, new flow: all table entries that it could use hold active flows")                      \
@@ -114,7 +114,7 @@
     VERDICT(PROXY_AWAITED, DROP, "l4: the node does not have the PROXY header yet; TCP will retransmit")               \
     /* Nothing, if there are few. */                                                                                   \
     VERDICT(PROXY_REFUSED, DROP, "l4: a client's segment or fragment could have replaced the PROXY header")            \
-    /* Nothing, unless `gale-ctl address list` shows a [conflict](docs/reference/failover.md#address-conflicts). The   \
+    /* Nothing, unless `gale-ctl address list` shows a [conflict](docs/HIGH-AVAILABILITY.md#address-conflicts). The    \
      * sender is usually the holder, and the kernel would log its packet as a martian. */                              \
     VERDICT(ADDRESS_CLAIMED, DROP, "another machine sent ARP from a floating address; gale has recorded the claim")    \
     /* Nothing, if it happens only around a failover. */                                                               \

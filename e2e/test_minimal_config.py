@@ -65,7 +65,7 @@ def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, machines: l
 
 @pytest.mark.release
 def test_two_more_join_without_a_broken_connection(lab: Lab, machines: list[Machine]) -> None:
-    """As in docs/reference/clusters.md, the first load balancer restarts with the list, and then the new ones start."""
+    """As in docs/CLUSTERS.md, the first load balancer restarts with the list, and then the new ones start."""
     first, *others = trio = machines[:3]
     entries = ", ".join(f'{{ ip = "{machine.ip}" }}' for machine in trio)
     alone = minimal_config(lab)

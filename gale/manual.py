@@ -12,6 +12,8 @@ from pathlib import Path
 from gale.installation import installation
 
 _CITATION = re.compile(r"(?<![^\s(])docs/((?:reference/)?[\w-]+\.md)\b(#[\w-]+)?")
+_RENAMED = {"reference/repairs.md": "RECOVERY.md"}
+"""Load balancers up to 0.7.0 cite this page in the messages that they send. Its sections have kept their names."""
 _GALE = Path(__file__).parent
 _DEBIAN_PREFIX, _DEBIAN_MANUAL = "/usr/lib/gale", Path("/usr/share/doc/gale")
 
@@ -23,6 +25,7 @@ def with_manual_paths(text: str) -> str:
 
 def _located(citation: re.Match[str]) -> str:
     page, section = citation.groups()
+    page = _RENAMED.get(page, page)
     # setup.py puts a copy into the wheel. That also serves machines on which dpkg leaves out /usr/share/doc.
     candidates = [_GALE / "docs" / page, _GALE.parent / "docs" / page]
     if sys.prefix == _DEBIAN_PREFIX:

@@ -199,7 +199,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/reference/repairs.md#a-replica-has-diverged
+          runbook: docs/RECOVERY.md#a-replica-has-diverged
           summary: "The state of {{ $labels.instance }} differs from that of other load balancers"
           description: >-
             It may be serving different services than they do, and it has not been able to recover by itself. Run
@@ -209,7 +209,7 @@ groups:
         expr: gale_trouble{part="replaced_state"} == 1
         labels: { severity: warning }
         annotations:
-          runbook: docs/reference/repairs.md#a-replica-has-diverged
+          runbook: docs/RECOVERY.md#a-replica-has-diverged
           summary: "{{ $labels.instance }} had diverged, and has copied the state of the majority"
           description: >-
             Its former state may contain changes that the cluster has lost. Run "gale-ctl status" to find the backup of

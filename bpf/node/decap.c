@@ -40,7 +40,7 @@
  * neither tunnelled nor clamped, which are most of a node's packets, are not counted.
  */
 #define DECAP_VERDICTS(VERDICT)                                                                                        \
-    /* If the server gets nothing, see [In modes l2 and l3](docs/reference/symptoms.md#in-modes-l2-and-l3). */         \
+    /* If the server gets nothing, see [In modes l2 and l3](docs/TROUBLESHOOTING.md#in-modes-l2-and-l3). */            \
     VERDICT(DECAPSULATED, PASS, "the packet came through a load balancer's tunnel, and was passed to the kernel")      \
     VERDICT(CLAMPED, PASS, "the MSS in a service's SYN or SYN/ACK was lowered to fit the tunnel")                      \
     VERDICT(NOT_THIS_NODE, PASS, "the packet is IP in IP, but its outer destination is not this node's address")       \

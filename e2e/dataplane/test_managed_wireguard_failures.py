@@ -106,7 +106,7 @@ def test_without_a_quorum_tunnels_stay_and_nobody_is_invited_or_expelled(cluster
 
 
 def test_a_load_balancer_has_lost_its_disk(cluster: WireguardLab) -> None:
-    """The test follows the procedure in docs/reference/networks.md."""
+    """The test follows the procedure in docs/NETWORKS.md."""
     lost, others = "lb-2", LBS[:2]
     old = cluster.key(lost)
     cluster.kill(lost)

@@ -1,4 +1,4 @@
-"""Changes the list of load balancers under load, one at a time, as docs/reference/clusters.md describes."""
+"""Changes the list of load balancers under load, one at a time, as docs/CLUSTERS.md describes."""
 
 from collections.abc import Sequence
 from dataclasses import replace

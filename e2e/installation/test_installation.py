@@ -1,6 +1,8 @@
 """Installs gale in each supported way, and forwards packets with it on a machine that has no compiler.
 
 Only the first build compiles. The others find its results in the build cache, as they would for a user.
+
+The tests need debhelper, pipx and pip's package index. Set GALE_TEST_PYTHON to install the wheel for another Python.
 """
 
 import os

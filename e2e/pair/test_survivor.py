@@ -1,4 +1,8 @@
-"""Tests that the survivor of a pair follows servers, agents, DNS and bans, also through its partner's return."""
+"""Tests that the survivor of a pair follows servers, agents, DNS and bans, also through its partner's return.
+
+The machines are set up with `cluster init` and `cluster join`, and one loses power. When it returns, no request may
+fail, no connection may break, the address must stay, and the events must show what has happened meanwhile.
+"""
 
 import shutil
 import socket

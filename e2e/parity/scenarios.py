@@ -1,4 +1,9 @@
-"""Lists the scenarios of the parity suite. docs/contributing/TESTING.md explains how to add one."""
+"""Lists the scenarios of the parity suite.
+
+A scenario has a name, an event, the peer's expected outcomes for open and for new connections, and extra options for
+haproxy.cfg. It fails if the peer does something else, so an event that has no effect cannot pass. A new event is a
+function in events.py, and a new kind of connection is a class in connections.py.
+"""
 
 from dataclasses import replace
 from functools import partial

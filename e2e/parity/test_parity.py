@@ -1,4 +1,16 @@
-"""Runs every scenario through gale and through HAProxy or nginx, side by side in one lab, and compares the outcomes."""
+"""Runs every scenario through gale and through HAProxy or nginx, side by side in one lab, and compares the outcomes.
+
+The peer is a real HAProxy, or nginx's stream module for UDP. gale imports HAProxy's file at the start and after each
+change. It cannot import nginx.conf, so UDP services come from an equivalent keepalived.conf.
+
+A scenario (scenarios.py) opens every kind of connection through both products, with and without the PROXY header, and
+then causes its event. After all events, the floating address moves twice. Finally the connections try to finish their
+work, and new ones are opened. outcomes.py ranks what each end can observe.
+
+gale must do as well as the peer, or better. Any other difference needs a row in the manual, and a row without a real
+difference fails the test too. build/parity/ has all outcomes and the last imported configuration. Modes l2 and l3,
+IPv6, and nodes with gale-node are not compared.
+"""
 
 import shutil
 import tempfile

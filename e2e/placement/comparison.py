@@ -1,4 +1,10 @@
-"""Lets every client of a site try every server, and compares gale's results with those of ordinary proxies."""
+"""Lets every client of a site try every server, and compares gale's results with those of ordinary proxies.
+
+Clients and servers are on other machines, on both load balancers, in containers of Docker or Podman, on macvlans and on
+bridges. Each pair tries a TCP transfer, a small datagram and a large one, in both IP versions. HAProxy and nginx go
+first, and gale has to pass whatever they pass, before and after a move of its address. A large datagram may be sent
+four times, because the first ones may only discover the path MTU.
+"""
 
 import socket
 from collections.abc import Callable, Iterable, Iterator

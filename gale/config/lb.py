@@ -99,7 +99,8 @@ class PublicInterface(Table, frozen=True):
     announce: str = "arp"
     """Clients find floating addresses by `"arp"`, or by `"route"` with [BGP](docs/HIGH-AVAILABILITY.md#bgp)."""
     arp_per_second: int | None = None
-    """This limits ARP announcements and probes on each interface, from 3 to 10000.
+    """This limits ARP announcements and probes on each interface, from 3 to 10000. VLANs share their interface's
+    limit. ARP replies and the kernel's own requests do not count.
 
     Default: first announcements are unlimited, and the others are limited to 10.
     """
@@ -107,7 +108,7 @@ class PublicInterface(Table, frozen=True):
     """gale [takes clients' packets](docs/NETWORKS.md#xdp-or-tc) in `"xdp"` or `"tc"`. `"auto"` chooses the cheaper one.
     """
     address_command: Reloadable[Any] = None
-    """gale-lb runs this [command](docs/reference/failover.md#address-commands) when this machine gains or loses a
+    """gale-lb runs this [command](docs/HIGH-AVAILABILITY.md#address-commands) when this machine gains or loses a
     floating address. Write the program and its arguments as a list, or a table such as
     `{ gained = [...], lost = [...] }` with one or both of these keys. With `repeat = false` in that table, a command
     runs only once for each change, even if it fails.
@@ -148,7 +149,11 @@ class LoadBalancerQuorum(Table, frozen=True):
     Default: without this table, the load balancer runs alone.
     """
     enforce_single_configuration: Reloadable[bool] = False
-    """With `true`, the cluster ignores load balancers whose file differs in a shared key."""
+    """With `true`, the cluster ignores load balancers whose file differs in a shared key other than `[[node]]`, so
+    bring all files up to date first. An edited file then takes effect as a whole once a majority has it, and commands
+    cannot change what `lb.toml` owns. If you roll out an edit by restarts, the cluster decides nothing while no
+    majority has the same file.
+    """
     without_quorum: str = "take"
     """Without a quorum, the load balancer can `"take"` floating addresses that nobody answers for, or `"release"` its
     own.
@@ -174,6 +179,8 @@ class Forwarding(ServiceKeys, frozen=True):
     """
     learning_time: Duration = Duration(60_000)
     """For this long, from `"0s"` to `"10m"`, `l2` and `l3` services look for open connections in slots that have moved.
+    A longer time helps connections that are often idle, and a shorter one puts fewer new connections at risk in a
+    failover. With `"0s"`, every move resets the open connections in its slots.
     """
 
 
@@ -181,7 +188,9 @@ class State(Table, frozen=True):
     """This is the table [state], which says where the Raft log is stored."""
 
     directory: str = "/var/lib/gale"
-    """This folder holds the Raft log and other state."""
+    """This folder holds the Raft log and other state. Several gale-lb on one machine each need their own folder,
+    `api.socket` and interfaces.
+    """
 
 
 class ConnectionLogKeys(Table, frozen=True):
@@ -192,7 +201,9 @@ class ConnectionLogKeys(Table, frozen=True):
     `"20GB"`.
     """
     journal: bool = False
-    """With `true`, its records also go to the journal."""
+    """With `true`, each finished record also goes to standard error, as one JSON object with `"event": "connection"`.
+    Beyond 5,000 records in 30 seconds, they go only to the files.
+    """
 
 
 class Web(Table, frozen=True):

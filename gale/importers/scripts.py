@@ -12,6 +12,7 @@ Words = tuple[str, ...]
 
 SANDBOX = "gale-lb.service runs it as the user gale, who cannot write files, use sudo or see other users' processes"
 NO_SHELL = "keepalived 2 passes words such as | and > to the program, whereas version 1 gave them to a shell"
+_POLKIT = "allow it with a rule for polkit (docs/PAIR.md#scripts-that-start-a-service)"
 _HIDDEN = ("/home/", "/root/", "/tmp/", "/var/tmp/", "/run/user/")
 _SEES_PROCESSES = r"pgrep|pidof|ps|(?:kill|killall|pkill) +-(?:s *)?0|(?:ss|netstat) +-\w*p\w*|lsof|fuser"
 _SEES_ADDRESSES = r"ip(?: +-\S+)* +(?:a|ad|add|addr|address)|ifconfig|hostname +-I"
@@ -68,8 +69,9 @@ def obstacle(words: Words, machine: Machine) -> str:
     line = " ".join((program_name(words), *words[1:]))
     if tool := _uses("ionice|chrt", line, at_start=True):
         return f"gale-lb.service forbids what {tool} does: leave that program out"
-    if _uses(_NEEDS_ROOT, line, at_start=True):
-        return "it needs root, and gale-lb.service runs it as the user gale: make it work for that user"
+    if tool := _uses(_NEEDS_ROOT, line, at_start=True):
+        remedy = _POLKIT if tool == "systemctl" else "make it work for that user"
+        return f"it needs root, and gale-lb.service runs it as the user gale: {remedy}"
     if hidden := next((word for word in _programs(words, machine) if word.startswith(_HIDDEN)), ""):
         return f"gale-lb.service hides {PurePosixPath(hidden).parent}: move the script to /usr/local/bin"
     for path in _programs(words, machine):
@@ -89,7 +91,8 @@ def warnings(words: Words, machine: Machine) -> Iterator[str]:
     """Yield what may go wrong with a command that gale-lb can start."""
     source = source_of(words, machine)
     if tool := _uses(_NEEDS_ROOT, source):
-        yield f"it uses {tool}, which needs root and fails under gale-lb.service"
+        remedy = f": {_POLKIT}" if tool == "systemctl" else ""
+        yield f"it uses {tool}, which needs root and fails under gale-lb.service{remedy}"
     if tool := _uses(_SEES_ADDRESSES, source):
         yield f"it uses {tool}, but gale puts a floating address on lo of every load balancer, not only the holder's"
     if any(machine.program(path) is None for path in _programs(words, machine)):

@@ -149,7 +149,7 @@ class Recovery:
         if rival:
             self.two_leaders = (
                 f"there are two leaders, {leader} and {rival}, and both may answer for the same addresses: follow"
-                " docs/reference/repairs.md#two-leaders"
+                " docs/RECOVERY.md#two-leaders"
             )
         self._conditions.report(TWO_LEADERS.because(self.two_leaders))
         # The majority is not at fault when a peer differs from it. That peer reports the problem itself.

@@ -305,7 +305,7 @@ def children(lab: Lab, name: str) -> list[str]:
 def wait_until_slots_have_learned(lab: Lab) -> None:
     """Wait until the slots that moved at the lab's start, or in the previous test, have stopped pinning connections.
 
-    Until then, a failover can reset the newest connections in modes l2 and l3, as docs/reference/flows.md explains.
+    Until then, a failover can reset the newest connections in modes l2 and l3, as docs/CONCEPTS.md#slot-moves explains.
     e2e/dataplane/test_moved_slots.py tests failovers during that time.
     """
     time.sleep(duration(lab.options.learning_time) / 1_000 + 0.2)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from docgen.markdown import slug
 from gale import manual
 from gale.cli.errors import print_error
 from gale.manual import with_manual_paths
@@ -32,6 +33,13 @@ def test_the_package_cites_its_compressed_page_if_dpkg_has_installed_it(tmp_path
         assert with_manual_paths("(docs/RECOVERY.md)") == f"({page})"
 
 
+@pytest.mark.parametrize("section", ["two-leaders", "two-different-logs"])
+def test_an_older_load_balancers_citation_leads_to_the_present_page(section: str) -> None:
+    page = ROOT / "docs/RECOVERY.md"
+    assert with_manual_paths(f"docs/reference/repairs.md#{section}") == f"{page} (#{section})"
+    assert section in map(slug, re.findall(r"(?m)^## (.*)", page.read_text()))
+
+
 @pytest.mark.parametrize("text", ["/srv/docs/RECOVERY.md", "docs/mine.md", "'docs/RECOVERY.md'"])
 def test_a_users_path_stays(text: str) -> None:
     assert with_manual_paths(text) == text
@@ -42,6 +50,6 @@ def test_errors_have_the_path(capsys) -> None:
     assert f"({ROOT}/docs/RECOVERY.md)" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("command", ["counters", "import"])
-def test_help_has_the_path(command: str) -> None:
-    assert f"{ROOT}/docs/reference/" in Ctl().run(f"{command} --help").stdout
+@pytest.mark.parametrize(("command", "page"), [("counters", "reference/verdicts.md"), ("import", "MIGRATING.md")])
+def test_help_has_the_path(command: str, page: str) -> None:
+    assert f"{ROOT}/docs/{page}" in Ctl().run(f"{command} --help").stdout

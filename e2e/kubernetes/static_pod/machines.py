@@ -1,4 +1,7 @@
-"""Runs machines with containerd and a kubelet, which see only their own processes, mounts and control groups."""
+"""Runs machines with containerd and a kubelet, which see only their own processes, mounts and control groups.
+
+boot.sh keeps the kubelets away from the real machine's settings. It has only run with version 1 of control groups.
+"""
 
 import json
 import os

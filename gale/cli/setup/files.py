@@ -84,7 +84,7 @@ def lb_toml(
     tables = dict(shared)
     announce = "".join(f"{key} = {json.dumps(value)}\n" for key, value in tables.pop("public_interface", {}).items())
     return f"""\
-# gale-ctl has written this file, and will not change it again. /etc/gale/lb.toml.sample and the manual have all keys.
+# gale-ctl has written this file, and will not change it again. /etc/gale/lb.toml.sample has examples.
 
 # Clients arrive here. Add services with gale-ctl service set, or as [[service]] below.
 [public_interface]

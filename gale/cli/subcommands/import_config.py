@@ -78,7 +78,7 @@ def import_(
     HAProxy are read in order as one configuration, and a directory stands for its *.cfg files, as with `haproxy -f`.
 
     The lb.toml goes to standard output. Standard error lists what is left out or behaves differently, with advice on
-    what to do instead. docs/reference/import.md explains what is converted.
+    what to do instead. docs/MIGRATING.md explains what is converted.
 
     Exit code 1 means that the files have neither a service nor an address that gale can take over.
 

@@ -17,7 +17,7 @@ IGNORED = Condition("ignored", severity=Severity.STATE, blocks_readiness=True)
 REMOVED = Condition("removed", blocks_readiness=True, blocks_addresses=True)
 KEEPS_ADDRESS = (
     "in a cluster from gale-ctl cluster init, a load balancer keeps its address: add the old one to the interface"
-    " again, and leave it in lb.toml; docs/reference/repairs.md says how to move to a new one"
+    " again, and leave it in lb.toml; to move to a new one, see docs/RECOVERY.md#a-load-balancer-has-a-new-address"
 )
 
 

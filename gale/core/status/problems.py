@@ -43,7 +43,7 @@ FAILED_JOB = ProblemKind(
 LOST_OWN_ADDRESS = ProblemKind(
     "This load balancer runs with another address than the one with which it joined.",
     "Give it the old address again.",
-    "docs/reference/repairs.md#a-load-balancer-has-a-new-address",
+    "docs/RECOVERY.md#a-load-balancer-has-a-new-address",
     is_local=True,
 )
 
@@ -51,30 +51,30 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "address command": ProblemKind(
         "A call of public_interface.address_command has failed or is slow, so clients may be sent to another machine.",
         "Read the file that the message names. gale repeats the call; with repeat = false, restart gale-lb for that.",
-        "docs/reference/failover.md#address-commands",
+        "docs/HIGH-AVAILABILITY.md#address-commands",
         is_local=True,
     ),
     "address conflict": ProblemKind(
         "Another machine claims a floating address.",
         "Remove the address from that machine.",
-        "docs/reference/failover.md#address-conflicts",
+        "docs/HIGH-AVAILABILITY.md#address-conflicts",
     ),
     "address network": ProblemKind(
         "A floating address cannot be served on the network that it belongs to.",
         "Check the interface's cable and address, and that net_interface_public lists it.",
-        "docs/reference/failover.md#further-interfaces",
+        "docs/HIGH-AVAILABILITY.md#further-interfaces",
         is_local=True,
     ),
     "address failed": ProblemKind(
         "A floating address has left this load balancer because it did not work there. Later, this becomes a warning.",
         "Let that machine's ports use the floating addresses. Then restart its gale-lb, or move the address there.",
-        "docs/reference/failover.md#choosing-a-holder",
+        "docs/HIGH-AVAILABILITY.md#choosing-a-holder",
         is_harmless=True,
     ),
     "address on interface": ProblemKind(
         "Another program has put a floating address on an interface, so gale prefers this load balancer as its holder.",
         "Stop and disable keepalived, last on this machine. Otherwise remove the address from the network settings.",
-        "docs/MIGRATING.md#replacing-keepalived-in-front-of-a-local-program",
+        "docs/PAIR.md#replacing-keepalived-in-front-of-a-local-program",
         is_harmless=True,
     ),
     "answers": ProblemKind(
@@ -120,7 +120,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "containers": ProblemKind(
         "A firewall blocks a published port, or gale cannot set up all that containers or routed clients need.",
         "Repair what the message names on that load balancer.",
-        "docs/reference/containers.md",
+        "docs/CONTAINERS.md",
     ),
     "connection_log": ProblemKind("The connection log cannot be read from the kernel.", _KERNEL_REMEDY, is_local=True),
     "connection_log_disk": ProblemKind(
@@ -143,7 +143,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "diverged": ProblemKind(
         "This load balancer's state differs from that of the others.",
         "If a majority agrees, it copies their state by itself. Otherwise start the missing load balancers.",
-        "docs/reference/repairs.md#a-replica-has-diverged",
+        "docs/RECOVERY.md#a-replica-has-diverged",
     ),
     "dns": ProblemKind(
         "The leader cannot resolve a host name, and keeps its last addresses if it had any.",
@@ -161,7 +161,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "fail_open": ProblemKind(
         "All nodes of a service fail their checks, and gale keeps using them.",
         "Repair whatever they all depend on.",
-        "docs/SERVICES.md#when-all-nodes-fail",
+        "docs/HEALTH-CHECKS.md#when-all-nodes-fail",
     ),
     "floating addresses": ProblemKind(
         "gale-lb cannot renew or announce a floating address.",
@@ -172,7 +172,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "filter order": ProblemKind(
         "Another program's TC filter or TCX program gets packets before gale does, and may keep them from it.",
         "Give that filter a priority above 7072, or let that program attach behind the others in TCX.",
-        "docs/reference/networks.md#other-tc-programs",
+        "docs/NETWORKS.md#other-tc-programs",
         is_local=True,
     ),
     "flows": ProblemKind("The kernel has refused to end flows.", _KERNEL_REMEDY, is_harmless=True),
@@ -210,13 +210,13 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "local checks": ProblemKind(
         "This load balancer's checks cannot run because of an error on its own machine, so its votes do not count.",
         "Repair what the message names on that load balancer.",
-        "docs/reference/failover.md#choosing-a-holder",
+        "docs/PERFORMANCE.md#disk-network-and-open-files",
         is_harmless=True,
     ),
     "local program": ProblemKind(
         "The program that [local_check] watches on this machine fails its check, or the check cannot run.",
         "Start or repair that program, or correct [local_check] in that machine's lb.toml.",
-        "docs/reference/failover.md#local-checks",
+        "docs/PAIR.md#the-local-check",
         is_local=True,
     ),
     "lost flows": ProblemKind(
@@ -241,13 +241,13 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "public address": ProblemKind(
         "A router or neighbour answers the holder's own address, but not the floating address.",
         "Let that machine's switch port or cloud interface use the floating address.",
-        "docs/reference/failover.md#silent-links",
+        "docs/HIGH-AVAILABILITY.md#silent-links",
         is_local=True,
     ),
     "public link": ProblemKind(
         "The public link is up, but reaches no router or neighbour, or has lost the other load balancers.",
         "Check the load balancer's switch port and VLAN.",
-        "docs/reference/failover.md#silent-links",
+        "docs/HIGH-AVAILABILITY.md#silent-links",
         is_local=True,
     ),
     "raft": ProblemKind(
@@ -258,13 +258,13 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "removed": ProblemKind(
         "This load balancer was removed from the cluster.",
         "Stop its gale-lb, and run gale-ctl cluster reset there.",
-        "docs/HIGH-AVAILABILITY.md#removing-a-load-balancer",
+        "docs/CLUSTERS.md#removing-a-load-balancer",
         is_local=True,
     ),
     "replaced_state": ProblemKind(
         "This load balancer had diverged or was left out of a recovery, and has copied the cluster's state.",
         "Review the state that it has saved as replaced-TIME.backup in its state directory.",
-        "docs/reference/repairs.md#a-replica-has-diverged",
+        "docs/RECOVERY.md#a-replica-has-diverged",
         is_harmless=True,
     ),
     "routes": ProblemKind(
@@ -275,7 +275,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "server reach": ProblemKind(
         "This load balancer reaches no server, or fewer servers than another one does.",
         "Check that load balancer's private link and routes, and the servers if no other one reaches them.",
-        "docs/reference/failover.md#choosing-a-holder",
+        "docs/HIGH-AVAILABILITY.md#choosing-a-holder",
         is_local=True,
     ),
     "service addresses": ProblemKind(
@@ -298,7 +298,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "source address": ProblemKind(
         "Servers answer the holder's own address, but none answers the floating source address.",
         "Let that machine's switch port or cloud interface use the source address, and let the servers accept it.",
-        "docs/reference/failover.md#choosing-a-holder",
+        "docs/HIGH-AVAILABILITY.md#choosing-a-holder",
         is_local=True,
     ),
     "two primaries": ProblemKind(
@@ -309,7 +309,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "two_leaders": ProblemKind(
         "The cluster has split into parts that each have a leader.",
         "Decide which part to keep, and follow the procedure in the manual.",
-        "docs/reference/repairs.md#two-leaders",
+        "docs/RECOVERY.md#two-leaders",
     ),
     "verification": ProblemKind(
         "The kernel has refused a read or a write while gale verified its state.", _KERNEL_REMEDY, is_local=True
@@ -317,7 +317,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "ways to nodes": ProblemKind(
         "A node passes its checks, but the path of client traffic to it is blocked.",
         "Let packets with the address in the message pass between the load balancer and the node.",
-        "docs/SERVICES.md#checks-of-the-data-path",
+        "docs/HEALTH-CHECKS.md#checks-of-the-data-path",
         is_local=True,
     ),
 }

@@ -1,4 +1,9 @@
-"""Finds out whether an overdue heartbeat may be waiting in this load balancer's own queues."""
+"""Finds out whether an overdue heartbeat may be waiting in this load balancer's own queues.
+
+gRPC's queues are invisible to Python. After a restart with thousands of agents, heartbeats can wait there for longer
+than `checks_timeout`, although no turn of the loop is slow. So gale-lb times a call to itself before it blames an
+agent.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence

@@ -193,7 +193,7 @@ def describe_container(settings: DataplaneSettings) -> str:
     return (
         "it is a container of this machine, and the other load balancers vote against it unless they reach it:"
         f" publish its port and list {settings.source_address}:PORT instead, or see"
-        " docs/reference/containers.md#a-containers-own-address"
+        " docs/CONTAINERS.md#a-containers-own-address"
     )
 
 

@@ -490,7 +490,7 @@ class FlowReset(_message.Message):
     source_port: _builtins.int
     """This is the source port that the node saw."""
     reason: _builtins.str
-    """This is a code such as node_failed or client_banned. docs/reference/flows.md lists them."""
+    """This is a code such as node_failed or client_banned. docs/CONCEPTS.md#when-gale-ends-a-flow lists them."""
     cause: _builtins.str
     """This is the text of the event or operator command that ended the flow. It is meant for people, and may be empty."""
     def __init__(
@@ -673,7 +673,7 @@ class LoggedConnection(_message.Message):
     """These count the payload from the client, and to the client."""
     bytes_out: _builtins.int
     ended_by: _builtins.str
-    """This is "open", or a code such as client_closed or node_failed. docs/reference/monitoring.md lists them."""
+    """This is "open", or a code such as client_closed or node_failed. docs/MONITORING.md lists them."""
     resumed: _builtins.bool
     """This is true if the connection was already open at `start`, for example on another load balancer."""
     def __init__(

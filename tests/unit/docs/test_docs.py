@@ -46,12 +46,15 @@ LINK = re.compile(r"\]\(([^)\s]+)\)")
 POINTER = re.compile(r"\bdocs/[\w/-]+\.md(?:#[\w-]+)?")
 SOURCE_FOLDERS = "ansible bench bpf cmd debian e2e fail2ban gale gale_lab monitoring proto scripts systemd"
 SOURCE_SUFFIXES = {".c", ".conf", ".h", ".html", ".j2", ".js", ".proto", ".py", ".service", ".toml", ".yml"}
-GUIDE_WORDS_MAX, ALL_GUIDES_WORDS_MAX, README_LINES_MAX = 3_500, 25_000, 120
-TROUBLESHOOTING_PAGES = [DOCS / "TROUBLESHOOTING.md", DOCS / "reference" / "symptoms.md"]
+PAGE_WORDS_MAX, MANUAL_WORDS_MAX, README_LINES_MAX = 4_000, 80_000, 120
 RELEASED_PAGES = """
 API ARCHITECTURE CLIENTS CONCEPTS CONFIGURATION DESIGN FAILOVER GALE-CTL GETTING-STARTED GLOSSARY INSTALLING KUBERNETES
 LAB MIGRATING MONITORING NETWORK-CARDS NODES OPERATING PERFORMANCE REQUIREMENTS SECURITY SIZING TESTING TROUBLESHOOTING
-HIGH-AVAILABILITY NETWORKS REFERENCE SERVICES UPGRADING VERDICTS WIREGUARD
+HIGH-AVAILABILITY NETWORKS REFERENCE SERVICES UPGRADING VERDICTS WIREGUARD RECOVERY
+"""
+RELEASED_REFERENCE = """
+README alerts api backup-format clusters commands containers events failover files flows glossary import installation
+keys kubernetes limits metrics monitoring networks nodes problems repairs security services symptoms upgrades verdicts
 """
 
 
@@ -110,13 +113,18 @@ def test_every_pointer_to_the_manual_outside_of_it_leads_to_a_section(pages: dic
     assert not list(broken(tuple(pointers), ROOT / "README.md", pages))
 
 
-def test_the_guides_stay_short() -> None:
-    """Details belong in docs/reference/. CONTRIBUTING.md says where each kind of fact goes."""
-    words = {file.name: len(file.read_text().split()) for file in DOCS.glob("*.md")}
-    assert len(words) > 10
-    assert not {name: count for name, count in words.items() if count > GUIDE_WORDS_MAX}
-    assert sum(words.values()) <= ALL_GUIDES_WORDS_MAX
+def test_the_manual_stays_short() -> None:
+    """The limit counts every page, so moving text into another folder gains nothing."""
+    words = {file: len(file.read_text().split()) for file in DOCS.rglob("*.md")}
+    assert len(words) > 30
+    assert sum(words.values()) <= MANUAL_WORDS_MAX
+    written = {file.name: count for file, count in words.items() if "<!-- generated: " not in file.read_text()}
+    assert not {name: count for name, count in written.items() if count > PAGE_WORDS_MAX}
     assert len((ROOT / "README.md").read_text().splitlines()) <= README_LINES_MAX
+
+
+def test_the_readme_lists_every_guide(pages: dict[Path, Page]) -> None:
+    assert {f"docs/{file.name}" for file in DOCS.glob("*.md")} <= set(pages[ROOT / "README.md"].links)
 
 
 def test_the_index_of_the_reference_lists_every_page(pages: dict[Path, Page]) -> None:
@@ -126,9 +134,12 @@ def test_the_index_of_the_reference_lists_every_page(pages: dict[Path, Page]) ->
 
 def test_the_package_keeps_every_page_that_a_release_installed() -> None:
     lines = [line.split() for line in (ROOT / "debian" / "gale.links").read_text().splitlines() if line[0] != "#"]
-    links = {Path(link).name: DOCS / Path(target).relative_to("usr/share/doc/gale") for target, link in lines}
-    assert not [name for name in RELEASED_PAGES.split() if not links.get(f"{name}.md", DOCS / f"{name}.md").exists()]
-    assert not [name for name in links if (DOCS / name).exists()]
+    targets, names = ([DOCS / Path(line[side]).relative_to("usr/share/doc/gale") for line in lines] for side in (0, 1))
+    links = dict(zip(names, targets, strict=True))
+    released = [DOCS / f"{name}.md" for name in RELEASED_PAGES.split()]
+    released += [DOCS / f"reference/{name}.md" for name in RELEASED_REFERENCE.split()]
+    assert not [file for file in released if not links.get(file, file).exists()]
+    assert not [file for file in links if file.exists()]
 
 
 def test_every_page_is_in_the_navigation_of_the_site() -> None:
@@ -149,7 +160,7 @@ def source_strings() -> Iterator[str]:
 
 def quoted() -> Iterator[str]:
     """Yield the quoted messages in the first column of the troubleshooting tables headed "it says" or "reason"."""
-    text = "".join(file.read_text() for file in TROUBLESHOOTING_PAGES)
+    text = (DOCS / "TROUBLESHOOTING.md").read_text()
     for table in re.findall(r"^\| (?:it says|reason)\b.*\n(?:\|.*\n)+", text, re.MULTILINE):
         for row in table.splitlines()[2:]:
             yield from re.findall(r"`([^`]+)`", row.split(" | ")[0])
@@ -297,7 +308,7 @@ def test_data_formats_are_those_of_the_code() -> None:
 def test_the_sample_configurations_are_complete(tmp_path: Path) -> None:
     marked = re.compile(r"<!-- sample -->\n```toml\n(.*?)```", re.DOTALL)
     samples = [sample for file in PAGES for sample in marked.findall(file.read_text())]
-    assert len(samples) == 3
+    assert len(samples) == 2
     for sample in samples:
         (tmp_path / "lb.toml").write_text(sample)
         assert len(load_lb(tmp_path / "lb.toml").quorum) == 3

@@ -53,7 +53,7 @@
         lookup("ansible.builtin.file", gale_authority ~ "/ca.crt", rstrip=false) | hash("sha1")
     fail_msg: >-
       /etc/gale/tls/ca.crt is of another authority than the one in {{ gale_authority }}. Bring that authority's folder
-      there, or follow "Replacing the authority" in docs/reference/security.md to change it.
+      there, or follow docs/CLUSTERS.md#replacing-the-authority to change it.
     quiet: true
 
 - name: Issue the machine's certificate, or renew it if it expires soon
