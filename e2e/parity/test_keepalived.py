@@ -1,6 +1,6 @@
 """Runs keepalived, and gale with the import of the same file, through the same faults in front of a local program.
 
-After each fault, the test compares who answers a client, and which notify scripts have run, with the manual's expected
+After each fault, the test compares who answers a client, and which notify scripts have run, with the expected
 outcome for that product. The lab has no systemd, so e2e/containers/test_imported_checks.py covers the unit's sandbox.
 """
 

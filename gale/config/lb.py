@@ -67,7 +67,9 @@ class PrivateInterface(Table, frozen=True):
     Default: the public interface.
     """
     node_port: Port = 7070
-    """gale-node sends its heartbeats to this port."""
+    """gale-node sends its heartbeats to this port. If the cluster manages its list of load balancers, all of them must
+    use the same one.
+    """
     api_port: Port = 5555
     """The [API](docs/reference/api.md) listens at this port: on loopback, and on the private address if [the file opens
     it](docs/NETWORKS.md#ports).
