@@ -35,7 +35,7 @@ def node_table(status: Mapping[str, Any]) -> Table:
     keys = [key for key, usual in optional.items() if any(node[key] not in usual for node in nodes)]
     table = Table("node", "address", "state", "weight", "passes at", *(key.replace("_", " ") for key in keys), box=None)
     for node in nodes:
-        passes = f"{sum(node['checks'].get(lb, 0) > 0 for lb in running)} of {len(status['load_balancers'])}"
+        passes = f"{sum(node['checks'].get(lb, 0) > 0 for lb in running)} of {len(running)}"
         cells = (node["id"], node["address"], in_colour(state_of(node)), weight_text(node), passes)
         table.add_row(*cells, *("" if node[key] is None else escape(str(node[key])) for key in keys))
     return table

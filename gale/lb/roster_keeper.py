@@ -88,7 +88,8 @@ class RosterKeeper(Feature):
                 continue  # The status shows it as unreachable, and it finishes by itself when it returns.
             yield UNFINISHED.because(
                 f"{address} is joining, and does not vote until it has caught up",
-                "if that does not happen, repeat gale-ctl cluster join there, or use gale-ctl cluster remove",
+                "wait for it; if that takes minutes, repeat gale-ctl cluster join there, or use gale-ctl cluster"
+                " remove",
             )
         for address in roster.leaving:
             yield UNFINISHED.because(

@@ -182,6 +182,7 @@ async def test_a_drain_needs_the_count_of_every_load_balancer_that_forwards(shar
         done = await run_ctl(box, "node", "drain", "web", "--wait", "--within", "1ms")
     assert done.returncode == code, done
     assert ("flows may be left" if code else "all flows have ended") in done.stdout
+    assert ("not waited for, because it is down" in done.stdout) == (not code)
 
 
 async def test_a_load_balancer_that_lacks_the_newest_assignment_reports_no_count() -> None:

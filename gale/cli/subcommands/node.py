@@ -148,7 +148,10 @@ async def wait_drained(session: Session, names: Sequence[str], within_s: float, 
             if part["flows"] != 0:
                 flows = "not counted yet" if part["flows"] is None else f"{part['flows']} flows left"
                 yield f"{wording(part['address'])}: {flows}"
-        yield from error_lines(wording.parts(parts))
+        for part in parts:
+            if part["excused"]:
+                yield f"{wording(part['address'])}: not waited for, because it is down and forwards nothing"
+        yield from error_lines(wording.parts([part for part in parts if not part["excused"]]))
 
     return CommandResult({"id": name, "ended": done, "load_balancers": parts}, lines, failed=not done)
 

@@ -46,8 +46,8 @@ async def node_list(session: Session) -> CommandResult:
     """List the nodes and their health.
 
     A healthy node receives new flows. For any other node, "reason" says what is wrong.
-    "passes at" counts the load balancers at which it passes its checks. The column "checked by" appears when load
-    balancers check some nodes themselves. In JSON, the phase of a healthy node is "routing".
+    "passes at" counts the running load balancers at which it passes its checks. The column "checked by" appears when
+    load balancers check some nodes themselves. In JSON, the phase of a healthy node is "routing".
 
     \b
     Example:

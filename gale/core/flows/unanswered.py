@@ -70,7 +70,7 @@ _DSR_REPLIES_LOST = (
 )
 _MEMBER_CAUSES = {
     "silent": "it counts as healthy, but answers no client: check its program, its firewall and its route to the"
-    " source address, or drain it",
+    " source address, or drain it; a health check that sends a real request would take it out",
     "refused": "it counts as healthy, but refuses every client: check its target port and its firewall, or drain it",
     "unheard": "it counts as healthy, but its clients repeat their SYNs: check that it has the service's address and"
     " that its replies get out, or drain it",

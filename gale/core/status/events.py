@@ -137,11 +137,14 @@ def operators_reasons(events: Sequence[Transition]) -> dict[str, str]:
 
 
 def lost_at_ms(events: Sequence[Transition], load_balancer: str) -> int | None:
-    """Return when the leader lost contact with a load balancer, or None if the events do not say so."""
+    """Return when the leader lost contact with a load balancer, or None if the events do not say so.
+
+    A recovery records the others as dead too, but they may have been gone for days by then.
+    """
     subject = f"load balancer {load_balancer}"
     changes = (event for event in reversed(events) if event.subject == subject and event.after in ("alive", "dead"))
     latest = next(changes, None)
-    return latest.time_ms if latest and latest.after == "dead" else None
+    return latest.time_ms if latest and latest.after == "dead" and not latest.cause.startswith("an operator") else None
 
 
 def redact_event(event: Transition, *, with_clients: bool) -> Transition:

@@ -73,8 +73,9 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     ),
     "address on interface": ProblemKind(
         "Another program has put a floating address on an interface, so gale prefers this load balancer as its holder.",
-        "Stop and disable keepalived, last on this machine. Otherwise remove the address from the network settings.",
-        "docs/PAIR.md#replacing-keepalived-in-front-of-a-local-program",
+        "When you are ready to switch, stop and disable keepalived, last on this machine. Without keepalived, remove"
+        " the address from the network settings.",
+        "docs/PAIR.md",
         is_harmless=True,
     ),
     "answers": ProblemKind(
