@@ -80,6 +80,16 @@ async def counters(maps: Mapping[str, BpfMap], services: Sequence[str], nodes: C
     )
 
 
+def service_bytes(maps: Mapping[str, BpfMap], services: Sequence[str]) -> Steps[dict[str, tuple[int, int]]]:
+    """Read the bytes in and out of every service. `services` has the names in the order of their numbers."""
+    counts: dict[str, tuple[int, int]] = {}
+    for start in range(0, len(services), STEP):
+        totals = maps["service_traffic"].totals(range(start, min(start + STEP, len(services))))
+        counts |= {services[n]: (inbound, out) for n, (_, inbound, _, out, _) in totals.items() if services[n]}
+        yield
+    return counts
+
+
 def _read_traffic(table: BpfMap, numbers: Collection[int]) -> dict[int, Traffic]:
     """Return the entries that are not zero. `Traffic` has the same field names as `struct traffic` in bpf/abi.h."""
     names = [name for name, *_ in table.Leaf._fields_]

@@ -12,6 +12,7 @@ from gale.core.state.state_builder import StateBuilder
 from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.open_connections import OpenConnectionCounter
+from gale.lb.statistics import Statistics
 from gale.runner import in_slices
 from gale.types import Counters, Explanation, NextHopStatus, PacketQuery, Traffic
 
@@ -37,6 +38,7 @@ class Operations:
         self.stream_flows = floating.exchange.stream
         self.confirm_flows = floating.confirmations.wait
         self.open_connections = OpenConnectionCounter(lambda: self.flows, lambda: self.state).get
+        self.statistics = Statistics(controller)
 
     @property
     def state(self) -> ClusterState:

@@ -102,6 +102,7 @@ async def load_balancer(
     changes = Configurator(controller, Reserved())
     controller.features += [changes] if configures else []
     operator = Operations(controller, floating)
+    controller.features.append(operator.statistics)
     nodes, api = grpc.aio.server(), grpc.aio.server()
     ports = [server.add_insecure_port("127.0.0.1:0") for server in (nodes, api)]
     add_NodeServiceServicer_to_server(NodeApi(ADDRESS, HeartbeatReceiver(controller), listeners, PRIVATE), nodes)

@@ -17,6 +17,7 @@ from gale.core.replication.sessions import next_epoch
 from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import Assign, AuditInfo, Command, Proposal, ProposalId
 from gale.core.state.outcome import Outcome
+from gale.core.steps import Steps
 from gale.errors import ConsensusError, DataplaneError
 from gale.types import (
     SHARED_FLOW_SIZE,
@@ -259,6 +260,10 @@ class MemoryDataplane:
 
     def verdicts(self) -> Mapping[str, int]:
         return self.counted.verdicts
+
+    def service_bytes(self) -> Steps[dict[str, tuple[int, int]]]:
+        yield
+        return {name: (traffic.in_bytes, traffic.out_bytes) for name, traffic in self.counted.services.items()}
 
     async def counters(self) -> Counters:
         return self.counted

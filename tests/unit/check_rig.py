@@ -18,6 +18,7 @@ from gale.core.config.listed_node import ListedNode
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.forwarding.plan import ClearNode
 from gale.core.health.checks.data_paths import OwnSources
+from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import Announce, Command
 from gale.core.state.listed_nodes import nodes_to_show
 from gale.core.state.outcome import Outcome
@@ -25,6 +26,7 @@ from gale.lb.checks.node_checks import NodeChecks, retire_delisted_nodes
 from gale.lb.checks.prober import Prober
 from gale.lb.configuration import Configurator
 from gale.lb.controller import Controller
+from gale.lb.feature import Feature
 from gale.net.probe import Result
 from gale.net.source_ports import SourcePorts
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
@@ -161,3 +163,18 @@ def commit(rig: Rig, command: Command) -> None:
 
 def named(**addresses: str) -> str:
     return "".join(f'[[node]]\nname = "{name}"\naddress = "{address}"\n' for name, address in addresses.items())
+
+
+class StepCounter(Feature):
+    """A StepCounter counts the controller's steps."""
+
+    name, steps = "steps", 0
+
+    def step(self, state: ClusterState) -> None:
+        self.steps += 1
+
+
+def steps_in(rig: Rig, seconds: float) -> int:
+    rig.lb.features.append(counter := StepCounter())
+    rig.wait(seconds)
+    return counter.steps

@@ -61,6 +61,15 @@ def shown_role(role: str, in_contact: bool) -> str:
     return SLOW if role == UNREACHABLE and in_contact else role
 
 
+def serving_role(role: str, holds: bool, addresses_float: bool, is_ready: bool, drained: bool) -> str:
+    """Say what a load balancer with this shown role does for clients. Without floating addresses, each one serves."""
+    if holds and role not in (UNREACHABLE, IGNORED):
+        return "active"
+    if role in (UNREACHABLE, SLOW, IGNORED):
+        return role
+    return "drained" if drained else "not ready" if not is_ready else STANDBY if addresses_float else "active"
+
+
 def shown_state(state: str) -> str:
     """Return the phase or state of a node or member for people. JSON and metrics keep their released words."""
     word, comma, rest = state.partition(", ")

@@ -89,6 +89,7 @@ class NodeChecks(Feature):
         """Send a scheduled probe, and return the pause before the next one, or None if the target is gone by now."""
         health, started_ms = self._health, self._now_ms()
         result = await self._probe(target, timeout_s)
+        took_ms = self._now_ms() - started_ms
         if result.problem:
             self._lb.hurry()
         has_failed = result.problem and result.has_run and not result.drain
@@ -96,7 +97,7 @@ class NodeChecks(Feature):
             await self._port_prober.after_failed_check(target, result.problem, health.tallies[target].verdict == DOWN)
         if health.tallies.get(target) is not tally:
             return None
-        outcome = ProbeOutcome(result.problem, result.drain, started_ms, result.has_run, result.was_answered)
+        outcome = ProbeOutcome(result.problem, result.drain, started_ms, result.has_run, result.was_answered, took_ms)
         pause_s = health.record_result(self._lb.state, target, outcome, self._now_ms())
         self._lb.wake_if_health_changed()
         return pause_s

@@ -332,6 +332,11 @@ class FailureDetector:
         seen = self._seen.get(name)
         return bool(seen and seen.info and not seen.left and 2 * (now_ms - seen.seen_ms) < self._timeout_ms)
 
+    def heard_ms(self, name: str) -> int | None:
+        """Return the time of the node's last heartbeat, or None if it has sent none or has been forgotten."""
+        seen = self._seen.get(name)
+        return seen.seen_ms if seen and seen.info else None
+
     def says_not_serving(self, name: str) -> bool:
         """Return whether the node's last heartbeat said that it is not serving."""
         return name in self._seen and not self._seen[name].serving

@@ -51,6 +51,7 @@ class ProbeOutcome(NamedTuple):
     started_ms: int
     has_run: bool = True  # If not, it says nothing about the target, and any problem is this machine's.
     was_answered: bool = False  # The server has responded, if only with a refusal or an error.
+    took_ms: int = 0
 
 
 def usual_interval_s(policy: HealthPolicy) -> float:
@@ -75,6 +76,9 @@ class CheckTally:
     early: tuple[float, ...] = EARLY_PAUSES_S  # the early pauses that are left
     rise: int = 0  # consecutive good results that make it up; with 0, `checks_before_routing` applies
     fall: int = 0  # consecutive bad results that make it down; with 0, `checks_timeout` decides
+    failures: int = 0  # all bad results; this and the next two are only for the status page
+    last_ms: int = 0  # the time of the last result
+    took_ms: int = 0  # how long the last probe took
 
     @classmethod
     def of(cls, target: CheckTarget) -> "CheckTally":
@@ -133,6 +137,7 @@ class CheckTally:
     def _count_failure(self, policy: HealthPolicy, now_ms: int) -> None:
         self.passed = 0
         self.failed += 1
+        self.failures += 1
         if self.fall:
             if self.failed >= self.fall:
                 self.verdict = DOWN
@@ -192,6 +197,7 @@ class Tallies(dict[CheckTarget, CheckTally]):
         if not tally.has_result:
             tally.passed_ms = outcome.started_ms
         tally.count(outcome.problem, outcome.drain, policy, now_ms)
+        tally.last_ms, tally.took_ms = now_ms, outcome.took_ms
         if target.is_data_path and not tally.failing:
             interval_s = max(interval_s, self.data_path_round_s)
             tally.grace_ms = DATA_PATH_GRACE_MS + round(1_000 * self.data_path_round_s)

@@ -5,26 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from gale.core.state.cluster_state import ClusterState
-from gale.lb.feature import Feature
 from gale.lb.missing_members import MissingMembers
-from tests.unit.check_rig import BOTH, FAILING, MAIL_TOO, PASSING, WEB, A, B, Rig
+from tests.unit.check_rig import BOTH, FAILING, MAIL_TOO, PASSING, WEB, A, B, Rig, steps_in
 from tests.unit.check_rig import rig_fixture as rig_fixture
-
-
-class StepCounter(Feature):
-    """A StepCounter counts the controller's steps."""
-
-    name, steps = "steps", 0
-
-    def step(self, state: ClusterState) -> None:
-        self.steps += 1
-
-
-def steps_in(rig: Rig, seconds: float) -> int:
-    rig.lb.features.append(counter := StepCounter())
-    rig.wait(seconds)
-    return counter.steps
 
 
 @pytest.mark.parametrize("check", ["{ tcp = 80 }", '{ tcp = 80, interval = "20s" }'])
