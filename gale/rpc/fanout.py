@@ -1,6 +1,8 @@
 """Sends a management call to every load balancer of the cluster, and collects the answers."""
 
 import asyncio
+import math
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
@@ -15,6 +17,7 @@ from gale.rpc.v1 import api_pb2 as pb
 
 ASK_OTHERS_S = 0.5
 ASK_DATAPLANE_S = 2.0
+SILENT_WAIT_S, SILENT_FOR_S = 0.02, 10.0
 
 T = TypeVar("T")
 
@@ -119,3 +122,34 @@ class Fanout:
 
         others = [address for address in self.quorum if address != self._operator.address]
         return dict(zip(others, await asyncio.gather(*map(ask_one, others)), strict=True))
+
+
+class HurriedFanout(Fanout):
+    """A HurriedFanout waits only SILENT_WAIT_S for a load balancer whose last call failed within SILENT_FOR_S.
+
+    The call continues in the background, so that one which answers again is waited for the next time.
+    """
+
+    def __init__(
+        self, operator: Operator, quorum: tuple[str, ...], api_port: int, credentials: Credentials | None = None
+    ) -> None:
+        super().__init__(operator, quorum, api_port, credentials)
+        self._failures: dict[str, tuple[float, str]] = {}  # the time and the reason, by the address of the API
+
+    async def ask_others(self, fetch: Callable[[Server], Awaitable[T]]) -> dict[str, T | RemoteError]:
+        async def call(server: Server) -> T | RemoteError:
+            try:
+                answer = await fetch(server)
+            except RemoteError as error:
+                self._failures[server.address] = time.monotonic(), str(error)
+                return error
+            self._failures.pop(server.address, None)
+            return answer
+
+        async def hurried(server: Server) -> T | RemoteError:
+            failed_s, reason = self._failures.get(server.address, (-math.inf, ""))
+            task = asyncio.create_task(call(server))
+            await asyncio.wait([task], timeout=SILENT_WAIT_S if time.monotonic() < failed_s + SILENT_FOR_S else None)
+            return task.result() if task.done() else RemoteError(reason)
+
+        return await super().ask_others(hurried)

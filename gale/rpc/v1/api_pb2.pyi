@@ -1329,25 +1329,35 @@ class GetCountersRequest(_message.Message):
 
     HERE_FIELD_NUMBER: _builtins.int
     WITH_OPEN_FIELD_NUMBER: _builtins.int
+    WITH_MEMBERS_FIELD_NUMBER: _builtins.int
+    HISTORY_OF_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     here: _builtins.bool
     with_open: _builtins.bool
     """This asks for the open connections too. Counting them reads the flow table."""
+    with_members: _builtins.bool
+    """Together with `with_open`, this asks for the open connections of each member."""
     page_size: _builtins.int
     """These request the response in pages, as ManagementService describes."""
     page_token: _builtins.str
+    @_builtins.property
+    def history_of(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """This asks for the last hour of up to 64 services instead of the counters. The empty name means all together."""
+
     def __init__(
         self,
         *,
         here: _builtins.bool = ...,
         with_open: _builtins.bool = ...,
+        with_members: _builtins.bool = ...,
+        history_of: _abc.Iterable[_builtins.str] | None = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "page_size", b"page_size", "page_token", b"page_token", "with_open", b"with_open"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "history_of", b"history_of", "page_size", b"page_size", "page_token", b"page_token", "with_members", b"with_members", "with_open", b"with_open"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1503,6 +1513,47 @@ class Counters(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class OpenByMemberEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class HistoryEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___TrafficHistory: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___TrafficHistory | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
@@ -1512,6 +1563,9 @@ class Counters(_message.Message):
     OPEN_BY_SERVICE_FIELD_NUMBER: _builtins.int
     OPEN_BY_NODE_FIELD_NUMBER: _builtins.int
     UNKNOWN_NAMES_FIELD_NUMBER: _builtins.int
+    OPEN_BY_MEMBER_FIELD_NUMBER: _builtins.int
+    HISTORY_AGES_MS_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     error: _builtins.str
     time_ms: _builtins.int
@@ -1536,6 +1590,16 @@ class Counters(_message.Message):
     def unknown_names(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """This counts the connections that were reset because no service has their TLS server name, for some recent names."""
 
+    @_builtins.property
+    def open_by_member(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """With `with_members`, this has the members that have open connections. A key is "SERVICE MEMBER"."""
+
+    @_builtins.property
+    def history_ages_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """With `history_of`, these have the age of each point, the oldest first, and the services that have had traffic."""
+
+    @_builtins.property
+    def history(self) -> _containers.MessageMap[_builtins.str, Global___TrafficHistory]: ...
     def __init__(
         self,
         *,
@@ -1548,14 +1612,39 @@ class Counters(_message.Message):
         open_by_service: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         open_by_node: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         unknown_names: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        open_by_member: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        history_ages_ms: _abc.Iterable[_builtins.int] | None = ...,
+        history: _abc.Mapping[_builtins.str, Global___TrafficHistory] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "nodes", b"nodes", "open_by_node", b"open_by_node", "open_by_service", b"open_by_service", "services", b"services", "time_ms", b"time_ms", "unknown_names", b"unknown_names", "verdicts", b"verdicts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "history", b"history", "history_ages_ms", b"history_ages_ms", "nodes", b"nodes", "open_by_member", b"open_by_member", "open_by_node", b"open_by_node", "open_by_service", b"open_by_service", "services", b"services", "time_ms", b"time_ms", "unknown_names", b"unknown_names", "verdicts", b"verdicts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Counters: _TypeAlias = Counters  # noqa: Y015
+
+@_typing.final
+class TrafficHistory(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RATES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each point, this has the bytes per second in and then out, averaged over 30 seconds."""
+
+    def __init__(
+        self,
+        *,
+        rates: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["rates", b"rates"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TrafficHistory: _TypeAlias = TrafficHistory  # noqa: Y015
 
 @_typing.final
 class Traffic(_message.Message):
