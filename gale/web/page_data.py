@@ -1,4 +1,7 @@
-"""Builds the JSON of the status page from a snapshot. The page computes rates from two snapshots."""
+"""Builds the JSON of the status page from a snapshot.
+
+Each key called `cluster_traffic` has figures of all load balancers. The counters beside it are this machine's own.
+"""
 
 import asyncio
 from collections import Counter
@@ -6,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from gale.contracts import PastStatistics
 from gale.core.state.cluster_state import ClusterState, Node, Phase, Transition
 from gale.core.state.listed_nodes import nodes_to_show
 from gale.core.status.events import describe_event, redact_event
@@ -14,7 +18,7 @@ from gale.core.status.names import short_names, with_names, without_replaced
 from gale.core.status.nodes import NodeRow
 from gale.core.status.repeats import Repeated, group_repeats
 from gale.core.status.services import ServiceRows
-from gale.core.status.terms import IGNORED, SHOWN_STATES, node_state, shown_role, shown_state, urgency
+from gale.core.status.terms import IGNORED, SHOWN_STATES, node_state, serving_role, shown_role, shown_state, urgency
 from gale.linux.bpf.headers import Verdict, verdicts
 from gale.manual import with_manual_paths
 from gale.rpc.management.cluster_verdict import cluster_verdict, describe_cluster
@@ -23,6 +27,7 @@ from gale.rpc.verdict import load_balancer_names
 from gale.runner import in_slices, run_steps
 from gale.types import Counters, LocalStatus, OpenConnections, Traffic
 from gale.web.page_services import OUT_MAX, PageServices
+from gale.web.page_traffic import ClusterTraffic
 
 NODES_MAX = 100
 EVENTS_MAX = 30
@@ -43,6 +48,7 @@ class Snapshot:
     own_addresses: tuple[str, ...] = ()  # Services without addresses of their own are offered at these.
     peers: Answers = field(default_factory=dict)  # The verdict needs the problems and leases of the others too.
     unheld: Mapping[str, str] = field(default_factory=dict)  # This is the field of ClusterStatus.
+    traffic: ClusterTraffic = field(default_factory=ClusterTraffic)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +77,13 @@ class PageData:
         self._grouped: dict[bool, tuple[Sequence[Transition], list[Repeated]]] = {}
 
     async def draw(
-        self, snapshot: Snapshot, wanted: NodeFilter, with_clients: bool = False, service: str = "", search: str = ""
+        self,
+        snapshot: Snapshot,
+        wanted: NodeFilter,
+        with_clients: bool = False,
+        service: str = "",
+        search: str = "",
+        statistics: PastStatistics | None = None,
     ) -> dict[str, Any]:
         """Return the page's data, with the details of the service called `service`.
 
@@ -82,13 +94,15 @@ class PageData:
         rows = ServiceRows(state, local.reasons)
         cluster = describe_cluster(state, local, snapshot.peers)
         holds = {lb["address"]: frozenset(lb["holds"]) for lb in cluster["load_balancers"]}
+        held = frozenset[str]().union(*holds.values())
         async with self._lock:
             await run_steps(rows.find_failures())
-            page = PageServices(state, local, snapshot.counters, snapshot.opened, rows, holds)
+            page = PageServices(state, local, snapshot.counters, snapshot.opened, rows, holds, snapshot.traffic)
             words = search[:FIND_MAX].lower().split()[:WORDS_MAX]
             services = [page.summary(entry, words) async for entry in in_slices(state.shared.services)]
-            details = await page.details(service)
+            details = await page.details(service, statistics)
         phases, matching, shown = await self._nodes(snapshot, wanted, rows)
+        is_seen = all(row["cluster_traffic"] for _, row in services)
         names = load_balancer_names(cluster["load_balancers"])
         host_names = {lb["address"]: lb["host_name"] for lb in cluster["load_balancers"]}
         verdict = cluster_verdict(state, local, snapshot.peers, snapshot.unheld, [health for health, _ in services])
@@ -116,15 +130,23 @@ class PageData:
                 "revision": state.revision,
                 "interfaces": local.attachments,
             },
-            "load_balancers": [_load_balancer(lb, names[lb["address"]], snapshot) for lb in cluster["load_balancers"]],
+            "load_balancers": [
+                _load_balancer(lb, names[lb["address"]], snapshot) async for lb in in_slices(cluster["load_balancers"])
+            ],
             "without_holder": [name for name, floating in state.floating.items() if not floating.holder],
+            "unheld_addresses": [
+                ip for ip, entry in state.shared.floating_by_address.items() if entry.name not in held
+            ],
+            "unserved": sorted({name for problem in verdict.problems for name in problem.services}),
+            "missing_traffic": snapshot.traffic.missing,
+            "cluster_verdicts": [row for row in map(snapshot.traffic.verdict, self._verdicts) if row["packets"]],
             "own_addresses": snapshot.own_addresses,
             "services": [row for _, row in services],
             "details": details,
             "verdicts": _counted(self._verdicts, snapshot.counters.verdicts),
             "phases": {phase.value: phases[phase] for phase in Phase},
             "found": matching,
-            "nodes": [_node(node, snapshot, rows.nodes.row(node)) for node in shown],
+            "nodes": [_node(node, snapshot, rows.nodes.row(node), is_seen) for node in shown],
             "events": [
                 _event(redact_event(event, with_clients=with_clients))
                 for event in reversed(state.transitions[-EVENTS_MAX:])
@@ -166,10 +188,14 @@ class PageData:
 def _load_balancer(lb: Mapping[str, Any], name: str, snapshot: Snapshot) -> dict[str, Any]:
     """Return the row of one load balancer, from its LoadBalancerStatus."""
     local, address = snapshot.local, lb["address"]
+    role, floating = shown_role(lb["role"], lb["in_contact"]), snapshot.state.shared.floating_by_address
     return {
         **{key: lb[key] for key in ("address", "reason", "version", "drained")},
         "name": name,
-        "role": shown_role(lb["role"], lb["in_contact"]),
+        "role": role,
+        "serving": serving_role(role, bool(lb["holds"]), bool(floating), not lb["not_ready_reasons"], lb["drained"]),
+        "held_addresses": sorted(ip for ip, entry in floating.items() if entry.name in lb["holds"]),
+        "traffic": snapshot.traffic.load_balancer(address),
         "here": address == local.address,
         "leads": address == local.consensus.leader,
         "heard": address == local.address or lb["in_contact"],
@@ -214,8 +240,8 @@ def _event(event: Transition) -> dict[str, Any]:
     return {**asdict(event), "text": describe_event(event.subject, event.before, event.after, event.cause)}
 
 
-def _node(node: Node, snapshot: Snapshot, row: NodeRow) -> dict[str, Any]:
-    """Return the row of one node."""
+def _node(node: Node, snapshot: Snapshot, row: NodeRow, is_seen: bool) -> dict[str, Any]:
+    """Return the row of one node. `is_seen` says that the figures of all holders are known."""
     name = node.info.id
     return {
         "name": name,
@@ -233,6 +259,7 @@ def _node(node: Node, snapshot: Snapshot, row: NodeRow) -> dict[str, Any]:
         "failed_in": row.failed_in[:OUT_MAX],
         "taken_away": name in snapshot.local.degraded,
         "open": snapshot.opened.nodes.get(name),
+        "cluster_traffic": snapshot.traffic.node(name) if is_seen else None,
         **asdict(snapshot.counters.nodes.get(node.number, Traffic())),
     }
 

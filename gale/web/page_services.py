@@ -6,6 +6,7 @@ from dataclasses import asdict
 from itertools import chain
 from typing import Any
 
+from gale.contracts import PastStatistics
 from gale.core.changes.owners import owner_of
 from gale.core.config.server_names import normalised, patterns_for
 from gale.core.config.shared_config import Service
@@ -15,6 +16,7 @@ from gale.core.status.terms import HEALTHY, STANDBY, ServiceRow, urgency
 from gale.core.text.host_port import with_port
 from gale.runner import in_slices
 from gale.types import Counters, LocalStatus, OpenConnections, Traffic
+from gale.web.page_traffic import ClusterTraffic
 
 OUT_MAX = 5
 MEMBERS_MAX = 100
@@ -36,12 +38,14 @@ class PageServices:
         opened: OpenConnections,
         rows: ServiceRows,
         holds: Mapping[str, Set[str]],
+        traffic: ClusterTraffic,
     ) -> None:
         self._state = state
         self._local = local
         self._counters = counters
         self._opened = opened
         self._rows = rows
+        self._traffic = traffic
         self._holds = holds  # This has the floating addresses of each load balancer.
 
     def summary(self, service: Service, words: Sequence[str] = ()) -> tuple[ServiceRow, dict[str, Any]]:
@@ -50,10 +54,13 @@ class PageServices:
         names = dict.fromkeys((*found.values(), *service.server_names[:ROW_NAMES_MAX]))
         health, unused = self._rows.summary(service)
         out = [row for row in unused if row.state != STANDBY][:OUT_MAX]
+        holders = self._holders(service)
         return health, {
             "name": service.name,
             "addresses": service.addresses,
-            "held_by": self._other_holders(service),
+            "held_by": [lb for lb in holders if lb and lb != self._local.address],
+            "holders": holders,
+            "cluster_traffic": None if self._is_unseen(holders) else self._traffic.service(service.name),
             "nodes": health.states[HEALTHY],
             "standby": health.states.get(STANDBY, 0),
             "states": list(health.states.items()),
@@ -74,7 +81,7 @@ class PageServices:
             **asdict(self._counters.services.get(service.name, Traffic())),
         }
 
-    async def details(self, name: str) -> dict[str, Any] | None:
+    async def details(self, name: str, statistics: PastStatistics | None) -> dict[str, Any] | None:
         """Return the settings of a service and up to MEMBERS_MAX members, failed ones first, or None if it is gone."""
         service = self._state.shared.by_name.get(name)
         if service is None:
@@ -86,12 +93,15 @@ class PageServices:
             "settings": {key: text for key, text in service.pairs.items() if key not in HIDDEN_KEYS},
             "server_names": service.server_names[:NAMES_MAX],
             "found": len(rows),
-            "members": [self._member(service, row) for row in first],
+            "members": [self._member(service, row, statistics) for row in first],
+            "counted_for_ms": statistics.age_ms if statistics else 0,
         }
 
-    def _member(self, service: Service, row: MemberRow) -> dict[str, Any]:
+    def _member(self, service: Service, row: MemberRow, statistics: PastStatistics | None) -> dict[str, Any]:
         member, opened = row.member, self._opened.members.get(service.name)
         address = member.node.info.address if member.node else ""
+        last_check, outages, downtime_ms = statistics.of_member(service.name, member) if statistics else (None, 0, 0)
+        is_unseen = self._is_unseen(self._holders(service))
         return {
             "name": member.name,
             "address": with_port(address, member.port) if address else "",
@@ -101,13 +111,24 @@ class PageServices:
             "weight": member.weight,
             "priority": member.priority,
             "open": None if opened is None else opened.get(member.name, 0),
+            "cluster_open": None if is_unseen else self._traffic.member_open(service.name, member.name),
+            "has_agent": bool(member.node and not member.node.info.agentless),
+            "last_check": last_check and last_check._asdict(),
+            "outages": outages,
+            "downtime_ms": downtime_ms,
         }
 
-    def _other_holders(self, service: Service) -> list[str]:
-        """Return the other load balancers that hold the service's floating addresses, and so get its traffic."""
+    def _holders(self, service: Service) -> list[str]:
+        """Return the holders of the service's floating addresses. An empty text stands for an address without one."""
         floating = self._state.shared.floating_by_address
         names = {floating[ip].name for ip in service.addresses if ip in floating}
-        return [lb for lb, held in self._holds.items() if lb != self._local.address and not held.isdisjoint(names)]
+        holders = [lb for lb, held in self._holds.items() if not held.isdisjoint(names)]
+        return [*holders, ""] if names.difference(*self._holds.values()) else holders
+
+    def _is_unseen(self, holders: Sequence[str]) -> bool:
+        """Return whether a service's traffic may pass through a holder whose figures are missing."""
+        missing = self._traffic.missing
+        return bool(missing) and any(holder in ("", *missing) for holder in holders)
 
 
 def _server_name_for(service: Service, word: str) -> str:

@@ -7,20 +7,26 @@ from pathlib import Path
 import msgspec
 
 from gale.contracts import Operator
+from gale.core.status.traffic import TOTAL
 from gale.linux.bpf.headers import verdicts
 from gale.log import Refusals
 from gale.manual import with_manual_paths
 from gale.net.tls import Credentials
 from gale.rpc.auth import NOT_NODES
-from gale.rpc.management.status import Answers
+from gale.rpc.fanout import Fanout
+from gale.rpc.management.dataplane import HISTORIES_MAX, counters_message, own_counters
+from gale.rpc.v1 import api_pb2 as pb
+from gale.runner import run_steps
 from gale.web.commands import JSON, handle_drain, may_send_commands
 from gale.web.exposition import CONTENT_TYPE, exposition
 from gale.web.http import Handler, Request, Response
 from gale.web.metrics import MetricsInput, collect_metrics
 from gale.web.page_data import NodeFilter, PageData, Snapshot
+from gale.web.page_traffic import ClusterTraffic, charts_data
 from gale.web.server import CachedResult, alive, read, readiness
 
 COMMAND_PATH = "/order"
+ASK_COUNTERS_S = 1.0
 STATIC = Path(__file__).parent / "static"
 FILES = {
     "/": ("page.html", "text/html; charset=utf-8"),
@@ -34,7 +40,7 @@ class Site:
     """The Site answers the HTTP requests of gale-lb. `refusals` counts the refused connections of each port.
 
     `own_addresses` returns the addresses at which this machine offers the services that have none of their own.
-    `ask_peers` and `unheld` return what the verdict needs besides, as they do for the API.
+    `fanout` asks the other load balancers, which happens only during a request. `unheld` is as for the API.
     """
 
     def __init__(
@@ -43,25 +49,29 @@ class Site:
         refusals: Mapping[str, Refusals],
         credentials: Credentials | None = None,
         own_addresses: Callable[[], tuple[str, ...]] = tuple,
-        ask_peers: Callable[[], Awaitable[Answers]] | None = None,
+        fanout: Fanout | None = None,
         unheld: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         self._operator = operator
         self._refusals = refusals
         self._credentials = credentials
         self._own_addresses = own_addresses
-        self._ask_peers = ask_peers
+        self._fanout = fanout or Fanout(operator, (), 0)
+        self._traffic = ClusterTraffic()
         self._unheld = unheld
         self._actions = {verdict.name: verdict.action.value for verdict in verdicts()}
         self._metrics = CachedResult(lambda: self._exposition(nodes=True))
         self._metrics_without_nodes = CachedResult(lambda: self._exposition(nodes=False))
         self._snapshot = CachedResult(self._take_snapshot)
         self._page_data = PageData()
+        self._charts_lock = asyncio.Lock()
         self._files = {path: Response((STATIC / name).read_text(), kind=kind) for path, (name, kind) in FILES.items()}
         self._paths: Mapping[str, Handler] = {
             **dict.fromkeys(FILES, self._file),
             # The status page polls this for its data.
             "/page.json": self._page,
+            # The status page gets the last hour of the services that it shows from here.
+            "/charts.json": self._charts,
             # Prometheus scrapes this. /metrics?nodes=no leaves out the metrics of each node.
             "/metrics": self._metrics_page,
             # Supervisors that restart gale-lb use this. It is 200 while the event loop runs.
@@ -90,6 +100,7 @@ class Site:
             self._may_see_clients(request, snapshot),
             request.query.get("service", ""),
             request.query.get("search", ""),
+            self._operator.statistics,
         )
         data["may_order"] = may_send_commands(request.who)
         data["who"] = str(request.who or "")
@@ -102,12 +113,27 @@ class Site:
         return not snapshot.state.mesh
 
     async def _take_snapshot(self) -> Snapshot:
-        peers = await self._ask_peers() if self._ask_peers else {}
+        peers = await self._fanout.local_statuses()
         opened = await self._operator.open_connections()
         counters = await self._operator.counters()
         now_s = asyncio.get_running_loop().time()
+        request = pb.GetCountersRequest(with_open=True, with_members=True)
+        parts = await self._ask_counters(request, lambda _: counters_message(self._operator, counters, opened, True))
+        self._traffic = traffic = ClusterTraffic(parts, self._traffic)
         state, local = self._operator.state, self._operator.local_status()
-        return Snapshot(now_s, state, local, counters, opened, self._own_addresses(), peers, self._unheld())
+        return Snapshot(now_s, state, local, counters, opened, self._own_addresses(), peers, self._unheld(), traffic)
+
+    async def _charts(self, request: Request) -> Response:
+        names = request.query.get("services", "").split()[: HISTORIES_MAX - 1]
+        asked = pb.GetCountersRequest(history_of=(TOTAL, *names))
+        async with self._charts_lock:  # However many visitors ask, the other load balancers get one call at a time.
+            parts = await self._ask_counters(asked, lambda _: own_counters(self._operator, asked))
+        return Response([msgspec.json.encode(await run_steps(charts_data(parts, names)))], kind=JSON)
+
+    async def _ask_counters(
+        self, request: pb.GetCountersRequest, own: Callable[[str], Awaitable[pb.Counters]]
+    ) -> list[pb.Counters]:
+        return await self._fanout.ask_all("GetCounters", request, own, pb.Counters, ASK_COUNTERS_S)
 
     async def _metrics_page(self, request: Request) -> Response:
         match request.query.get("nodes", "yes"):

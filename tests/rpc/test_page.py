@@ -15,7 +15,22 @@ from gale.web.http import Request, Response
 from gale.web.page_data import NODES_MAX, NodeFilter, PageData, Snapshot
 from gale.web.site import Site
 from tests.rpc.certificates import Folder
-from tests.rpc.page import HOSTILE, ME, OPERATOR, SECOND, THIRD, cluster, connect, forward, many_services, shown, text
+from tests.rpc.page import (
+    HOSTILE,
+    ME,
+    OPERATOR,
+    PAIR,
+    SECOND,
+    THIRD,
+    IdlePeers,
+    cluster,
+    connect,
+    forward,
+    many_services,
+    record_hour,
+    shown,
+    text,
+)
 from tests.rpc.web import OTHER
 from tests.rpc.web import shown as web
 from tests.support.browser import CHROMIUM
@@ -72,12 +87,13 @@ async def test_the_page_data_describes_the_cluster() -> None:
 
 
 async def test_the_verdict_of_the_page_includes_the_problems_of_other_load_balancers() -> None:
-    async def ask_peers():
-        unanswered = {"answers": "new flows of web get no answer"}
-        return {SECOND: pb.LocalStatus(address=SECOND, problems=unanswered, attachments={"eth0": "tc"})}
+    class Troubled(IdlePeers):
+        async def local_statuses(self) -> dict[str, Any]:
+            unanswered = {"answers": "new flows of web get no answer"}
+            return {SECOND: pb.LocalStatus(address=SECOND, problems=unanswered, attachments={"eth0": "tc"})}
 
     async with cluster() as box:
-        answer = await Site(box.operator, {}, ask_peers=ask_peers).answer(Request("GET", "/page.json"))
+        answer = await Site(box.operator, {}, fanout=Troubled(box, (SECOND,))).answer(Request("GET", "/page.json"))
     problems = {problem["text"]: problem["impact"] for problem in json.loads(b"".join(answer.pieces))["problems"]}
     assert problems[f"On {SECOND}: new flows of web get no answer."] == "in_doubt"
 
@@ -196,6 +212,7 @@ async def test_the_page_is_live_and_loads_nothing_from_other_sites(tmp_path: Pat
         await page.until(f"{text('#age')} === 'live'")
         await page.until(f"{text('#service-rows')}.includes('bit/s')")
         assert THIRD in await page.value(text("#wrong"))
+        await page.until(f"!$('drops').hidden && {text('#drops')}.includes('no_room')")
         assert HOSTILE in await page.value(text("#node-rows"))
         assert await page.value("document.images.length") == 0
         assert "gale-ctl node drain" in await page.value(text("#rights"))
@@ -217,6 +234,7 @@ async def test_the_page_is_live_and_loads_nothing_from_other_sites(tmp_path: Pat
             "page.js",
             "icon.svg",
             "page.json",
+            "charts.json",
         }
         assert page.complaints == []
         await page.call("Network.emulateNetworkConditions", offline=True, **AT_ANY_SPEED)
@@ -287,7 +305,7 @@ async def test_a_thousand_services_can_be_searched_sorted_and_opened_on_a_phone(
         assert (await enter("sort", "open", "change"))[0] == "shop-500"
         await enter("sort", "traffic", "change")
         await page.until(f"{names}[0] === 'shop-999'")
-        assert await page.value("document.querySelector('#service-rows polyline').points.length") > 0
+        await page.until("document.querySelector('#service-rows .line').getTotalLength() > 0")
         await enter("sort", "name", "change")
         assert await enter("search", "SHOP 203.0.113.199:", "input") == [f"shop-{n}" for n in range(198, 1_000, 199)]
         for word, first in (("ONG4.ex", "long" * 15 + "4.example"), ("a.b.wild.example", "*.wild.example")):
@@ -301,10 +319,35 @@ async def test_a_thousand_services_can_be_searched_sorted_and_opened_on_a_phone(
         assert "1 healthy1 failed1 backup" in await page.value(text("#service-rows"))
         await page.value("document.querySelector('#service-rows button').focus()")
         await page.press("Enter")
-        await page.until(f"{text('#member-rows')}.includes('backup0')")
+        await page.until(f"{text('#member-rows')}.includes('backup')")
+        backup = "[...document.querySelectorAll('#member-rows [data-key=web-2] td')].map((cell) => cell.innerText)"
+        state, *_, opened, _ = await page.value(backup)
+        assert (state.splitlines()[0], opened) == ("backup", "0")
         assert HOSTILE in await page.value(text("#member-rows tr"))
         assert "balanceleast_connections" in await page.value(text("#settings"))
         assert await page.value(f"{fits} && document.images.length === 0")
         await page.press("Escape")
         await page.until("!details.open && document.activeElement.textContent === 'with-backup'")
+        assert page.complaints == []
+
+
+@pytest.mark.release
+@needs_chromium
+async def test_the_first_screen_shows_the_pair_an_hour_of_traffic_and_what_is_missing(tmp_path: Path) -> None:
+    roles = "[...document.querySelectorAll('#load-balancers .pill')].map((pill) => pill.textContent).join()"
+    async with shown(tmp_path, False, PAIR, peers=(SECOND,), drops=0) as (box, page, url):
+        record_hour(box)
+        await page.open(url, 1280, 800)
+        await page.until(f"{roles} === 'active,standby' && {text('#totals')}.includes('bit/s')")
+        assert "holds 203.0.113.10" in await page.value(text("#load-balancers tr"))
+        await page.until("document.querySelector('#service-rows .line').getAttribute('d').split('L').length > 100")
+        assert await page.value("document.querySelector('#service-rows tr').getBoundingClientRect().bottom") < 800
+        assert await page.value(f"$('drops').hidden && !$('packets').open && {text('#missing')} === ''")
+        await page.value("document.querySelector('#service-rows button').click()")
+        await page.until(f"{text('#member-rows [data-key=web-1]')}.includes('agent is serving')")
+        assert "agent is not serving" in await page.value(text("#member-rows [data-key=web-4]"))
+        assert f"that {ME} has seen since it started" in await page.value(text("#counted-by"))
+        box.consensus.connected = frozenset({ME})
+        await page.until(f"{roles} === 'active,unreachable' && {text('#missing')}.includes('traffic of {SECOND}')")
+        assert "no figures" in await page.value(text("#load-balancers"))
         assert page.complaints == []

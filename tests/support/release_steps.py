@@ -104,7 +104,7 @@ STEPS = {
         apt=f"{_NGINX} busybox-static debootstrap docker.io haproxy iptables",
     ),
     **_tests("docs", _files("e2e", "demo docs")),
-    **_tests("monitoring", "e2e/test_monitoring.py", "--monitoring", "chromium prometheus"),
+    **_tests("monitoring", _files("e2e", "monitoring status_page"), "--monitoring", "chromium prometheus"),
     **_tests("parity", "e2e/parity", apt=f"{_NGINX} dnsmasq-base haproxy postgresql redis-server"),
     **_tests("parity-sync-group", "e2e/parity/test_sync_group.py", apt="haproxy keepalived"),
     **_tests("parity-keepalived", "e2e/parity/test_keepalived.py", apt="curl haproxy keepalived"),

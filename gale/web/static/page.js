@@ -1,4 +1,4 @@
-// Polls /page.json every two seconds and renders it. Rates are computed from two consecutive responses.
+// Polls /page.json every two seconds and renders it. The charts come from /charts.json, for the services on screen.
 // The response has a summary of every service, so services are searched and sorted here. Nodes are searched by gale-lb.
 //
 // All data, above all the names of nodes, is inserted as text and never as markup. Table rows are identified by a key
@@ -6,14 +6,17 @@
 // text can be selected.
 "use strict";
 
-const EVERY_MS = 2000, LATE_MS = 8000, CHART_MIN_S = 10, CHART_S = 180;
+const EVERY_MS = 2000, LATE_MS = 8000, CHARTS_EVERY_MS = 10000, CHARTS_MAX = 50, LIVE_POINTS = 150, DROPS_SHOWN_MS = 60000;
 const PROBLEMS_SHOWN = 5, SERVICES_STEP = 25, NAMES_SHOWN = 3;
 const $ = (id) => document.getElementById(id);
-let before = null, now = null, lastResponseMs = 0, timer = 0, request = null;
+let now = null, lastResponseMs = 0, timer = 0, request = null;
 let servicesShown = SERVICES_STEP, allProblems = false, chosen = "";
-let chartS = CHART_MIN_S; // The charts are this wide. They grow from the moment when the page was opened.
-let histories = new Map(); // For each service, this has the rates of the last CHART_S seconds, the oldest first.
-const TONE = { routing: "good", healthy: "good", standby: "", ejected: "bad", joining: "warn", draining: "warn", failed: "bad", banned: "bad", left: "", leader: "good", follower: "good", unreachable: "bad", ignored: "bad" };
+const TOTAL = ""; // This is the name of the chart of all services together.
+let charts = new Map(), chartsAskedMs = 0, isAskingCharts = false; // Each value is a response of /charts.json.
+let drawn = new Set(); // the names of the charts on screen
+let live = new Map(); // These points were seen by this page. They stand in while the load balancers have recorded none.
+const droppedMs = new Map(); // when each verdict last dropped a packet
+const TONE = { routing: "good", healthy: "good", standby: "", ejected: "bad", joining: "warn", draining: "warn", failed: "bad", banned: "bad", left: "", active: "good", unreachable: "bad", ignored: "bad" };
 const ROLES = { TABLE: "table", THEAD: "rowgroup", TBODY: "rowgroup", TR: "row", TD: "cell" };
 
 // ---- Formatting numbers
@@ -26,16 +29,12 @@ function formatNumber(value, unit) {
   return `${value.toFixed(digits)} ${sign[power]}${unit}`;
 }
 
-function rate(current, previous, name, seconds) {
-  const grown = current && previous ? current[name] - previous[name] : NaN;
-  return grown >= 0 && seconds > 0 ? grown / seconds : null; // Counters may restart from zero with gale-lb.
-}
-
 const formatCount = (count) => (count === null ? "" : count.toLocaleString("en"));
 const formatRate = (perSecond) => (perSecond === null ? "" : formatNumber(perSecond, "/s").replace(" ", ""));
 const formatBits = (octets) => (octets === null ? "" : formatNumber(8 * octets, "bit/s"));
 const counted = (count, noun) => `${formatCount(count)} ${noun}${count === 1 ? "" : "s"}`;
-const some = (names) => names.slice(0, NAMES_SHOWN).join(", ") + (names.length > NAMES_SHOWN ? ` and ${formatCount(names.length - NAMES_SHOWN)} more` : "");
+const some = (names, most = NAMES_SHOWN) => names.slice(0, most).join(", ") + (names.length > most ? ` and ${formatCount(names.length - most)} more` : "");
+const formatClock = (ms) => new Date(ms).toLocaleTimeString(undefined, { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
 const formatTime = (ms) => new Date(ms).toLocaleString(undefined, { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
 
 function formatDuration(ms) {
@@ -101,8 +100,6 @@ function facts(list, pairs) {
   });
 }
 
-const byName = (items) => new Map((items ?? []).map((item) => [item.name, item]));
-
 // ---- Problems
 
 // Fills the list of a section, and hides the section if there is nothing to say.
@@ -126,36 +123,113 @@ function showProblems(shown) {
   more.hidden = count <= PROBLEMS_SHOWN;
   setContent(more, allProblems ? "Show fewer" : `Show ${formatCount(count - PROBLEMS_SHOWN)} more`);
   document.title = count ? `gale: ${counted(count, "problem")}` : "gale";
-  setContent($("standing"), [shown.verdict, shown.impact !== "none" ? "bad" : count ? "warn" : "good"]);
+  setContent($("standing"), shown.verdict);
+  $("verdict").dataset.tone = shown.impact !== "none" ? "bad" : count ? "warn" : "good";
+}
+
+// ---- Load balancers and the cluster's traffic
+
+// Adds up a figure of the services. There is no sum while one of them is unknown.
+function sum(services, figure) {
+  const values = services.map((service) => ratesOf(service)[figure]);
+  return !values.length || values.includes(null) ? null : values.reduce((total, value) => total + value);
+}
+
+function showOverview(shown) {
+  rows($("load-balancers"), shown.load_balancers, (lb) => lb.address, [
+    (lb) => [[lb.name], [[lb.name === lb.address ? "" : lb.address.replace(/:\d+$/, ""), lb.version].filter(Boolean).join(" · "), "faint"]],
+    (lb) => [[lb.serving, `pill ${TONE[lb.serving] ?? "warn"}`], [lb.drained && lb.serving !== "drained" ? "drained" : "", "warn"]],
+    (lb) => [[lb.held_addresses.length ? `holds ${some(lb.held_addresses, 8)}` : ""], [lb.role === "unreachable" ? "" : shown.wording.reasons[lb.address], "faint"]],
+    ({ traffic, address }) => (shown.missing_traffic.includes(address) ? ["no figures", "faint"]
+      : [[formatBits(traffic.in_bytes === null ? null : traffic.in_bytes + traffic.out_bytes) || "–"], [traffic.open === null ? "" : `${formatCount(traffic.open)} open`, "faint"]]),
+  ]);
+  setContent($("unheld"), [shown.unheld_addresses.length ? `No holder is known for ${some(shown.unheld_addresses)}.` : "", "bad"]);
+  const all = shown.services, nat = all.filter((service) => service.mode === "l4");
+  facts($("totals"), [
+    ["traffic in", [formatBits(sum(all, "in_bytes")) || "–", "in"]],
+    ["traffic out", [formatBits(sum(nat, "out_bytes")) || "–", "out"]],
+    ["new connections", formatRate(sum(all, "flows")) || "–"],
+    ["open connections", formatCount(sum(nat, "open")) || "–"],
+  ]);
+  setContent($("total-scale"), chart($("total-chart"), TOTAL, true));
+  const silent = shown.missing_traffic, history = charts.get(TOTAL);
+  const gaps = Object.entries(history?.lacking ?? {}).filter(([address]) => !silent.includes(address) && !isLive());
+  setContent($("missing"), [
+    [silent.length ? `The figures and charts lack the traffic of ${some(silent.map(nameOf))}, which ${silent.length > 1 ? "do" : "does"} not answer.` : "", "warn"],
+    ...gaps.map(([address, ageMs]) => [`The charts lack ${nameOf(address)}${ageMs > history.age_ms ? ` for some time before ${formatClock(history.askedMs - ageMs + 60000)}` : ", which has recorded nothing"}.`, "faint"]),
+  ]);
+}
+
+// ---- Charts
+
+// Fetches the charts on screen when they are new or outdated. It never delays the other figures.
+async function fetchCharts() {
+  const isDue = Date.now() - chartsAskedMs > CHARTS_EVERY_MS, wanted = [...drawn].filter((name) => isDue || !charts.has(name));
+  if (isAskingCharts || !wanted.length) return;
+  isAskingCharts = true;
+  if (isDue) chartsAskedMs = Date.now();
+  const fetched = isDue ? new Map() : new Map(charts);
+  try {
+    for (let first = 0; first < wanted.length; first += CHARTS_MAX) {
+      const services = wanted.slice(first, first + CHARTS_MAX).join(" ");
+      const answer = await (await fetch(`/charts.json?${new URLSearchParams({ services })}`, { signal: AbortSignal.timeout(LATE_MS) })).json();
+      for (const [name, points] of Object.entries(answer.points)) fetched.set(name, { ...answer, points, askedMs: Date.now() });
+    }
+    charts = fetched;
+    show(now);
+  } catch {
+    // The next poll tries again, and says so if gale-lb does not answer.
+  }
+  isAskingCharts = false;
+}
+
+function recordLive(shown) {
+  const pointOf = (services) => (sum(services, "in_bytes") === null ? null : [sum(services, "in_bytes"), sum(services, "out_bytes")]);
+  const points = [[TOTAL, pointOf(shown.services)], ...shown.services.filter(({ name }) => drawn.has(name)).map((service) => [service.name, pointOf([service])])];
+  live = new Map(points.map(([name, point]) => [name, [...(live.get(name) ?? []), point].slice(-LIVE_POINTS)]));
+}
+
+const isLive = () => (charts.get(TOTAL)?.points ?? []).filter(Boolean).length < 2;
+const chartSteps = () => Math.max(1, (isLive() ? live.get(TOTAL) : charts.get(TOTAL).points).length - 1);
+const chartSpan = () => formatDuration((chartSteps() + 1) * (isLive() ? EVERY_MS : charts.get(TOTAL).step_ms));
+
+// Draws inbound and outbound traffic, with a gap where a point is null. It returns the parts of a caption.
+function chart(cell, name, hasReplies) {
+  drawn.add(name);
+  const points = (isLive() ? live.get(name) : charts.get(name)?.points) ?? [], peak = Math.max(0, ...points.flat()), steps = chartSteps();
+  let svg = cell.firstElementChild;
+  if (!svg) {
+    svg = cell.appendChild(document.createElementNS("http://www.w3.org/2000/svg", "svg"));
+    for (const [key, value] of Object.entries({ class: "chart", viewBox: "0 0 100 30", preserveAspectRatio: "none", role: "img" })) svg.setAttribute(key, value);
+    for (const kind of ["out area", "out line", "in area", "in line"]) svg.appendChild(document.createElementNS(svg.namespaceURI, "path")).setAttribute("class", kind);
+  }
+  svg.setAttribute("aria-label", `bits per second in and out; the peak was ${formatBits(peak)}`);
+  for (const path of svg.children) {
+    const side = path.classList.contains("in") ? 0 : 1, isArea = path.classList.contains("area");
+    path.setAttribute("d", (side && !hasReplies ? [] : points).map((point, index) => {
+      if (!point) return "";
+      const x = (100 - (100 * (points.length - 1 - index)) / steps).toFixed(2), y = (29.5 - (28 * point[side]) / (peak || 1)).toFixed(1);
+      return `${points[index - 1] ? "" : `M${x},${isArea ? 30 : y}`}L${x},${y}${isArea && !points[index + 1] ? "V30" : ""}`;
+    }).join(""));
+  }
+  return [[`${chartSpan()} ago`], [`peak ${formatBits(peak)}`], ["now"]];
 }
 
 // ---- Services
 
-const NO_RATES = { inbound: null, outbound: null, flows: null };
-const ratesOf = (service) => histories.get(service.name)?.at(-1) ?? NO_RATES;
-const trafficOf = (service) => ratesOf(service).inbound + ratesOf(service).outbound;
-const isDown = (service) => !service.nodes || service.unanswered !== "";
+const NO_RATES = { in_bytes: null, out_bytes: null, flows: null, open: null };
+const ratesOf = (item) => item.cluster_traffic ?? NO_RATES;
+const trafficOf = (service) => ratesOf(service).in_bytes + ratesOf(service).out_bytes;
+const isDown = (service) => !service.nodes || service.unanswered !== "" || now.unserved.has(service.name);
 const inOrder = new Intl.Collator("en", { numeric: true }).compare;
 const ORDERS = {
   problems: (a, b) => isDown(b) - isDown(a) || b.failed - a.failed,
   name: () => 0,
   address: (a, b) => inOrder(endpoints(a)[0], endpoints(b)[0]),
-  open: (a, b) => (b.open ?? -1) - (a.open ?? -1),
+  open: (a, b) => (ratesOf(b).open ?? -1) - (ratesOf(a).open ?? -1),
   flows: (a, b) => ratesOf(b).flows - ratesOf(a).flows,
   traffic: (a, b) => trafficOf(b) - trafficOf(a),
 };
-
-// Adds the newest rates to the history of every service, including those that are not on the screen.
-function recordRates(shown) {
-  const previous = byName(before?.services), seconds = shown.clock_s - before?.clock_s;
-  histories = new Map(shown.services.map((service) => {
-    const history = (histories.get(service.name) ?? []).filter((point) => point.time > shown.clock_s - CHART_S && point.time < shown.clock_s);
-    const [inbound, outbound, flows] = ["in_bytes", "out_bytes", "flows"].map((name) => rate(service, previous.get(service.name), name, seconds));
-    return [service.name, inbound === null ? history : [...history, { time: shown.clock_s, inbound, outbound, flows }]];
-  }));
-  const oldest = [...histories.values()].reduce((time, history) => Math.min(time, history[0]?.time ?? time), shown.clock_s);
-  chartS = Math.max(CHART_MIN_S, shown.clock_s - oldest);
-}
 
 // Returns each address of a service together with its ports.
 function endpoints(service) {
@@ -177,41 +251,32 @@ function serverNames(service, names = service.server_names) {
   return names.join(", ") + (more > 0 ? ` and ${formatCount(more)} more` : "");
 }
 
-const chartSpan = () => `last ${chartS < 100 ? `${Math.round(chartS)} s` : `${Math.round(chartS / 60)} min`}`;
 const nameOf = (address) => now.load_balancers.find((lb) => lb.address === address)?.name ?? address;
 const stateText = (state) => now.wording.states[state] ?? state;
 const ownerOf = (service) => (service.owner === "lb.toml" ? "" : service.owner);
 
 function showServices(shown) {
   const all = shown.services, order = $("sort").value;
-  const sum = (value) => (all.some((service) => value(service) !== null) ? all.reduce((total, service) => total + value(service), 0) : null);
   const down = all.filter(isDown).length, degraded = all.filter((service) => service.failed && !isDown(service)).length;
-  const total = (count, state, tone) => [`${count === 1 ? "service" : "services"} ${state}`, [formatCount(count), count ? tone : ""]];
-  facts($("totals"), [
-    total(all.length - down - degraded, "fully up", "good"),
-    total(degraded, "degraded", "warn"),
-    total(down, "down", "bad"),
-    ["open connections", formatCount(sum((service) => service.open)) || "–"],
-    ["traffic in", formatBits(sum((service) => ratesOf(service).inbound)) || "–"],
-    ["traffic out", formatBits(sum((service) => (service.mode === "l4" ? ratesOf(service).outbound : null))) || "–"],
-  ]);
+  const counts = [[all.length - down - degraded, "up", "good"], [degraded, "degraded", "warn"], [down, "down", "bad"]];
+  setContent($("service-counts"), counts.map(([count, state, tone]) => [count ? `${formatCount(count)} ${state}` : "", `pill ${tone}`]));
   const words = $("search").value.toLowerCase().split(" ").filter(Boolean);
   const matching = all.filter((service) => !words.length || matches(service, words)).sort((a, b) => ORDERS[order](a, b) || inOrder(a.name, b.name));
   const listed = matching.slice(0, servicesShown);
   setContent($("matching"), `${words.length ? `${formatCount(matching.length)} of ` : ""}${counted(all.length, "service")}${matching.length > listed.length ? `, ${listed.length} shown` : ""}`);
-  $("chart-head").textContent = chartSpan();
+  $("chart-head").textContent = `last ${chartSpan()}`;
   $("more-services").hidden = matching.length === listed.length;
   setContent($("more-services"), `Show ${formatCount(Math.min(matching.length - listed.length, servicesShown))} more`);
   for (const head of document.querySelectorAll("[data-sort]")) head.ariaSort = head.dataset.sort !== order ? null : ["name", "address"].includes(order) ? "ascending" : "descending";
   rows($("service-rows"), listed, (service) => service.name, [
     (service, cell) => fillName(cell, service),
-    (service) => [[some(endpoints(service))], [serverNames(service)], [[service.protocols.join(" and "), service.mode, ownerOf(service)].filter(Boolean).join(" · "), "faint"],
-      [service.held_by.length ? `traffic goes to ${service.held_by.map(nameOf).join(", ")}` : "", "faint"]],
+    (service) => [[some(endpoints(service))], [serverNames(service)],
+      [[service.protocols.join(" and "), service.mode, ownerOf(service), some(service.holders.filter(Boolean).map((holder) => `on ${nameOf(holder)}`))].filter(Boolean).join(" · "), "faint"]],
     (service) => memberCounts(service),
-    (service) => (service.mode !== "l4" ? ["not counted", "faint"] : formatCount(service.open) || ["counting", "faint"]),
-    (service) => formatRate(ratesOf(service).flows),
+    (service) => (service.mode !== "l4" ? ["not counted", "faint"] : formatCount(ratesOf(service).open) || "–"),
+    (service) => formatRate(ratesOf(service).flows) || "–",
     (service) => trafficParts(service),
-    (service, cell) => void chart(cell, service),
+    (service, cell) => void chart(cell, service.name, service.mode === "l4"),
   ]);
 }
 
@@ -223,39 +288,16 @@ function fillName(cell, service) {
 
 function memberCounts(service) {
   return [
-    ...service.states.map(([state, count]) => [`${formatCount(count)} ${stateText(state)}`, count ? TONE[state] ?? "warn" : "bad"]),
+    ...service.states.map(([state, count]) => [`${formatCount(count)} ${stateText(state)}`, !count ? "bad" : state === "healthy" ? "" : TONE[state] ?? "warn"]),
     [service.unanswered && `no answers: ${service.unanswered}`, "bad"],
     ...service.remarks.slice(0, NAMES_SHOWN).map((remark) => [remark, "faint"]),
   ];
 }
 
 function trafficParts(service) {
-  const { inbound, outbound } = ratesOf(service);
-  if (inbound === null) return "";
+  const { in_bytes: inbound, out_bytes: outbound } = ratesOf(service);
+  if (inbound === null) return [["–"]];
   return [[`${formatBits(inbound)} in`, "in"], service.mode === "l4" ? [`${formatBits(outbound)} out`, "out"] : ["direct replies", "faint"]];
-}
-
-// Draws a service's inbound and outbound traffic, and returns the peak in bytes a second.
-function chart(cell, service) {
-  const history = histories.get(service.name) ?? [];
-  const peak = Math.max(0, ...history.flatMap((point) => [point.inbound, point.outbound]));
-  let svg = cell.firstElementChild;
-  if (!svg) {
-    svg = cell.appendChild(document.createElementNS("http://www.w3.org/2000/svg", "svg"));
-    for (const [name, value] of Object.entries({ class: "chart", viewBox: "0 0 100 30", preserveAspectRatio: "none", role: "img" })) svg.setAttribute(name, value);
-    for (const side of ["outbound", "inbound"]) {
-      for (const shape of ["polygon", "polyline"]) svg.appendChild(document.createElementNS(svg.namespaceURI, shape)).classList.add(side);
-    }
-  }
-  svg.setAttribute("aria-label", `bits per second in and out; the peak was ${formatBits(peak)}`);
-  const x = (point) => (100 - (100 * (now.clock_s - point.time)) / chartS).toFixed(2);
-  for (const shape of svg.children) {
-    const side = shape.classList[0], drawn = side === "inbound" || service.mode === "l4" ? history : [];
-    const points = drawn.map((point) => `${x(point)},${(29.5 - (28 * point[side]) / (peak || 1)).toFixed(1)}`);
-    if (shape.tagName === "polygon" && drawn.length) points.push(`${x(drawn.at(-1))},30`, `${x(drawn[0])},30`);
-    shape.setAttribute("points", points.join(" "));
-  }
-  return peak;
 }
 
 function choose(name) {
@@ -273,47 +315,47 @@ function showDetails(shown) {
   facts($("settings"), service ? [["address", endpoints(service).join(", ")], ["protocols", service.protocols.join(", ")],
     ...(service.server_name_count ? [["server names", serverNames(service, details.server_names)]] : []), ...Object.entries(details.settings), ["owner", service.owner]] : []);
   $("details-chart").parentNode.hidden = !service;
-  if (service) setContent($("details-scale"), [[`${chartSpan()}, peak ${formatBits(chart($("details-chart"), service))}`], ...trafficParts(service)]);
+  if (service) setContent($("details-scale"), chart($("details-chart"), chosen, service.mode === "l4"));
+  setContent($("counted-by"), details.found === null ? "" : `Checks and outages are those that ${shown.name} has seen since it started, on ${formatTime(Date.now() - details.counted_for_ms)}. Connections are those of the cluster.`);
   setContent($("members-found"), details.found === null ? "" : counted(details.found, "member") + (details.found > details.members.length ? `; ${details.members.length} are shown, failed ones first` : ""));
   rows($("member-rows"), details.members, (member) => member.name, [
-    (member) => member.name,
-    (member) => [[member.address], [member.hostnames.join(", "), "faint"]],
-    (member) => [stateText(member.state), TONE[member.state] ?? "warn"],
-    (member) => formatCount(member.open),
+    (member) => [[member.name], [member.address === member.name ? "" : member.address, "faint"], [member.hostnames.join(", "), "faint"]],
+    (member) => [[stateText(member.state), TONE[member.state] ?? "warn"], [member.priority ? `backup with priority ${member.priority}` : "", "faint"], [member.reason, "faint"]],
+    (member) => lastCheckParts(member),
+    (member) => formatCount(member.last_check?.failures ?? null) || "–",
+    (member) => formatCount(member.outages),
+    (member) => (member.outages ? formatDuration(member.downtime_ms) : "none"),
+    (member) => formatCount(member.cluster_open) || "–",
     (member) => String(member.weight),
-    (member) => [member.priority ? `backup with priority ${member.priority}` : "", member.reason].filter(Boolean).join("; "),
   ]);
+}
+
+function lastCheckParts({ last_check: check, has_agent: hasAgent, state }) {
+  if (!check) return [hasAgent ? "no heartbeat" : ["joining", "failed"].includes(state) ? "no result" : "not checked", "faint"];
+  const result = check.took_ms === null ? (check.passed ? "agent is serving" : "agent is not serving") : `${check.passed ? "passed in" : "failed after"} ${formatCount(check.took_ms || 1)} ms`;
+  return [[result, check.passed ? "" : "bad"], [`${check.kind}, ${check.age_ms < 1000 ? "just now" : `${formatDuration(check.age_ms)} ago`}`, "faint"]];
 }
 
 // ---- The whole page
 
 function show(shown) {
-  $("address").textContent = shown.name;
+  $("address").textContent = `on ${shown.name}`;
+  drawn = new Set();
   showProblems(shown);
+  showOverview(shown);
   showServices(shown);
   if (chosen) showDetails(shown);
   showNodes(shown);
   showEvents(shown);
   showPackets(shown);
-  showCluster(shown);
+  showFacts(shown);
+  fetchCharts();
 }
 
-// Returns a function that gives the rate of a counter of an item in one of the response's lists.
-function rates(shown, list) {
-  const previous = byName(before?.[list]);
-  return (item, counter) => rate(item, previous.get(item.name), counter, shown.clock_s - before?.clock_s);
-}
-
-function showCluster(shown) {
+function showFacts(shown) {
   const cluster = shown.cluster;
-  rows($("load-balancers"), shown.load_balancers, (lb) => lb.address, [
-    (lb) => [[lb.name + (lb.here ? " (this one)" : "")], [lb.name === lb.address ? "" : lb.address, "faint"]],
-    (lb) => [lb.role, TONE[lb.role] ?? "warn"],
-    (lb) => lb.version,
-    (lb) => [shown.wording.reasons[lb.address], lb.drained ? "drained" : "", lb.holds.length ? `holds ${lb.holds.join(", ")}` : ""].filter(Boolean).join("; "),
-  ]);
   facts($("facts"), [
-    ["leader", nameOf(cluster.leader) || "none"], ["term", String(cluster.term)], ["log index", String(cluster.index)],
+    ["Raft roles", shown.load_balancers.map((lb) => `${lb.name} ${lb.role}`).join(", ")], ["term", String(cluster.term)], ["log index", String(cluster.index)],
     ["forwarding updates", String(cluster.generation)], ["configuration", `revision ${cluster.revision}`], ["version", shown.version],
     ["programs", Object.entries(cluster.interfaces).map(([name, how]) => `${name} ${how}`).join(", ") || "not attached"],
     ["nodes", Object.entries(shown.phases).filter(([, count]) => count).map(([phase, count]) => `${count} ${stateText(phase)}`).join(", ") || "none"],
@@ -321,18 +363,19 @@ function showCluster(shown) {
 }
 
 function showPackets(shown) {
-  const rateOf = rates(shown, "verdicts");
-  rows($("verdicts"), shown.verdicts, (verdict) => verdict.name, [
+  for (const verdict of shown.cluster_verdicts) if (verdict.notable) droppedMs.set(verdict.name, Date.now());
+  const dropping = shown.cluster_verdicts.filter((verdict) => Date.now() - droppedMs.get(verdict.name) < DROPS_SHOWN_MS);
+  showList($("drops"), dropping.map((verdict) => [["Packets are dropped", "warn"], [`${verdict.name}: ${verdict.meaning}`], [`${formatRate(verdict.per_s) || "–"}, ${formatCount(verdict.packets)} in all`, "faint"]]));
+  rows($("verdicts"), shown.cluster_verdicts, (verdict) => verdict.name, [
     (verdict) => verdict.name,
     (verdict) => [verdict.action, verdict.action === "drop" ? "warn" : ""],
-    (verdict) => formatRate(rateOf(verdict, "packets")),
+    (verdict) => formatRate(verdict.per_s),
     (verdict) => formatCount(verdict.packets),
     (verdict) => verdict.meaning,
   ]);
 }
 
 function showNodes(shown) {
-  const rateOf = rates(shown, "nodes");
   phases(shown.phases);
   $("found").textContent = counted(shown.found, "node") + (shown.found > shown.nodes.length ? `, ${shown.nodes.length} shown` : "");
   document.body.classList.toggle("watching", !shown.may_order);
@@ -340,9 +383,9 @@ function showNodes(shown) {
     (node) => [[node.name], [node.addresses.filter((address) => address !== node.name).join(" "), "faint"]],
     (node) => [node.shown_state, TONE[node.state] ?? (node.state.startsWith("failed") ? "bad" : "warn")],
     (node) => formatDuration(Date.now() - node.since_ms),
-    (node) => formatCount(node.open),
-    (node) => formatRate(rateOf(node, "flows")),
-    (node) => formatBits(rateOf(node, "in_bytes")),
+    (node) => formatCount(ratesOf(node).open),
+    (node) => formatRate(ratesOf(node).flows),
+    (node) => formatBits(ratesOf(node).in_bytes),
     (node) => String(node.weight),
     (node) => [node.why, node.fails ? counted(node.fails, "failure") : "", node.banned_until_ms ? `until ${formatTime(node.banned_until_ms)}` : ""].filter(Boolean).join("; "),
     (node, cell) => fillDrainButton(cell, node, shown.may_order),
@@ -408,16 +451,16 @@ async function poll() {
   if (request) request.abort();
   const mine = (request = new AbortController());
   const late = setTimeout(() => mine.abort(), LATE_MS);
+  let pauseMs = EVERY_MS;
   try {
     const wanted = new URLSearchParams({ find: $("find").value, phase: $("phase").value, service: chosen, search: $("search").value });
     const answer = await fetch(`/page.json?${wanted}`, { signal: mine.signal });
     if (!answer.ok) throw new Error(`HTTP status ${answer.status}`);
     const shown = await answer.json();
     lastResponseMs = Date.now();
-    if (shown.clock_s !== now?.clock_s) { // Otherwise gale-lb has answered from the same counters again.
-      before = now;
-      recordRates(shown);
-    }
+    if (shown.clock_s !== now?.clock_s) recordLive(shown); // Otherwise gale-lb has answered from the same counters again.
+    if (!now) pauseMs = EVERY_MS / 2; // The first rates need a second reading.
+    shown.unserved = new Set(shown.unserved);
     now = shown;
     show(shown);
   } catch (error) {
@@ -427,7 +470,7 @@ async function poll() {
   }
   if (request === mine) request = null;
   showAge();
-  if (!document.hidden) timer = setTimeout(poll, EVERY_MS);
+  if (!document.hidden) timer = setTimeout(poll, pauseMs);
 }
 
 function showAge() {
@@ -435,7 +478,7 @@ function showAge() {
   document.body.classList.toggle("lost", lost);
   const text = !lastResponseMs ? "loading" : lost ? `gale-lb does not answer: this data is ${formatDuration(silent)} old` : "live";
   setContent($("age"), [text, lost ? "bad" : lastResponseMs ? "good" : ""]);
-  if (lost && lastResponseMs) setContent($("standing"), "");
+  if (lost && lastResponseMs) setContent($("standing"), "The state of the cluster is unknown.");
 }
 
 for (const part of document.querySelectorAll("table, thead, tbody, thead tr")) part.setAttribute("role", ROLES[part.tagName]);
