@@ -11,6 +11,7 @@ therefore made again, and a committed one is not.
 from collections.abc import Set
 from dataclasses import replace
 
+from gale.core.balancing.slow_start import step_is_due
 from gale.core.cluster.lost_majority import was_recovered
 from gale.core.cluster.membership import next_list
 from gale.core.replication.key_rotation import is_rotation_due
@@ -18,7 +19,6 @@ from gale.core.replication.log_limits import announced as as_announced
 from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import Announce, Command, LiftBans, RotateKey, SetAlive, ShareSecret, SlowStart
 from gale.core.state.legacy import config_to_announce
-from gale.core.state.slow_start import step_is_due
 from gale.core.versions import FLOATING_SINCE, SLOW_START_SINCE, parse_version
 
 

@@ -22,7 +22,6 @@ from gale.core.state.cluster_state import (
     Transition,
 )
 from gale.core.state.commands import ProposalId
-from gale.core.state.slow_start import first_steps
 
 CAUSE_MAX = 400
 
@@ -158,7 +157,8 @@ class StateBuilder:
                 changes["keeps_flows"] = False
             if phase is Phase.LEFT:
                 changes["results"] = {}
-            changes["slow_start"] = first_steps(node.info, self.services) if phase is Phase.ROUTING else {}
+            starting = self.services if phase is Phase.ROUTING else ()
+            changes["slow_start"] = {one.name: 1 for one in starting if one.slow_start_ms and node.info.takes(one)}
         return self.put(replace(node, phase=phase, **changes))
 
     def admit(self, info: NodeInfo) -> Node | None:

@@ -3,11 +3,11 @@
 import pytest
 
 import gale
+from gale.core.balancing.slow_start import step_is_due
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.replication.cluster_time import correction
 from gale.core.state.cluster_state import ClusterState, NodeInfo
 from gale.core.state.commands import AddJoinToken, Announce, Ban, BanClients, Barrier, Passed, Report
-from gale.core.state.slow_start import step_is_due
 from tests.unit.states import applied
 from tests.unit.strategies import LOAD_BALANCERS
 

@@ -1,19 +1,15 @@
 """Implements a service's `slow_start`, in which a node that becomes healthy gets its share of flows in steps.
 
-Each step is an entry of the log that the leader proposes, so all load balancers take it together.
+The node begins at step 1 when its phase changes. Each further step is an entry of the log that the leader proposes, so
+all load balancers take it together.
 """
 
 from collections.abc import Iterable, Mapping
 
 from gale.core.config.shared_config import Service
-from gale.core.state.cluster_state import SLOW_START_STEPS, ClusterState, Node, NodeInfo
+from gale.core.state.cluster_state import SLOW_START_STEPS, ClusterState, Node
 
 TICK_MS = 1_000  # Steps are due at whole seconds, so that one log entry serves many nodes.
-
-
-def first_steps(info: NodeInfo, services: Iterable[Service]) -> Mapping[str, int]:
-    """Return the first step in each service with a slow start, for a node that has just become healthy."""
-    return {service.name: 1 for service in services if service.slow_start_ms and info.takes(service)}
 
 
 def due_steps(node: Node, services: Iterable[Service], now_ms: int) -> Mapping[str, int]:
