@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,7 +13,7 @@ from gale.errors import DataplaneError
 from gale.rpc.management.dataplane import counters_message
 from gale.rpc.management.status import cluster_status, local_status
 from gale.runner import Job, Progress, WaitingSteps, in_slices, run_slice, run_steps
-from gale.types import ConsensusStatus, Counters, LocalStatus, Traffic
+from gale.types import ConsensusStatus, Counters, LocalStatus, OpenConnections, Traffic
 from tests.support.loop_turns import end_slices_at_once, turns
 from tests.support.timeouts import eventually
 
@@ -44,7 +45,8 @@ async def test_a_large_status_is_built_in_slices() -> None:
 @pytest.mark.thorough("its input is large")
 async def test_the_counters_of_many_nodes_are_converted_in_slices() -> None:
     counted = Counters(nodes={number: Traffic(number) for number in range(1, NODES + 1)})
-    message, taken = await turns(counters_message(ME, 1, counted, crowd()))
+    operator = SimpleNamespace(address=ME, state=crowd())
+    message, taken = await turns(counters_message(operator, counted, OpenConnections(), with_members=False))
     assert {name: traffic.in_packets for name, traffic in message.nodes.items()} == {
         f"node-{number}": number for number in range(1, NODES + 1)
     }
