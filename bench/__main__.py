@@ -27,9 +27,9 @@ PARTS = {
 }
 """PARTS maps each benchmark's module to its usual duration in seconds on two cores.
 
-Every benchmark is a program that accepts `--json FILE` and `--quick`. growth.py, idle_growth.py, quiet_flows.py,
-capacity.py and false_alarms.py are tools for tuning, whose results are not stored. The other modules of bench/ build
-labs, generate load, or turn the stored results into tables (page.py).
+Every benchmark is a program that accepts `--json FILE` and `--quick`. growth.py, idle_growth.py, idle_failover.py,
+quiet_flows.py, capacity.py and false_alarms.py are tools for tuning, whose results are not stored. The other modules of
+bench/ build labs, generate load, or turn the stored results into tables (page.py).
 """
 TRIALS = ROOT / "build/bench"
 STORED = "stored"
