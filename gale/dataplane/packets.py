@@ -59,19 +59,22 @@ def segment(ports: tuple[int, int], sequence: int, acknowledged: int, flags: int
 
 def frame(head: bytes, source: bytes, destination: bytes, protocol: int, payload: bytes) -> bytes:
     """Build a frame around TCP, UDP or ICMPv6, with its checksums. `head` has the MAC addresses and VLAN tags."""
+    return _ip_frame(head, source, destination, protocol, with_checksum(source, destination, protocol, payload))
+
+
+def with_checksum(source: bytes, destination: bytes, protocol: int, payload: bytes) -> bytes:
+    """Fill in the checksum of TCP, UDP or ICMPv6."""
     offset = _CHECKSUM_AT[protocol]
-    transport_checksum = checksum(source + destination + struct.pack("!HH", protocol, len(payload)) + payload)
-    payload = payload[:offset] + struct.pack("!H", transport_checksum) + payload[offset + 2 :]
-    return _ip_frame(head, source, destination, protocol, payload)
+    transport_checksum = checksum(source + destination + (protocol << 16 | len(payload)).to_bytes(4) + payload)
+    return payload[:offset] + transport_checksum.to_bytes(2) + payload[offset + 2 :]
 
 
 def _ip_frame(head: bytes, source: bytes, destination: bytes, protocol: int, payload: bytes) -> bytes:
     if len(source) > _IPV4_BYTES:
         header = IPV6.pack(6 << 28, len(payload), protocol, TTL, source, destination)
         return head + struct.pack("!H", TYPE_IPV6) + header + payload
-    fields = (0x45, 0, IPV4.size + len(payload), 0, DONT_FRAGMENT, TTL, protocol)
-    header = IPV4.pack(*fields, checksum(IPV4.pack(*fields, 0, source, destination)), source, destination)
-    return head + struct.pack("!H", TYPE_IPV4) + header + payload
+    header = IPV4.pack(0x45, 0, IPV4.size + len(payload), 0, DONT_FRAGMENT, TTL, protocol, 0, source, destination)
+    return b"".join((head, TYPE_IPV4.to_bytes(2), header[:10], checksum(header).to_bytes(2), header[12:], payload))
 
 
 def announcements(mac: bytes, address: str) -> tuple[bytes, ...]:
@@ -210,7 +213,5 @@ def _transport(frame: bytes, offset: int, protocol: int, headers: list[Header]) 
 
 def checksum(data: bytes) -> int:
     """Compute the internet checksum (RFC 1071)."""
-    total = sum(struct.unpack(f"!{(len(data) + 1) // 2}H", data + bytes(len(data) % 2)))
-    while total >> 16:
-        total = (total & 0xFFFF) + (total >> 16)
-    return ~total & 0xFFFF or 0xFFFF
+    # 0x10000 leaves the remainder 1, so the whole number leaves the same remainder as the sum of its 16-bit words.
+    return 0xFFFF - (int.from_bytes(data) << len(data) % 2 * 8) % 0xFFFF

@@ -8,11 +8,13 @@ from scapy.layers.inet import IP, TCP
 from scapy.layers.inet6 import IPv6
 from scapy.layers.l2 import Dot1AD, Dot1Q, Ether
 from scapy.packet import Packet
+from scapy.utils import checksum as scapy_checksum
 
 from gale.dataplane.address import packed
 from gale.dataplane.flows.client_resets import Destination, stale_acks
 from gale.dataplane.flows.entry_state import flags
 from gale.dataplane.flows.table import forget
+from gale.dataplane.packets import checksum
 from gale.dataplane.programs.program import Program, load
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.linux.bpf.bpf_map import BpfMap
@@ -86,3 +88,8 @@ def test_flows_of_listeners_that_are_gone_are_removed_and_no_others(program: Pro
         assert [bool(table[index].word & used) for index in indexes] == [False, True, False]
         assert table[3].word == 1 << 50, "readers must notice"
     assert sum(forget(tables, {5, 8})) == 0
+
+
+@pytest.mark.parametrize("data", [b"", b"\1", b"\xff\xff", b"\xff\xfe", b"\xff" * 7, bytes(range(256)) * 5 + b"\x80"])
+def test_the_checksum_is_that_of_rfc_1071(data: bytes) -> None:
+    assert checksum(data) == (scapy_checksum(data) or 0xFFFF)

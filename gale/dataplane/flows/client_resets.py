@@ -35,7 +35,8 @@ _TAGS, _OUTER_8021AD = 3, 4  # These are bits in the field `tags` of a return pa
 _REPLICATED_ROUTE = (
     8  # This value of `tags` marks a route that came from another load balancer (bpf/nat/client_routes.c).
 )
-_MACS, _ETHERNET = 12, 14  # These are the bytes of both MAC addresses, and of the whole Ethernet header.
+_NO_MACS, _HAIRPIN = bytes(12), hairpin_mac(0)[:4]  # A frame that does not go out as it is begins with one of these.
+_ETHERNET = 14  # bytes
 _MAPPED = bytes(10) + b"\xff\xff"
 CANNOT_RESET = Condition("client resets", severity=Severity.NOTICE, event="clients cannot be reset")
 
@@ -132,10 +133,10 @@ class ClientResets:
         """
         interface = self._interface()
         self._out = self._out or socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
-        if packet[:4] == hairpin_mac(0)[:4]:
+        if packet.startswith(_HAIRPIN):
             with suppress(OSError):  # The hairpin is gone, and gale-lb is about to repair it.
                 self._out.sendto(packet, (VethPair(interface).far, 0))
-        elif any(packet[:_MACS]):
+        elif not packet.startswith(_NO_MACS):
             self._out.sendto(packet, (interface, 0))
         else:
             send_by_route(packet[_ETHERNET:], interface)
@@ -154,7 +155,7 @@ def stale_acks(path: Any, to: Destination, *numbers: tuple[int, int], flags: int
     is_replicated = path.tags & ~(_TAGS | _OUTER_8021AD) == _REPLICATED_ROUTE
     return tuple(
         frame(head, service, client, PROTOCOL_TCP, segment(ports, sequence, acknowledged, flags))
-        for head in ((frame_head, bytes(_MACS)) if is_replicated else (frame_head,))
+        for head in ((frame_head, _NO_MACS) if is_replicated else (frame_head,))
         for sequence, acknowledged in numbers
     )
 

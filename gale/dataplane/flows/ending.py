@@ -285,7 +285,8 @@ class FlowEnder:
         for first in range(0, len(indexes), KILLED_AT_ONCE):
             reasons = {index: endings[index].reason for index in indexes[first : first + KILLED_AT_ONCE]}
             entries = {index: part.entry(index) for index in reasons}
-            numbers = {index: numbers_of(entry, part.first + index, maps) for index, entry in entries.items()}
+            paths = {part.first + index: entry for index, entry in entries.items()}
+            numbers = dict(zip(entries, numbers_of(paths, maps), strict=True))
             for index in tables.kill(part, reasons):
                 own = self._finish(
                     entries[index], part.first + index, numbers[index], endings[index], is_own, now, scan

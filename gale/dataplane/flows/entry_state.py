@@ -14,7 +14,7 @@ from gale.linux.bpf.headers import BPF_DIRECTORY
 
 _TIMEOUT = re.compile(r"#define TIMEOUT_(?P<name>[A-Z]+) TICKS\((?P<seconds>\d+)\)")
 _FLAG = re.compile(r"#define (?P<name>[A-Z_]+) \(1ULL << \(WORD_FLAGS \+ (?P<bit>\d)\)\)")
-_GENERATION_SHIFT, FLAGS_SHIFT, _VERSION_SHIFT = 32, 40, 50
+_GENERATION_SHIFT, FLAGS_SHIFT, VERSION_SHIFT = 32, 40, 50
 WORD = 8  # bytes
 SPLICED = 1 << 63
 """This flag says that the flow may have an entry in `splices`. Releases before 0.5.0 used the bit for the version."""
@@ -48,13 +48,13 @@ def same_version(before: int, after: int) -> bool:
     They do if they have the same version and neither is locked.
     """
     locked = flags()["locked"] << FLAGS_SHIFT
-    return not (before ^ after) >> _VERSION_SHIFT and not (before | after) & locked
+    return not (before ^ after) >> VERSION_SHIFT and not (before | after) & locked
 
 
 def emptied(word: int) -> int:
     """Return the word for an entry that is no longer in use. It has the next version, so that readers notice."""
-    next_version = ((word >> _VERSION_SHIFT) + 1) & 0x1FFF
-    return next_version << _VERSION_SHIFT
+    next_version = ((word >> VERSION_SHIFT) + 1) & 0x1FFF
+    return next_version << VERSION_SHIFT
 
 
 def handshake_ack(path: Any) -> int:

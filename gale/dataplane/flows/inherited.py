@@ -29,18 +29,19 @@ rounds are then repeated, and the rounds never end, because they also probe the 
 import math
 import socket
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from array import array
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, closing
 from functools import cache
 from typing import Any, NamedTuple
 
 from gale.dataplane.address import packed, unpacked
 from gale.dataplane.flows.client_resets import ClientResets, Destination, stale_acks
-from gale.dataplane.flows.entry_state import flags, flags_of, same_version
+from gale.dataplane.flows.entry_state import FLAGS_SHIFT, VERSION_SHIFT, WORD, flags, flags_of
 from gale.dataplane.flows.live_tables import GRACE_NS, FlowTables
 from gale.dataplane.flows.probe_numbers import numbers_of
 from gale.dataplane.flows.segment_socket import SegmentSocket, Server
-from gale.dataplane.flows.table import TableSlice, idle_seconds, state_of, table_slices
+from gale.dataplane.flows.table import LEAD, STAMP, TableSlice, lifetime, table_slices
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, SYN, segment
 from gale.linux.bpf import jiffies
 from gale.runner import Job, WaitingSteps
@@ -49,13 +50,13 @@ FIRST_ROUND_S = 0.01  # By then the neighbours have had the announcements.
 FIRST_PAUSE_S = 0.6  # Linux answers one such probe in half a second.
 SETTLED_S = GRACE_NS / 1e9 + 0.5
 """By then the former holder opens no more flows, and the handshakes that the move has interrupted are complete."""
-PAUSE_MAX_S = 20.0  # The pause between two rounds doubles up to this.
+PAUSE_MAX_S = 20.0  # The pause between two rounds doubles up to this. It is longer only while no flow is in doubt.
 SILENT_S = 1.0  # A flow is probed only after this long without a packet.
 TIME_WAIT_S = 68.0  # Linux waits for 60 seconds, but such a long timer may fire up to an eighth late.
 FIRST_ROUNDS_S = 1.5 * PAUSE_MAX_S
 CLOSED_WITHIN_S = FIRST_ROUNDS_S + TIME_WAIT_S + PAUSE_MAX_S
 """A flow whose ends both answer from TIME-WAIT has had its last probe this long after its address has arrived."""
-_STAMP = 0xFFFFFFFF
+_PROBED_AT_ONCE = 32  # The numbers of this many flows are read together, and their probes then go out without a pause.
 _MAYBE_IN_FLIGHT = 65_000
 """A keepalive for a node leaves this many bytes unacknowledged. Connection tracking and RESET_WINDOW allow no more."""
 
@@ -76,6 +77,28 @@ def patience_after(since_arrival_s: float, is_routed: bool) -> Patience:
     return Patience(SILENT_S if is_routed else TIME_WAIT_S, TIME_WAIT_S if is_last_check_due else math.inf)
 
 
+def silence_before_probe_s(
+    bits: int, is_watched: bool, is_unheard: bool, may_repeat: bool, patience: Patience
+) -> float:
+    """Return after how much silence a flow with these flags is in doubt.
+
+    A watched flow has come with its address, and an unheard one has had no packet since. `may_repeat` is false with an
+    `idle_timeout`, which ends a connection anyway. Repeated answers would keep the connection from reaching it.
+    """
+    flag = flags()
+    if not bits & flag["answered"]:
+        return math.inf
+    if patience.probes_unproven and bits & flag["unproven"]:
+        return -math.inf
+    if is_unheard:
+        return SILENT_S
+    if may_repeat and bits & (flag["client_fin"] | flag["node_fin"]):
+        return patience.unsettled_s
+    if is_watched and not bits & flag["established"]:
+        return patience.unsettled_s
+    return patience.open_s if is_watched and may_repeat else math.inf
+
+
 class InheritedFlows:
     """InheritedFlows probes flows in rounds, from the arrival of an address until all flows that came with it are over.
 
@@ -85,7 +108,8 @@ class InheritedFlows:
     def __init__(self, tables: FlowTables, clients: Callable[[], ClientResets]) -> None:
         self._tables = tables
         self._clients = clients
-        self._watched: dict[int, int] = {}  # This has the state word at the first round, by the index in `returns`.
+        self._watched: dict[int, Sequence[int]] = {}
+        """For each slice of `returns` with watched flows, this has their state words at the first round, or 0."""
         self._arrived_s: float | None = None  # An address has arrived then, and its flows are not watched yet.
         self._last_arrival_s = 0.0
         self._pause_s = FIRST_PAUSE_S
@@ -103,132 +127,152 @@ class InheritedFlows:
         tables, arrived_s, watched = self._tables, self._arrived_s, {}
         if not tables.has_l4:
             return
-        listeners = {
-            number
-            for number, entry in tables.maps.directory.entries.items()
-            if entry.floating and entry.protocol == "tcp"
-        }
-        is_own, is_routed = cache(tables.is_own), "sources" in tables.program.maps
-        held_since_s = cache(lambda *flow: time.monotonic() - tables.held_s(*flow))
-        is_new = cache(lambda *flow: arrived_s and held_since_s(*flow) >= arrived_s - 1)
-        since_s = time.monotonic() - self._last_arrival_s
-        is_settled = since_s >= SETTLED_S
-        # A flow that is silent from now on gets a probe. The rounds in between would only repeat that for idle ones.
-        starts_anew = is_settled or self._pause_s == FIRST_PAUSE_S
-        if is_settled:
+        since_s, is_routed = time.monotonic() - self._last_arrival_s, "sources" in tables.program.maps
+        if since_s >= SETTLED_S:
             self._arrived_s = None
-        patience = patience_after(since_s, is_routed)
-        with ExitStack() as stack:
-            node_socket = cache(lambda server: stack.enter_context(closing(SegmentSocket(server))))
-            for part in table_slices(tables.program.maps["returns"]):
-                now, now_s = jiffies.now(), time.monotonic()
-                for index, flow in self._open_flows(part, listeners, now):
-                    word, first = part.words[index], self._watched.get(part.first + index)
-                    if not is_own(*flow):
-                        continue
-                    if is_new(*flow) and (starts_anew or first is None or not same_version(first, word)):
-                        first = word
-                    if first is not None and same_version(first, word):
-                        watched[part.first + index] = first
-                    elif not is_routed:
-                        continue
-                    idle_s = idle_seconds(word, now)
-                    if self._is_in_doubt(word, idle_s, watched.get(part.first + index), flow[0], patience):
-                        was_active_here = now_s - idle_s > held_since_s(*flow)
-                        self._probe(part.entry(index), part.first + index, node_socket, since_s, was_active_here)
-                        yield None
+        with closing(_Round(tables, self._clients(), arrived_s, since_s, self._pause_s - FIRST_PAUSE_S)) as this:
+            for part in table_slices(tables.program.maps["returns"], None if arrived_s or is_routed else self._watched):
+                firsts, in_doubt = this.select(part, self._watched.get(part.first))
+                if firsts:
+                    watched[part.first] = firsts
+                for begin in range(0, len(in_doubt), _PROBED_AT_ONCE):
+                    this.probe(part, in_doubt[begin : begin + _PROBED_AT_ONCE])
+                    yield None
                 yield None
         self._watched = watched
         if watched or is_routed or self._arrived_s:
-            self.rounds.request(after_s=self._pause_s)
+            self.rounds.request(after_s=max(self._pause_s, this.next_doubt_s - time.monotonic()))
             self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
 
-    def _open_flows(self, part: TableSlice, listeners: set[int], now: int) -> list[tuple[int, tuple[int, int]]]:
-        """Return the index of each flow of these listeners that has not ended, with its listener and its source.
 
-        A half-open flow expires while it is left alone for TIME-WAIT, so a watched one counts until it is closed.
-        """
-        indexes = part.of_listeners(listeners)
-        if not indexes:
-            return []
-        numbers = part.column("listener")
-        sources = part.column("source") if "sources" in self._tables.program.maps else [0] * len(numbers)
-        timeouts_s = self._tables.maps.directory.idle_timeouts_s
+class _Round:
+    """A _Round selects and probes flows. It works out only once what many of them have in common.
 
-        def is_open(index: int) -> bool:
-            word, first = part.words[index], self._watched.get(part.first + index)
-            if first is not None and same_version(first, word) and idle_seconds(word, now) < 2 * TIME_WAIT_S:
-                return not flags_of(word) & flags()["ended"]
-            return state_of(word, PROTOCOL_TCP, now, timeouts_s.get(numbers[index], 0)) != "ended"
+    It begins to watch the flows that have come since `arrived_s`. The last address has arrived `since_s` ago, and the
+    pauses between the rounds account for `paused_s` of that time.
+    """
 
-        return [(index, (numbers[index], sources[index])) for index in indexes if is_open(index)]
-
-    def _is_in_doubt(self, word: int, idle_s: float, first: int | None, listener: int, patience: Patience) -> bool:
-        """Return whether a flow has been silent for too long.
-
-        `first` is its state word at the first round, or None if it was opened here.
-        """
-        bits, flag = flags_of(word), flags()
-        if not bits & flag["answered"]:
-            return False
-        if patience.probes_unproven and bits & flag["unproven"]:
-            return True
-        if idle_s < SILENT_S:
-            return False
-        # Repeated answers would keep a connection from reaching its `idle_timeout`, which ends it anyway.
-        may_repeat = listener not in self._tables.maps.directory.idle_timeouts_s
-        if first is not None and not (word ^ first) & _STAMP:
-            return True
-        if may_repeat and bits & (flag["client_fin"] | flag["node_fin"]):
-            return idle_s >= patience.unsettled_s
-        if first is None:
-            return False
-        if not bits & flag["established"]:
-            return idle_s >= patience.unsettled_s
-        return may_repeat and idle_s >= patience.open_s
-
-    def _probe(
-        self,
-        path: Any,
-        index: int,
-        node_socket: Callable[[Server], SegmentSocket],
-        since_s: float,
-        was_active_here: bool,
+    def __init__(
+        self, tables: FlowTables, clients: ClientResets, arrived_s: float | None, since_s: float, paused_s: float
     ) -> None:
-        """Probe a flow in the round that began `since_s` after an arrival. If that fails, the next one tries again."""
-        tables = self._tables
-        listener, node = tables.maps.directory.entries.get(path.listener), tables.maps.node(path.number)
-        if listener is None or node is None:
-            return
-        bits, flag, is_routed = flags_of(path.word), flags(), "sources" in tables.program.maps
-        of_client, of_node = numbers_of(path, index, tables.program.maps)
-        is_proven = was_active_here and of_client.sends and not bits & flag["unproven"]
+        self._tables, self._clients, self._arrived_s, self._since_s = tables, clients, arrived_s, since_s
+        # A flow that is silent from now on gets a probe. The rounds in between would only repeat that for idle ones.
+        self._starts_anew = since_s >= SETTLED_S or not paused_s
+        # Many flows make the rounds long. Each kind of probe must still have its tries before the next kind is added.
+        self._tried_s = min(since_s, paused_s) if since_s < FIRST_ROUNDS_S else since_s
+        self._is_routed = "sources" in tables.program.maps
+        self._patience = patience_after(since_s, self._is_routed)
+        self.next_doubt_s = time.monotonic() + self._patience.unsettled_s
+        """No flow will be in doubt before this time, whatever packets it has until then."""
+        self._sockets = ExitStack()
+        self._limits, self._ends, self._is_own = cache(self._find_limits), cache(self._find_ends), cache(tables.is_own)
+        self._node_socket = cache(lambda server: self._sockets.enter_context(closing(SegmentSocket(server))))
+        self._held_since_s = cache(lambda *flow: time.monotonic() - tables.held_s(*flow))
 
-        def ask_client(numbers: tuple[int, int], tcp_flags: int = ACK) -> None:
-            to = Destination(packed(listener.address), listener.port)
-            with suppress(OSError):
-                for frame in stale_acks(path, to, numbers, flags=tcp_flags):
-                    self._clients().send(frame)
+    def close(self) -> None:
+        self._sockets.close()
 
-        def ask_node(numbers: tuple[int, int]) -> None:
-            address = unpacked(node.address6 if ":" in listener.address else node.address)
-            server = Server(address, tables.source(listener, getattr(path, "source", 0)))
+    def select(self, part: TableSlice, firsts: Sequence[int] | None) -> tuple[Sequence[int] | None, list[int]]:
+        """Return a slice's new value of `InheritedFlows._watched`, and the indexes of its flows that are in doubt."""
+        if not part.used:
+            return None, []
+        words, listeners, limits, now = part.words, part.column("listener"), self._limits, jiffies.now() + LEAD
+        watched, in_doubt, is_any_watched, least_left = array("Q", bytes(WORD * len(words))), [], False, math.inf
+        sources, firsts = part.column("source") if self._is_routed else bytes(len(words)), firsts or watched
+        for index in part.used:
+            word, first = words[index], firsts[index]
+            changes = word ^ first
+            was_watched = first != 0 and not changes >> VERSION_SHIFT
+            adopts, probed_after, over_after = limits(
+                listeners[index], sources[index], word >> FLAGS_SHIFT & 0x3FF, was_watched, not changes & STAMP
+            )
+            idle = ((now - word) & STAMP) - LEAD
+            if idle < over_after:
+                if adopts or was_watched:
+                    watched[index], is_any_watched = word if adopts else first, True
+                if (left := probed_after - idle) <= 0:
+                    in_doubt.append(index)
+                if left < least_left:
+                    least_left = left
+        self.next_doubt_s = min(self.next_doubt_s, time.monotonic() + least_left / jiffies.per_second())
+        return watched if is_any_watched else None, in_doubt
+
+    def _find_limits(
+        self, listener: int, source: int, bits: int, was_watched: bool, has_first_stamp: bool
+    ) -> tuple[bool, float, float]:
+        """Return whether to watch a flow from now on, and after how many idle jiffies it is in doubt, and over."""
+        tables, per_s = self._tables, jiffies.per_second()
+        entry, timeouts_s = tables.maps.directory.entries.get(listener), tables.maps.directory.idle_timeouts_s
+        is_open_tcp = entry and entry.floating and entry.protocol == "tcp" and not bits & flags()["ended"]
+        if not is_open_tcp or not self._is_own(listener, source):
+            return False, math.inf, -math.inf
+        is_new = self._arrived_s is not None and self._held_since_s(listener, source) >= self._arrived_s - 1
+        adopts = is_new and (self._starts_anew or not was_watched)
+        is_watched, is_unheard = adopts or was_watched, adopts or (was_watched and has_first_stamp)
+        silence_s = silence_before_probe_s(bits, is_watched, is_unheard, listener not in timeouts_s, self._patience)
+        # A half-open flow expires while it is left alone for TIME-WAIT, so a watched one counts until it is closed.
+        over_after = max(
+            lifetime(bits, PROTOCOL_TCP, timeouts_s.get(listener, 0)), was_watched * 2 * TIME_WAIT_S * per_s
+        )
+        return adopts, silence_s * per_s if is_watched or self._is_routed else math.inf, over_after
+
+    def probe(self, part: TableSlice, indexes: Sequence[int]) -> None:
+        """Probe these flows of a slice. If that fails, the next round tries again."""
+        frames, segments = self._probes({part.first + index: part.entry(index) for index in indexes})
+        for frame in frames:
+            try:
+                self._clients.send(frame)
+            except OSError:
+                continue
+        for server, probe in segments:
+            try:
+                self._node_socket(server).send(probe)
+            except OSError:
+                continue
+
+    def _probes(self, paths: Mapping[int, Any]) -> tuple[list[bytes], list[tuple[Server, bytes]]]:
+        """Build the frames for the clients and the segments for the nodes of these return paths, by their indexes."""
+        frames, segments = list[bytes](), list[tuple[Server, bytes]]()
+        now, per_s = jiffies.now() + LEAD, jiffies.per_second()
+        now_s, flag, since_s = time.monotonic(), flags(), self._since_s
+        for path, (of_client, of_node) in zip(
+            paths.values(), numbers_of(paths, self._tables.program.maps), strict=True
+        ):
+            if not (ends := self._ends(path.listener, path.number, path.source if self._is_routed else 0)):
+                continue
+            (to, server, held_since_s), bits = ends, flags_of(path.word)
+            is_proven = (
+                not bits & flag["unproven"]
+                and of_client.sends
+                and now_s - (((now - path.word) & STAMP) - LEAD) / per_s > held_since_s  # It was active here.
+            )
+            # A half-open copy is so young that it still has the numbers of its handshake.
+            if is_proven or (of_client.sends and not bits & (flag["established"] | flag["claimed"])):
+                frames += stale_acks(path, to, of_client.keepalive())
+            elif self._tried_s >= (FIRST_ROUNDS_S if bits & flag["claimed"] else SETTLED_S):
+                sequence, acknowledged = of_client.guess()  # Adding 1 removes the mark of a guess.
+                frames += stale_acks(path, to, (sequence, acknowledged + 1), flags=SYN | ACK)
+            elif self._tried_s >= (SETTLED_S if bits & flag["claimed"] else FIRST_PAUSE_S):
+                frames += stale_acks(path, to, of_client.guess())
+            if since_s < SETTLED_S and not bits & flag["established"]:
+                continue  # A node that still waits for the end of the handshake could answer with a reset.
+            if not is_proven:
+                numbers = of_node.guess()
+            elif bits & (flag["client_fin"] | flag["node_fin"]) or (self._is_routed and bits & flag["established"]):
+                # The client's reset may pass another load balancer, or its firewall may have forgotten the connection.
+                numbers = of_node.receives - 1, of_node.sends - _MAYBE_IN_FLIGHT
+            else:
+                continue
             ports = socket.ntohs(path.source_port), socket.ntohs(path.node_port)
-            with suppress(OSError):
-                node_socket(server).send(segment(ports, *numbers, ACK))
+            segments.append((server, segment(ports, *numbers, ACK)))
+        return frames, segments
 
-        # A half-open copy is so young that it still has the numbers of its handshake.
-        if is_proven or (of_client.sends and not bits & (flag["established"] | flag["claimed"])):
-            ask_client(of_client.keepalive())
-        elif since_s >= (FIRST_ROUNDS_S if bits & flag["claimed"] else SETTLED_S):
-            sequence, acknowledged = of_client.guess()
-            ask_client((sequence, acknowledged + 1), SYN | ACK)  # This removes the mark of a guess.
-        elif since_s >= (SETTLED_S if bits & flag["claimed"] else FIRST_PAUSE_S):
-            ask_client(of_client.guess())
-        if since_s < SETTLED_S and not bits & flag["established"]:
-            return  # A node that still waits for the end of the handshake could answer with a reset.
-        if not is_proven:
-            ask_node(of_node.guess())
-        elif bits & (flag["client_fin"] | flag["node_fin"]) or (is_routed and bits & flag["established"]):
-            # The client's reset may pass another load balancer, or its firewall may have forgotten the connection.
-            ask_node((of_node.receives - 1, of_node.sends - _MAYBE_IN_FLIGHT))
+    def _find_ends(self, listener: int, number: int, source: int) -> tuple[Destination, Server, float] | None:
+        """Return a flow's addresses and the time at which it has come here, unless its listener or its node is gone."""
+        tables = self._tables
+        entry, node = tables.maps.directory.entries.get(listener), tables.maps.node(number)
+        if entry is None or node is None:
+            return None
+        address = unpacked(node.address6 if ":" in entry.address else node.address)
+        server = Server(address, tables.source(entry, source))
+        return Destination(packed(entry.address), entry.port), server, self._held_since_s(listener, source)

@@ -7,7 +7,8 @@ answers with a reset, although the connection is open. That reset has the number
 So a probe has either the flow's current numbers, or a guess whose reset the packet path recognises and ignores.
 """
 
-from collections.abc import Mapping
+import struct
+from collections.abc import Iterator, Mapping
 from itertools import product
 from typing import Any, NamedTuple
 
@@ -15,6 +16,7 @@ from gale.dataplane.flows.entry_state import handshake_ack
 from gale.dataplane.flows.splices import as_client_sees
 from gale.linux.bpf.bpf_map import BpfMap
 
+_SEQUENCES = struct.Struct("=2I")  # This is `struct sequences` of bpf/abi.h.
 _HALF = 1 << 31
 _GUESS_STEP, _GUESS_MARK = 1 << 28, 0x6A1E  # bpf/flows/tcp_sequences.c has the same two.
 
@@ -39,12 +41,19 @@ class Numbers(NamedTuple):
         return list(product((sequence, sequence + _HALF), (acknowledged, acknowledged + _HALF)))
 
 
-def numbers_of(path: Any, index: int, maps: Mapping[str, BpfMap]) -> tuple[Numbers, Numbers]:
-    """Return the last known numbers of the client and of the node, for the return path at this index."""
-    known = maps["sequences"][index]
-    next_byte = known.next or handshake_ack(path)
-    client = Numbers(as_client_sees(next_byte, path.word, index, maps["splices"]), known.awaited)
-    return client, Numbers(known.awaited, next_byte)
+def numbers_of(paths: Mapping[int, Any], maps: Mapping[str, BpfMap]) -> Iterator[tuple[Numbers, Numbers]]:
+    """Yield the last known numbers of the client and of the node, for each of these return paths.
+
+    The keys are their indexes. They should be close together, because one system call reads the whole range.
+    """
+    if not paths:
+        return
+    first, splices = min(paths), maps["splices"]
+    known = maps["sequences"].read(first, max(paths) - first + 1)
+    for index, path in paths.items():
+        awaited, next_byte = _SEQUENCES.unpack_from(known, (index - first) * _SEQUENCES.size)
+        next_byte = next_byte or handshake_ack(path)
+        yield Numbers(as_client_sees(next_byte, path.word, index, splices), awaited), Numbers(awaited, next_byte)
 
 
 def _guess_before(number: int) -> int:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from gale.dataplane.address import plain
 from gale.dataplane.links import hairpin_mac
-from gale.dataplane.packets import PROTOCOL_TCP, frame
+from gale.dataplane.packets import PROTOCOL_TCP, frame, with_checksum
 from gale.linux.netlink import constants as nl
 from gale.linux.netlink.client import NetlinkSocket
 from gale.linux.netlink.messages import RTMSG
@@ -28,7 +28,7 @@ class SegmentSocket:
     """
 
     def __init__(self, server: Server, *, uses_hairpin: bool = True) -> None:
-        self._server = server
+        self._source, self._address = plain(server.source), plain(server.address)
         family = socket.AF_INET6 if ":" in server.address else socket.AF_INET
         with ExitStack() as stack:
             self.replies = stack.enter_context(
@@ -46,12 +46,11 @@ class SegmentSocket:
 
     def send(self, segment: bytes) -> None:
         """Send a segment whose checksum field is zero."""
-        source, address = plain(self._server.source), plain(self._server.address)
-        whole = frame(2 * hairpin_mac(0), source, address, PROTOCOL_TCP, segment)
         if self._loopback:
+            whole = frame(2 * hairpin_mac(0), self._source, self._address, PROTOCOL_TCP, segment)
             self._loopback.sendto(whole, ("lo", 0))
         else:
-            self.replies.send(whole[-len(segment) :])
+            self.replies.send(with_checksum(self._source, self._address, PROTOCOL_TCP, segment))
 
 
 def _is_local(address: str) -> bool:

@@ -6,15 +6,18 @@ word shows whether it has changed since it was read. Every `now` in this module 
 """
 
 import socket
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
+import sys
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cache, lru_cache
 from ipaddress import IPv4Network, IPv6Network
+from itertools import compress
 from typing import Any
 
 from gale.dataplane.address import packed, unpacked, version
 from gale.dataplane.flows.entry_state import (
     FLAGS_SHIFT,
+    WORD,
     emptied,
     flags,
     flags_of,
@@ -30,9 +33,11 @@ from gale.linux.bpf.struct_array import StructArray
 from gale.types import Flow, FlowChoice
 
 _SLICE_ENTRIES = 1_024
+_INDEXES = tuple(range(_SLICE_ENTRIES))
+_FLAGS_BYTE = (1 << FLAGS_SHIFT).to_bytes(WORD, sys.byteorder).index(1)  # This byte of a word has its first flags.
 _ADDRESS = 16  # bytes
-_STAMP = 0xFFFFFFFF
-_LEAD = 1 << 16  # A timestamp may be ahead of `now` by this many jiffies, which is a minute or more.
+STAMP = 0xFFFFFFFF
+LEAD = 1 << 16  # A timestamp may be ahead of `now` by this many jiffies, which is a minute or more.
 _ALL_FLAGS = range(0x400)
 PORT_REUSE_S = 120
 """This is the longer one of the two PORT_REUSE_DELAY times in bpf/flows/flow_timeout.h."""
@@ -81,15 +86,16 @@ class TableSlice:
         live = table.mapped(first, min(_SLICE_ENTRIES, table.max_entries - first))
         self._live_words = live.column("word")
         self.first = first
-        self.words: list[int] = self._live_words.tolist()
-        used, locked = flags()["used"] << FLAGS_SHIFT, flags()["locked"] << FLAGS_SHIFT
-        self.used = [index for index, word in enumerate(self.words) if word & used and not word & locked]
+        words = self._live_words.tobytes()
+        self.words = memoryview(words).cast("Q")
+        is_used = words[_FLAGS_BYTE::WORD].translate(_is_used())
+        self.used = list(compress(_INDEXES, is_used)) if 1 in is_used else []
         # The words are read first. An entry that changes while the rest is copied then has another version afterwards.
         self._entries = StructArray(bytes(live.memory) if self.used else b"", table.Leaf)
 
-    def column(self, field: str) -> list[int]:
+    def column(self, field: str) -> Sequence[int]:
         """Return one numeric field of every entry."""
-        return self._entries.column(field).tolist()
+        return self._entries.column(field)
 
     def of_listeners(self, numbers: Collection[int]) -> list[int]:
         """Return the indexes of the flows that belong to these listeners."""
@@ -120,9 +126,10 @@ class TableSlice:
         self._live_words[index] = emptied(self._live_words[index])
 
 
-def table_slices(table: BpfMap) -> Iterator[TableSlice]:
-    """Yield the whole table slice by slice. Each slice is read only when it is asked for."""
-    yield from (TableSlice(table, first) for first in range(0, table.max_entries, _SLICE_ENTRIES))
+def table_slices(table: BpfMap, firsts: Iterable[int] | None = None) -> Iterator[TableSlice]:
+    """Yield all slices of the table, or those that begin at `firsts`. Each is read only when it is asked for."""
+    for first in range(0, table.max_entries, _SLICE_ENTRIES) if firsts is None else firsts:
+        yield TableSlice(table, first)
 
 
 def matching_flows(part: TableSlice, wanted: FlowFilter, now: int) -> list[tuple[int, str]]:
@@ -180,6 +187,11 @@ def state_of(word: int, protocol: int, now: int, idle_timeout_s: int) -> str:
     return "ended" if _idle_jiffies(word, now) >= timeout else state
 
 
+def lifetime(bits: int, protocol: int, idle_timeout_s: int) -> int:
+    """Return after how many idle jiffies a flow with these flags ends."""
+    return _states(idle_timeout_s)[protocol][bits][1]
+
+
 def describe_flow(entry: Any, state: str, listener: ListenerEntry, service: str, node: int | None, now: int) -> Flow:
     """Describe a return path for operators."""
     return Flow(
@@ -203,14 +215,20 @@ def idle_seconds(word: int, now: int) -> float:
 
 def _idle_jiffies(word: int, now: int) -> int:
     """Return the jiffies since the last packet, which may have arrived a little after `now` was read."""
-    ticks = (now - word) & _STAMP
-    return 0 if ticks > _STAMP - _LEAD else ticks
+    ticks = (now - word) & STAMP
+    return 0 if ticks > STAMP - LEAD else ticks
 
 
 def is_port_reusable(word: int, protocol: int, now: int, idle_timeout_s: int) -> bool:
     """Tell whether a flow has ended so long ago that another one may have its port."""
     _, timeout = _states(idle_timeout_s)[protocol][flags_of(word)]
     return _idle_jiffies(word, now) >= max(timeout, PORT_REUSE_S * jiffies.per_second())
+
+
+@cache
+def _is_used() -> bytes:
+    """Return a table that translates a word's first eight flags to 1 if its entry holds a flow, and otherwise to 0."""
+    return bytes(bits & (flags()["used"] | flags()["locked"]) == flags()["used"] for bits in range(256))
 
 
 @lru_cache(maxsize=1_024)
