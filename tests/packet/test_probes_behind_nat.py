@@ -264,6 +264,7 @@ def test_a_refused_connection_is_retried(site: Site, chain: str) -> None:
     """The client gets an acknowledgement of something that it has not sent. Node 2 has all slots but a few."""
     net, refusing, before = site.pair.first, "10.0.0.12", site.holder.verdicts()
     site.filter(chain)
+    site.holder._program.maps["outliers"].clear()  # The test before this one may have had node 2 ejected.
     net.ip(net.node, "address", "replace", f"{refusing}/24", "dev", "eth0")
     run("ip", "netns", "exec", net.node, "nft", f"insert rule ip docker ports ip daddr {refusing} accept")
     with namespace(net.balancer):
