@@ -3,7 +3,6 @@
 import socket
 from collections.abc import Iterator
 from types import SimpleNamespace
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -16,9 +15,11 @@ from gale.dataplane.flows.probe_numbers import Numbers
 from gale.dataplane.flows.table import forget
 from gale.dataplane.packets import ACK, SYN, TCP
 from gale.dataplane.programs.program import Program, load
+from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.linux.bpf import jiffies
-from tests.packet.test_client_resets import CLIENT, SERVICE, SETTINGS
 
+CLIENT, SERVICE = "198.51.100.7", "192.0.2.80"
+SETTINGS = DataplaneSettings("lo", "lo", "10.0.0.1", None, (Listener("web", SERVICE, 80, "tcp", 80),), 64, 1 << 15)
 LISTENER, ARRIVED_S = 1, 1_000.0
 OPEN = "used", "answered", "established"
 
@@ -134,7 +135,7 @@ def test_a_late_fin_is_still_probed_in_time(holder: Holder, after_s: float) -> N
 
 
 @pytest.mark.parametrize(("names", "version"), [((*OPEN, "ended"), 0), (OPEN, 1)], ids=["ended", "replaced"])
-def test_the_rounds_end_with_the_last_inherited_flow(holder: Holder, names: Any, version: int) -> None:
+def test_the_rounds_end_with_the_last_inherited_flow(holder: Holder, names: tuple[str, ...], version: int) -> None:
     holder.write(1, *OPEN, "unproven", idle_s=100)
     holder.answer_until(10)
     holder.write(1, *names, version=version)
