@@ -29,6 +29,7 @@
  * and fewer than one flow in a million finds no entry. Each new flow reads them all, so more would cost time.
  */
 #define FLOW_WAYS 14
+#define FLOW_SET 16
 
 /*
  * From its lowest bit, the state word has a 32-bit timestamp in jiffies, the node's 8-bit generation, 10 flags, a

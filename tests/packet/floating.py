@@ -5,6 +5,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from unittest.mock import Mock
 
 from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.flows.admin import FlowAdmin
@@ -27,14 +28,29 @@ TCP4, TCP6 = FrameBuilder(4, "tcp"), FrameBuilder(6, "tcp")
 SECRETS = Secrets(17, 42)
 
 
+class CheckedTransfer(FlowTransfer):
+    """A CheckedTransfer makes every test of changed flows also check that the packet path has marked their sets."""
+
+    def changes(self) -> Iterator[SharedFlows]:
+        self._full_scans = Mock(is_due=lambda _: False)
+        parts = list(super().changes())
+        self.mark_all_sets()
+        assert not any(part.entries for part in super().changes()), "a flow has changed without a mark"
+        return iter(parts)
+
+
 class SyncingBalancer(Balancer):
     """A SyncingBalancer is a Balancer with the part of gale-lb that synchronises flows."""
 
     def __init__(self, settings: DataplaneSettings, secrets: Secrets = SECRETS) -> None:
         super().__init__(settings, secrets, with_dsr=False)
-        self.sharing = FlowTransfer(
+        self.sharing = CheckedTransfer(
             self.program, lambda: self.maps.directory, [address.name for address in settings.floating]
         )
+
+    def set_flag(self, flag: str) -> None:
+        super().set_flag(flag)
+        self.sharing.mark_all_sets()
 
     def hold(self) -> None:
         """Become the holder of the floating address."""

@@ -3,13 +3,16 @@
 import asyncio
 import struct
 import time
+from contextlib import closing
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 from scapy.layers.inet import TCP
 from scapy.layers.l2 import Ether
 
 from gale.dataplane.counters import ForwardedPackets
+from gale.dataplane.flows.sharing import FlowTransfer
 from gale.dataplane.listeners import assign_numbers
 from gale.dataplane.programs.program import FLOW_WAYS
 from gale.dataplane.settings import ListenerOption
@@ -29,7 +32,7 @@ from tests.packet.floating import (
     source_of,
 )
 from tests.packet.network import Network, namespace
-from tests.packet.packets import NODE_A, NODE_B, SECOND_VIP, SPORT, WEB_ON_NODES, FrameBuilder
+from tests.packet.packets import NODE_A, NODE_B, SECOND_VIP, SPORT, VIP, WEB_ON_NODES, FrameBuilder
 from tests.support.loop_turns import run_job
 
 pytestmark = pytest.mark.thorough("it needs several load balancers")
@@ -383,3 +386,50 @@ def test_each_packet_that_changes_a_flow_shows_that_a_scan_is_needed(
         assert forwarded.read() == before
         send(packet)
         assert forwarded.read() != before
+
+
+def test_a_scan_for_changes_reads_only_the_marked_sets(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    holder, _ = pair
+    sharing = FlowTransfer(holder.program, lambda: holder.maps.directory, [VIP])
+
+    def changed() -> int:
+        return sum(part.count for part in sharing.changes())
+
+    assert changed() == 0
+    holder.public(TCP4.from_client("S"))
+    holder.flows.set_flag("established")  # This leaves no mark, like the programs of a previous start.
+    establish(holder, TCP4, SPORT + 1)
+    assert changed() == 1
+    with mock.patch.object(sharing, "_run") as run:
+        assert changed() == 0
+    run.assert_not_called()
+    with mock.patch("time.monotonic_ns", return_value=time.monotonic_ns() + 60 * 10**9):
+        assert changed() == 1
+
+
+def test_a_change_during_a_late_lease_is_sent_afterwards(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+    holder, _ = pair
+    establish(holder, TCP4)
+    holder.table("leases").clear()
+    assert holder.exported() == []
+    holder.hold()
+    assert sum(part.count for part in holder.exported()) == 1
+
+
+@pytest.mark.parametrize(
+    "capacity",
+    [
+        pytest.param(64, id="more flows than a frame holds"),
+        pytest.param(1 << 21, id="more sets than marks", marks=pytest.mark.release("its tables take 900 MB")),
+    ],
+)
+def test_each_change_is_sent_once_from_a_table_of_any_size(bpf: None, capacity: int) -> None:
+    holder = SyncingBalancer(replace(FLOATING, flows=capacity))
+    with closing(holder.program):
+        holder.reset()
+        holder.hold()
+        ports = range(20_000, 20_110)
+        for port in ports:
+            establish(holder, TCP4, port)
+        assert sum(part.count for part in holder.exported()) == len(ports)
+        assert holder.exported() == []

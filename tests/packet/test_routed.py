@@ -10,13 +10,12 @@ import pytest
 
 from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.floating.announcer import AddressAnnouncer
-from gale.dataplane.flows.sharing import FlowTransfer
 from gale.dataplane.flows.sources import number_sources, write_sources
 from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import DataplaneSettings
 from gale.types import FlowChoice
 from tests.packet.balancer import SETTINGS, Balancer
-from tests.packet.floating import flow_admin
+from tests.packet.floating import CheckedTransfer, flow_admin
 from tests.packet.packets import SIX, SPORT, VIP, FrameBuilder
 
 SOURCES = ("10.0.0.50", "2001:db8:1::50"), ("10.0.0.51", "2001:db8:1::51")
@@ -43,7 +42,7 @@ class Routed(Balancer):
         super().__init__(settings, SECRETS, with_dsr=False)
         write_sources(self.program.maps["sources"], settings, None)
         self.addresses = AddressAnnouncer(settings, self.program.maps)
-        self.sharing = FlowTransfer(
+        self.sharing = CheckedTransfer(
             self.program, lambda: self.maps.directory, [address.name for address in settings.floating]
         )
 
