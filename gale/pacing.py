@@ -23,6 +23,15 @@ def until_multiple_s(period_s: float, now_s: float) -> float:
     return period_s - (now_s + early_s) % period_s + 2 * early_s
 
 
+async def wait_at_most(event: asyncio.Event, seconds: float) -> None:
+    """Wait for an event, and set it after this long. That costs a fraction of a timeout, which raises two errors."""
+    timer = asyncio.get_running_loop().call_later(seconds, event.set)
+    try:
+        await event.wait()
+    finally:
+        timer.cancel()
+
+
 class Pacer:
     """A Pacer chooses the pauses of one loop. At full pace they last `interval_s`. `now_ms` is a monotonic clock."""
 
