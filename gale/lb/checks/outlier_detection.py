@@ -5,6 +5,7 @@ mean.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -26,11 +27,12 @@ from gale.lb.checks.prober import Probe
 from gale.lb.feature import Feature
 from gale.log import LogRateLimiter
 from gale.net.probe import Result
+from gale.pacing import until_multiple_s
 from gale.types import LocalStatus
 
 log = structlog.get_logger()
 
-POLL_MS = 40
+POLL_MS, IDLE_POLL_MS = 50, 1_000
 AFTER_FLOW_MS = 3_000  # The polls stay frequent for this long after a new flow. Without flows, no node is suspected.
 WATCHED_MAX = 64  # Further suspects are left to the packet path alone.
 PORTS_MAX = 8  # At most this many ports are probed when a node falls silent.
@@ -61,13 +63,21 @@ class OutlierDetection(Feature):
         self._sources = sources
         self._probe = probe
         self._new_flows = 0
-        self._polls = self.add_job(self._poll, POLL_MS)
+        self._frequent_until_ms = 0
+        self._polls = self.add_job(self._poll, None)
+        self._polls.request()
         self._watches: dict[MemberPort, asyncio.Task[None]] = {}
         self._lasting: dict[MemberPort, str] = {}  # These ejections are reported, so that every status shows them.
         self._lines = LogRateLimiter("more members were marked than this")
 
+    def idle_ms(self, now_ms: int) -> float:
+        """Ask for no steps. The event loop runs the polls, each of which costs a small part of a step."""
+        return math.inf
+
     def _poll(self) -> None:
         plane, now_ms = self._dataplane(), self._now_ms()
+        self._polls.start()
+        self._polls.request(until_multiple_s(IDLE_POLL_MS / 1_000, now_ms / 1_000))
         if not plane.directory.retry_listeners:
             return
         self._lines.settle(now_ms)
@@ -75,7 +85,9 @@ class OutlierDetection(Feature):
         silent = self._outliers.next_silent_node(plane.ejections.silent_nodes(plane.view.nodes), now_ms)
         if suspects or plane.ejections.new_flows != self._new_flows:
             self._new_flows = plane.ejections.new_flows
-            self._polls.keep_pace(AFTER_FLOW_MS)
+            self._frequent_until_ms = now_ms + AFTER_FLOW_MS
+        if now_ms < self._frequent_until_ms:
+            self._polls.request(until_multiple_s(POLL_MS / 1_000, now_ms / 1_000))
         if silent is not None:
             suspects |= self._ports_of(silent)
         for member, listener in suspects.items():

@@ -4,6 +4,7 @@ import asyncio
 import errno
 from collections.abc import AsyncIterator, Iterable
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -157,11 +158,30 @@ async def test_an_ejection_continues_in_the_maps_of_new_programs(rig: Rig) -> No
 
 
 async def test_the_polls_are_frequent_only_for_a_while_after_a_new_flow(rig: Rig) -> None:
+    rig.dataplane.read = polls = Mock(return_value={})
+
+    def polls_in_two_seconds() -> int:
+        polls.reset_mock()
+        for _ in range(2_000 // 10):
+            rig.clock.now_ms += 10
+            rig.feature.advance(rig.state)
+            assert rig.feature.idle_ms(rig.clock.now_ms) > 1_000, "the controller may rest meanwhile"
+        return polls.call_count
+
     rig.step()
-    assert rig.feature.idle_ms(rig.clock.now_ms) > 1_000
+    assert polls_in_two_seconds() == 2
+    rig.dataplane.new_flows += 1
+    polls_in_two_seconds()
+    rig.dataplane.new_flows += 1
+    assert polls_in_two_seconds() == 2_000 // POLL_MS
+    rig.clock.now_ms += outlier_detection.AFTER_FLOW_MS
+    assert polls_in_two_seconds() <= 3
+
+
+async def test_the_polls_go_on_without_steps_of_the_controller(rig: Rig) -> None:
     rig.dataplane.new_flows += 1
     rig.step()
-    assert rig.feature.idle_ms(rig.clock.now_ms) <= POLL_MS
-    rig.clock.now_ms += outlier_detection.AFTER_FLOW_MS
-    rig.step()
-    assert rig.feature.idle_ms(rig.clock.now_ms) > 1_000
+    rig.dataplane.suspects[MEMBER] = LISTENER
+    rig.result = REFUSED
+    rig.clock.now_ms += 2 * POLL_MS
+    await eventually(lambda: rig.dataplane.ejected)
