@@ -202,3 +202,16 @@ def test_leases_continue_over_tcp_when_udp_is_blocked_during_a_rest(scene: Scene
             scene.run(TURN_S)
             assert scene.holders() == holders
     assert scene.machines[0].status().term == term
+
+
+@pytest.mark.thorough("it waits for three load balancers to rest")
+@pytest.mark.parametrize(("size", "floating"), [(3, 1)])
+def test_one_late_reply_keeps_the_leader_awake_only_briefly(scene: Scene) -> None:
+    leader, process = scene.with_role(True), scene.with_role(False).process
+    assert process
+    process.loop.pause(scene.world.now_s + 0.16)
+    scene.run(0.5)
+    assert not leader.consensus._pacer.is_resting
+    scene.run(2)
+    assert leader.consensus._pacer.is_resting
+    assert controller(leader)._pacer.is_resting
