@@ -17,7 +17,8 @@ from tests.support.about import RESULTS, ROOT, about, is_quiet
 
 PARTS = {
     "failover": 420,
-    "cpu": 300,
+    "cpu": 550,
+    "dns": 350,
     "idle": 170,
     "packet": 340,
     "control": 350,

@@ -20,8 +20,8 @@ from bench.idle import activity, daemons
 from bench.load_generators import CPU, Target, client_cases, cpu_sample
 from bench.records import Records
 
-ROUNDS, SECONDS = 5, 2
-SETTLE_S = 2.0  # The daemons still have work to do after their start.
+ROUNDS, SECONDS = 5, 8
+SETTLE_S = 8.0  # The daemons still have work to do after their start.
 CASES = {
     "requests, kept": "a request on an open connection, µs",
     "requests, one per request": "a new connection with one request, µs",
@@ -29,11 +29,19 @@ CASES = {
     "bulk from the node, 1 stream": "a download, ms per GB",
 }
 RATIO, DAEMONS = "gale ÷ HAProxy", "gale-lb's part of gale's time, %"
+LOWEST, HIGHEST = "lowest ÷", "highest ÷"
+RATES = {
+    "requests, kept": ("requests", "requests a second on open connections"),
+    "requests, one per request": ("requests", "new connections a second"),
+    "bulk to the node, 1 stream": ("throughput", "an upload, Gbit/s"),
+    "bulk from the node, 1 stream": ("throughput", "a download, Gbit/s"),
+}
+"""RATES maps each case to the metric of its rate, and to the label of that row."""
 OPTIONS = replace(RECOMMENDED, iperf=True, agentless=False)
 """The nodes run the agent, because iperf3 would take an active health check for a client."""
 
 
-def take_turn(testbed: ForwarderLab, product: str, cluster: Cluster, records: Records) -> None:
+def take_turn(testbed: ForwarderLab, product: str, cluster: Cluster, records: Records, seconds: int = SECONDS) -> None:
     """Start one product on all three machines, measure every case, and remove it again."""
     cluster.start_all()
     pids = [pid for name in cluster.names for pid in daemons(cluster, name)]
@@ -45,7 +53,7 @@ def take_turn(testbed: ForwarderLab, product: str, cluster: Cluster, records: Re
     measurements = client_cases()
     for case in sorted(CASES):  # New connections come last, so that no other case pays for expiring them.
         core, own_s = cpu_sample(), sum(activity(pid).cpu_s for pid in pids)
-        figures = measurements[case](testbed, target, SECONDS)
+        figures = measurements[case](testbed, target, seconds)
         own_s = sum(activity(pid).cpu_s for pid in pids) - own_s
         figures[DAEMONS] = "% in the daemons", 100 * own_s / cpu_sample().busy_s(core)
         click.echo(f"{product}: {case}: " + ", ".join(f"{value:.3g} {unit}" for unit, value in figures.values()))
@@ -55,17 +63,23 @@ def take_turn(testbed: ForwarderLab, product: str, cluster: Cluster, records: Re
 
 
 def measure(rounds: int) -> Iterator[dict[str, dict[str, float]]]:
-    """Yield each product's median, and the median of their ratios within a round."""
+    """Yield each product's median, and the median and the range of their ratios within a round."""
     records = Records()
     with forwarder_lab("gale-cpu", OPTIONS) as testbed:
         for _ in range(rounds):
             for product, kind in CLUSTERS.items():
                 take_turn(testbed, product, kind(testbed.lab), records)
     medians = {(record["case"], record["contestant"], record["metric"]): record["median"] for record in records.all()}
+
+    def row(case: str, metric: str) -> dict[str, float]:
+        ratios = list(records.ratios(case, metric, GALE, HAPROXY))
+        figures = {product: medians[case, product, metric] for product in CLUSTERS}
+        return {**figures, RATIO: median(ratios), LOWEST: min(ratios), HIGHEST: max(ratios)}
+
     for case, label in CASES.items():
-        row = {product: medians[case, product, CPU] for product in CLUSTERS}
-        row[RATIO] = median(records.ratios(case, CPU, GALE, HAPROXY))
-        yield {label: {**row, DAEMONS: round(medians[case, GALE, DAEMONS])}}
+        yield {label: {**row(case, CPU), DAEMONS: round(medians[case, GALE, DAEMONS])}}
+    for case, (metric, label) in RATES.items():
+        yield {label: row(case, metric)}
 
 
 @click.command(help=__doc__)

@@ -57,22 +57,31 @@ def forwarder_lab(prefix: str, options: LabOptions) -> Iterator[ForwarderLab]:
     Like real links, they carry frames no larger than the MTU: no end has TSO, and each may merge what it receives
     (GRO). If the lab has several load balancers, they all share the forwarder's core.
     """
+    lab = Lab(prefix)
+    lab.down()
+    with on_load_core():
+        try:
+            lab.up(options)
+            lab.wait_routing(within_s=180)  # The first start has to compile the BPF programs.
+            for node in lab.topology.node_instances:
+                start_nginx(lab, node)
+            yield ForwarderLab(lab)
+        finally:
+            lab.down()
+
+
+@contextmanager
+def on_load_core() -> Iterator[None]:
+    """Keep this process, and all that it starts, off the forwarder's core. Raises HostError without two cores."""
     allowed_cores = os.sched_getaffinity(0)
     if not {LOAD_CORE, FORWARDER_CORE} <= allowed_cores:
         raise HostError(
             f"this process may use cores {sorted(allowed_cores)}: 0 and 1 are needed, one for the forwarder"
         )
-    lab = Lab(prefix)
-    lab.down()
-    os.sched_setaffinity(0, {LOAD_CORE})  # Every process that is started from here inherits this.
+    os.sched_setaffinity(0, {LOAD_CORE})
     try:
-        lab.up(options)
-        lab.wait_routing(within_s=180)  # The first start has to compile the BPF programs.
-        for node in lab.topology.node_instances:
-            start_nginx(lab, node)
-        yield ForwarderLab(lab)
+        yield
     finally:
-        lab.down()
         os.sched_setaffinity(0, allowed_cores)
 
 

@@ -40,7 +40,7 @@ def test_gale_and_haproxy_are_measured_in_turn_on_one_testbed() -> None:
     records = Records()
     with forwarder_lab(lab_prefix("gale-bench"), cpu.OPTIONS) as testbed:
         for product, kind in CLUSTERS.items():
-            cpu.take_turn(testbed, product, kind(testbed.lab), records)
+            cpu.take_turn(testbed, product, kind(testbed.lab), records, seconds=2)
     kept = [record for record in records.all() if record["case"] == KEPT]
     for product in CLUSTERS:
         measured = {record["metric"]: record["median"] for record in kept if record["contestant"] == product}

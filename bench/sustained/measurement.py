@@ -94,7 +94,7 @@ def apply_load(plan: Plan, testbed: Testbed, cluster: WatchedCluster | None = No
         service.name: {
             "rate": service.workload.rate,
             "foreign_by_s": foreign_by_s[service.address],
-            "phases": by_phase(_tally(testbed, service.name), events_s),
+            "phases": by_phase(tally_of(testbed, service.name), events_s),
         }
         for service in testbed.services
     }
@@ -108,7 +108,7 @@ def apply_load(plan: Plan, testbed: Testbed, cluster: WatchedCluster | None = No
     }
 
 
-def _tally(testbed: Testbed, name: str) -> str:
+def tally_of(testbed: Testbed, name: str) -> str:
     text = testbed.lab.store.log(name).read_text()
     if not text.startswith("0.0 "):
         raise LabError(f"the generator of {name} has failed: {text.strip() or 'it printed nothing'}")
