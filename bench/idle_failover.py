@@ -22,7 +22,7 @@ from bench.clusters import RECOMMENDED, GaleCluster, stopped_lab
 from bench.idle import activity, wait_for_reply
 from bench.idle_growth import spread
 from bench.large_lab import pid_of
-from gale.dataplane.flows.inherited import CLOSED_WITHIN_S, PAUSE_MAX_S
+from gale.dataplane.flows.inherited import CLOSED_WITHIN_S, PAUSE_MAX_S, SETTLED_S
 from gale_lab.cluster import Lab
 from gale_lab.faults import Faults
 from tests.packet.network import namespace
@@ -81,6 +81,7 @@ def measure_round(revisions: Sequence[str], count: int, prefix: str) -> dict[str
             stack.enter_context(cluster.previous_release(revision))
             holders.append(cluster.start_all())
             wait_for_reply(cluster.lab, cluster.lab.topology.endpoints[0])
+            time.sleep(3 * SETTLED_S)  # Until then, even the first holder would probe the connections later.
             stack.enter_context(idle_connections(cluster.lab, count))
         pids = [{name: pid_of(cluster.lab, name) for name in cluster.names} for cluster in clusters]
         failures_s = [STEADY_S + TURN_S * number for number in range(len(revisions))]
