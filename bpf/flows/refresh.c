@@ -19,8 +19,8 @@
 /* These are the arguments of the global functions below. */
 struct refresh_args {
     struct plain_args plain;
-    __u64 word; /* This is the state word with which the fast path has found the flow. */
-    __u64 path; /* needs_only_refresh() stores the index of the return path here. */
+    __u64 word;   /* This is the state word with which the fast path has found the flow. */
+    __u64 length; /* This is the packet's length. */
 };
 
 /*
@@ -90,55 +90,39 @@ long refresh_flow_only(struct call call) {
     return true;
 }
 
-/* Find a flow's return path, and store its index in `args`. Return false if it needs more than a refresh. */
-static __always_inline bool check_path(struct refresh_args *args, const int version) {
-    __u32 index = args->plain.index;
-    struct flow *flow = flows.lookup(&index);
-
-    if (!flow)
-        return false;
-
+/* Return a flow's return path, or NULL if that needs more than a refresh, or if the packet cannot be forwarded. */
+static __always_inline struct return_path *path_to_refresh(const struct refresh_args *args, struct flow *flow,
+                                                           const int version) {
     struct flow_match match = {flow, args->word, flow->node, flow->source_port, FLOW_SOURCE(flow)};
     const struct listener *listener = listener_at(flow->listener);
     const struct node *node = node_of(&match);
     __u64 word = 0; /* Without a value, LLVM may copy an unset register, which the verifier rejects. */
 
     /* With the PROXY protocol, the full path also has to check the flow's flag COOKIES_EXPIRED. */
-    if (!node || listener->earlier || uses_proxy_protocol(listener))
-        return false;
+    if (!node || listener->earlier || uses_proxy_protocol(listener) ||
+        !fits(&(struct packet){.length = args->length}, node, version))
+        return NULL;
 
-    const struct return_path *path = path_of(&match, &flow->client, flow->client_port, listener, flow->listener,
-                                             listener->protocol, node, version, &word);
+    struct return_path *path = path_of(&match, &flow->client, flow->client_port, listener, flow->listener,
+                                       listener->protocol, node, version, &word);
     __u32 now = bpf_jiffies64();
 
     if (!path || (word & (ESTABLISHED | ENDED)) != ESTABLISHED || (word & BOTH_FINS) == BOTH_FINS ||
         is_expired(word, listener->protocol, flow->listener, now))
-        return false;
-    args->path = index_of_path(path);
-    return !concerns_replication(listener, path, word, now);
+        return NULL;
+    return concerns_replication(listener, path, word, now) ? NULL : path;
 }
 
-/* This is check_path() as a global function. */
-long needs_only_refresh(struct refresh_args *args) {
-    return args && (args->plain.version == 4 ? check_path(args, 4) : SERVES_IPV6 && check_path(args, 6));
-}
-
-/* Refresh both entries and the return route, after needs_only_refresh(). Return false if nothing was changed. */
-long refresh_both(struct call call) {
-    struct refresh_args *args = call.values;
-
-    if (!args)
-        return false;
-
-    __u32 flow_at = args->plain.index, path_at = args->path;
-    struct flow *flow = flows.lookup(&flow_at);
-    struct return_path *path = returns.lookup(&path_at);
+/* Refresh both entries and the return route. Return false if nothing was changed. */
+static __always_inline bool refresh_both(struct xdp_md *ctx, const struct refresh_args *args, const int version) {
+    __u32 index = args->plain.index;
+    struct flow *flow = flows.lookup(&index);
+    struct return_path *path = flow ? path_to_refresh(args, flow, version) : NULL;
     __u32 now = bpf_jiffies64();
     __u64 seen = args->word;
     struct packet packet;
 
-    if (!flow || !path || !same_version(seen, read_word(&flow->word)) ||
-        !load_plain_frame(&packet, call.ctx, &args->plain))
+    if (!path || !same_version(seen, read_word(&flow->word)) || !load_plain_frame(&packet, ctx, &args->plain))
         return false;
     if (may_be_load_balancer(mac_number(packet.eth->h_source)))
         return false; /* The return route may then be in the frame's trailer. */
@@ -158,11 +142,21 @@ long refresh_both(struct call call) {
     return true;
 }
 
+/* This is refresh_both() as a global function for IPv4. */
+long refresh_both4(struct call call) {
+    return call.values && refresh_both(call.ctx, call.values, 4);
+}
+
+/* This is refresh_both() as a global function for IPv6. */
+long refresh_both6(struct call call) {
+    return SERVES_IPV6 && call.values && refresh_both(call.ctx, call.values, 6);
+}
+
 /* Refresh the flow at an index of `flows`, which has the state word `word`. Return false if track_flow() has to. */
 static __always_inline bool refresh_fast(struct xdp_md *ctx, const struct packet *packet, __u32 index, __u64 word,
                                          const int version) {
-    struct refresh_args args = {{index, packet->listener, packet->tags, version}, word};
+    struct refresh_args args = {{index, packet->listener, packet->tags, version}, word, packet->length};
 
     return CALL_ON(refresh_flow_only, ctx, &args) ||
-           (CALL(needs_only_refresh, &args) && CALL_ON(refresh_both, ctx, &args));
+           (version == 4 ? CALL_ON(refresh_both4, ctx, &args) : CALL_ON(refresh_both6, ctx, &args));
 }

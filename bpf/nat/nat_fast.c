@@ -492,12 +492,9 @@ static __always_inline enum step nat_fast(struct xdp_md *ctx, struct packet *pac
 #endif
     asm("" : "+r"(word)); /* LLVM would keep two copies of it on the stack. */
     match.word = word;
-    if (unlikely(word_age(word, bpf_jiffies64()) >= JIFFIES_PER_S)) {
-        struct refresh_args args = {{packet->index, packet->listener, packet->tags, version}, word};
-
-        if (!(word & PATH_CHECKED) || !CALL_ON(refresh_flow_only, ctx, &args))
-            return EXAMINE_FLOW;
-    }
+    if (unlikely(word_age(word, bpf_jiffies64()) >= JIFFIES_PER_S) &&
+        !refresh_fast(ctx, packet, packet->index, word, version))
+        return open_or_track(packet, listener, packet->index, true);
 
     const struct node *node = node_of(&match);
 

@@ -6,7 +6,7 @@ import pytest
 from scapy.layers.l2 import Dot1Q, Ether
 
 from gale.linux.bpf import jiffies
-from tests.packet.balancer import Balancer, Outcome
+from tests.packet.balancer import MTU, Balancer, Outcome
 from tests.packet.floating import TCP4, TCP6, adopt, move, source_of
 from tests.packet.packets import ROUTER_MAC, FrameBuilder
 
@@ -69,6 +69,13 @@ def test_a_new_idle_timeout_gets_the_exact_time(flow: QuietFlow) -> None:
     flow.balancer.set_idle_timeout(5)
     flow.client_sends()
     assert flow.refreshed() == ["flows", "returns"]
+
+
+def test_a_packet_that_is_too_big_gets_no_full_refresh(flow: QuietFlow) -> None:
+    flow.balancer.set_idle_timeout(5)
+    frame = flow.builder.from_client("A", sport=flow.port, seq=UP, ack=DOWN) / bytes(MTU)
+    assert flow.balancer.public(frame).verdict == "too_big"
+    assert flow.refreshed() == []
 
 
 def test_datagrams_refresh_both_because_they_may_get_no_reply(floating_pair) -> None:
