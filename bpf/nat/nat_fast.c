@@ -113,7 +113,7 @@ static __always_inline enum verdict send_first(struct xdp_md *ctx, struct packet
         if (WITH_FLOATING && listener->floating)
             expect_synack(packet, index);
     }
-    COUNT_MEMBER(listener, packet->protocol, version, new_flow->path.number, MEMBER_COUNTER(begun));
+    add_to_member(handshake_kind(listener, packet->protocol, version), new_flow->path.number, MEMBER_COUNTER(begun));
     packet->node = new_flow->path.number;
     packet->nat_source = FLOW_SOURCE(&new_flow->path);
     packet->nat_port = new_flow->path.source_port;
@@ -121,28 +121,19 @@ static __always_inline enum verdict send_first(struct xdp_md *ctx, struct packet
 }
 
 /*
- * Start to load all that a new TCP flow needs from the tables: its return path, the entry of `sequences` at the same
- * index, and its set in `flows`. None is likely to be cached, and the misses overlap only if the loads are close
- * together. The CPU fetches cache lines in pairs, so four loads cover the set.
+ * Start to load all that a new TCP flow needs from the tables: its set in `flows`, its return path, and the entry of
+ * `sequences` at the same index. None is likely to be cached, and the misses overlap only if the loads are close
+ * together. Loading more than the set's first entry here gains nothing.
  */
-static __always_inline void prefetch_tables(const struct return_path *path, __u32 index, __u32 first,
+static __always_inline void prefetch_tables(const volatile struct return_path *path, __u32 index, __u32 first,
                                             bool with_sequences) {
-    const volatile struct flow *quarters[4];
+    const volatile struct flow *flow = flows.lookup(&first);
 
-#pragma unroll
-    for (__u32 quarter = 0; quarter < 4; quarter++) {
-        __u32 at = way_index(first, 4 * quarter);
-
-        if (!(quarters[quarter] = flows.lookup(&at)))
-            return;
-    }
+    if (flow)
+        (void)flow->word;
+    (void)path->word;
     if (with_sequences)
         prefetch_sequences(index);
-    (void)quarters[0]->word;
-    (void)*(const volatile __u64 *)&path->word;
-#pragma unroll
-    for (__u32 quarter = 1; quarter < 4; quarter++)
-        (void)quarters[quarter]->word;
 }
 
 /* Open a flow for a plain packet, with the slot's owner and its first choice of port, and send the packet. */

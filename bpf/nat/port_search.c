@@ -70,6 +70,11 @@ long rank_of_port(struct new_flow *new_flow) {
     if (!path)
         return 0;
 
+    /* One of the first two ports is usually free, and expect_synack() then writes to its entry of `sequences`. */
+    if (WITH_FLOATING && new_flow->probes < 2 && new_flow->path.protocol == IPPROTO_TCP &&
+        listener_at(new_flow->path.listener)->floating)
+        prefetch_sequences(return_index_of(new_flow));
+
     __u64 word = new_flow->tried_word = read_word(&path->word);
     __u32 now = new_flow->now = bpf_jiffies64(); /* A time before the word's would make its flow seem very old. */
     __u64 rank = unknown_to_verifier(rank_of_path(path, &new_flow->path, word, now));
