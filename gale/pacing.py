@@ -11,10 +11,19 @@ Periodic work is due at whole seconds too (`Job` in gale/runner.py, and `Period`
 
 import asyncio
 from collections.abc import Callable
+from typing import Protocol
 
 ACTIVE_MS = 2_000
+BRIEFLY_MS = 1
+"""This replaces ACTIVE_MS where one more round is enough, as for a doubt that is raised again for as long as it lasts."""
 REST_MAX_MS = 1_000
 TIMER_ERROR_MS = 2  # The event loop's timers count whole milliseconds, and may fire this much too early.
+
+
+class Hurry(Protocol):
+    """A Hurry returns a loop to its full pace, like `Pacer.hurry`."""
+
+    def __call__(self, for_ms: int = ACTIVE_MS) -> None: ...
 
 
 def until_multiple_s(period_s: float, now_s: float) -> float:
@@ -41,22 +50,22 @@ class Pacer:
         self._woken = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None  # This ends the current pause.
         self._rest_end_ms = self._rest_limit_ms = 0.0  # The current rest ends then, and can be extended until then.
-        self._had_event = True
+        self._active_for_ms = ACTIVE_MS  # The events since the last round have asked for this.
         self._active_until_ms = 0
         self.is_resting = False
         """The loop is in a pause that is longer than `interval_s`."""
 
     def wake(self) -> None:
         """End the current pause now, and return to the full pace."""
-        self._had_event = True
-        self.is_resting = False
+        self.hurry()
         self._woken.set()
 
-    def hurry(self) -> None:
+    def hurry(self, for_ms: int = ACTIVE_MS) -> None:
         """Return to the full pace. Unlike `wake`, this causes no additional rounds, however often it is called."""
-        self._had_event = True
+        self._active_for_ms = max(self._active_for_ms, for_ms)
         if self.is_resting:
-            self.wake()
+            self.is_resting = False
+            self._woken.set()
 
     def start_round(self) -> None:
         """Note that a round begins, which serves all previous calls of `wake`."""
@@ -66,9 +75,8 @@ class Pacer:
     def plan_pause_s(self, idle_ms: Callable[[int], float]) -> float:
         """Return the pause after this round. `idle_ms` takes the time, and returns how long all parts can wait."""
         now_ms = self._now_ms()
-        if self._had_event:
-            self._had_event = False
-            self._active_until_ms = now_ms + ACTIVE_MS
+        self._active_until_ms = max(self._active_until_ms, now_ms + self._active_for_ms)
+        self._active_for_ms = 0
         if now_ms < self._active_until_ms:
             return self._interval_s
         self._rest_limit_ms = now_ms + REST_MAX_MS - now_ms % REST_MAX_MS + TIMER_ERROR_MS

@@ -210,8 +210,33 @@ def test_one_late_reply_keeps_the_leader_awake_only_briefly(scene: Scene) -> Non
     leader, process = scene.with_role(True), scene.with_role(False).process
     assert process
     process.loop.pause(scene.world.now_s + 0.16)
-    scene.run(0.5)
+    scene.run(0.155)
     assert not leader.consensus._pacer.is_resting
-    scene.run(2)
+    scene.run(0.2)
     assert leader.consensus._pacer.is_resting
     assert controller(leader)._pacer.is_resting
+
+
+@pytest.mark.thorough("it waits for three load balancers to rest")
+@pytest.mark.parametrize(("size", "floating"), [(3, 1)])
+def test_a_leader_rests_while_a_follower_is_off_and_notices_the_next_events(scene: Scene) -> None:
+    leader = scene.with_role(True)
+    first, second = (machine for machine in scene.machines if machine is not leader)
+    first.cut_power()
+    scene.machines.remove(first)
+    scene.run(2)
+    scene.run_until_all_rest()
+    assert not leader.consensus.state.load_balancers[first.address].alive
+    first.boot()
+    scene.machines.append(first)
+    scene.run(3)
+    assert first.consensus.ready
+    assert leader.consensus.state.load_balancers[first.address].alive
+    first.cut_power()
+    scene.machines.remove(first)
+    scene.run(2)
+    scene.run_until_all_rest()
+    second.cut_power()
+    scene.machines.remove(second)
+    scene.run(ELECTION_MAX_S + 0.05)
+    assert not leader.status().quorum

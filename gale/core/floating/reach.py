@@ -6,7 +6,7 @@ that it has measured in the last seconds. One is worse than another if its most 
 """
 
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from gale.core.floating.local_program import Program
@@ -92,6 +92,10 @@ class Reach:
     calls: tuple[int, ...] = ()
     on_interface: tuple[int, ...] = ()  # Another program has put the addresses at these positions on its interfaces.
     links: tuple[Links, ...] = ()  # for each address, in the same order
+
+    def without_probes(self) -> "Reach":
+        """Return the report without the results of probes, which every lost packet changes for some rounds."""
+        return replace(self, public=Span(), any_server=Span(), servers=Span(), peers=Span())
 
     def links_of(self, number: int) -> Links | None:
         return self.links[number] if number < len(self.links) else None

@@ -5,7 +5,7 @@ core/evidence/ chooses the probes and judges their results, and core/floating/ra
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -25,7 +25,7 @@ from gale.lb.feature import Feature
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.partner_watch import PartnerWatch
 from gale.lb.floating.reach_exchange import ReachExchange
-from gale.pacing import REST_MAX_MS, until_multiple_s
+from gale.pacing import ACTIVE_MS, BRIEFLY_MS, REST_MAX_MS, until_multiple_s
 from gale.types import LocalStatus
 
 TIMEOUT_S = 0.4  # A round of probes ends before the next report is due.
@@ -202,8 +202,14 @@ class ReachMonitor(Feature):
             reach_conditions.untested_condition(self._local_error),
         ):
             self._conditions.report(condition)
-        if known.by_name != before:
-            controller.hurry()
+        self._hurry_if_changed(before)
+
+    def _hurry_if_changed(self, before: Mapping[str, Reach]) -> None:
+        """Let the controller see changed reports. A new result of a probe starts no wait, so it needs only one step."""
+        after = self._floating.reaches.by_name
+        if after != before:
+            old, new = ([reach.without_probes() for _, reach in sorted(known.items())] for known in (before, after))
+            self._controller.hurry(BRIEFLY_MS if new == old else ACTIVE_MS)
 
     def publish(self, **fields: Any) -> None:
         """Set fields of the own Reach. A change is sent at once, because clients may be waiting for its effect."""
@@ -223,8 +229,8 @@ class ReachMonitor(Feature):
     def _follow_peers(self) -> None:
         known, me = self._floating.reaches, self._controller.address
         if me in known.by_name:
-            known.by_name = {**self._exchange.peers(), me: known.by_name[me]}
-            self._controller.hurry()
+            before, known.by_name = known.by_name, {**self._exchange.peers(), me: known.by_name[me]}
+            self._hurry_if_changed(before)
 
     def status(self, status: LocalStatus) -> LocalStatus:
         held = self._floating.leases() if self._uses_public_link else ()
