@@ -133,8 +133,7 @@ def test_a_server_without_ports_costs_another_server_no_flow(pair, builder) -> N
     holder = site.holder
     holder.set_slots(NODE_B)
     flood.send(TCP4, "S", range(30_000))
-    for table in (holder.flows, holder.returns):
-        table.set_flag("established")
+    holder.set_flag("established")
     site.wait(100)
     flood.send(TCP4, "S", range(30_000, 32_000))
     flood.send(UDP4, "", range(2_000))
@@ -158,8 +157,7 @@ def test_expired_udp_flows_make_room_before_an_idle_connection_does(pair) -> Non
     holder.set_owners(1 + slot % 16 for slot in range(SLOTS))
     flood.send(TCP4, "S", range(5_000))
     for turn in range(1, 9):
-        for table in (holder.flows, holder.returns):
-            table.set_flag("established")
+        holder.set_flag("established")
         site.wait(200)
         assert flood.send(UDP4, "", range(turn << 20, (turn << 20) + 40_000)) == {"opened": 40_000}
     assert flood.send(TCP4, "A", range(5_000)) == {"forwarded": 5_000}
