@@ -164,6 +164,7 @@ class HAProxyCluster(Cluster):
     """HAProxy runs in master-worker mode, like Debian's service. keepalived checks that its master process exists."""
 
     restart_delay_s = 0.1
+    missed_advertisements = 3  # A backup takes the address after this many, as VRRP prescribes.
 
     def start(self, name: str) -> None:
         pid_file, probe = (self._file(name, suffix) for suffix in ("pid", "sh"))
@@ -172,7 +173,7 @@ class HAProxyCluster(Cluster):
             until(lambda: None if len(self._named(name, "haproxy")) > 1 else "a master and a worker", within_s=10)
         if not self._named(name, "keepalived"):
             probe.write_text(f"read pid <{pid_file} && kill -0 $pid\n")
-            start_keepalived(self.lab, name, f"/bin/sh {probe}")
+            start_keepalived(self.lab, name, f"/bin/sh {probe}", self.missed_advertisements)
 
     def wait_ready(self) -> str:
         def missing() -> str | None:

@@ -13,7 +13,7 @@ from statistics import median
 import click
 
 from bench import packages
-from bench.clusters import CLUSTERS, GALE, HAPROXY, RECOMMENDED, Cluster
+from bench.clusters import GALE, HAPROXY, RECOMMENDED, Cluster, GaleCluster, HAProxyCluster
 from bench.figures import report
 from bench.forwarder_lab import FORWARDER_CORE, ForwarderLab, forwarder_lab, pin
 from bench.idle import activity, daemons
@@ -39,6 +39,15 @@ RATES = {
 """RATES maps each case to the metric of its rate, and to the label of that row."""
 OPTIONS = replace(RECOMMENDED, iperf=True, agentless=False)
 """The nodes run the agent, because iperf3 would take an active health check for a client."""
+
+
+class SaturatedHAProxyCluster(HAProxyCluster):
+    """A download fills the link, which then drops advertisements. A backup that took over would reset the download."""
+
+    missed_advertisements = 25
+
+
+CLUSTERS: dict[str, type[Cluster]] = {GALE: GaleCluster, HAPROXY: SaturatedHAProxyCluster}
 
 
 def take_turn(testbed: ForwarderLab, product: str, cluster: Cluster, records: Records, seconds: int = SECONDS) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from bench import cpu, failover, load_generators, packages
-from bench.clusters import CLUSTERS, HAProxyCluster, stopped_lab
+from bench.clusters import HAProxyCluster, stopped_lab
 from bench.forwarder_lab import FORWARDER_CORE, LOAD_CORE, forwarder_lab
 from bench.large_lab import SimulatedNodes, large_lab, pid_of
 from bench.node_simulator import name_of
@@ -39,10 +39,10 @@ KEPT = "requests, kept"
 def test_gale_and_haproxy_are_measured_in_turn_on_one_testbed() -> None:
     records = Records()
     with forwarder_lab(lab_prefix("gale-bench"), cpu.OPTIONS) as testbed:
-        for product, kind in CLUSTERS.items():
+        for product, kind in cpu.CLUSTERS.items():
             cpu.take_turn(testbed, product, kind(testbed.lab), records, seconds=2)
     kept = [record for record in records.all() if record["case"] == KEPT]
-    for product in CLUSTERS:
+    for product in cpu.CLUSTERS:
         measured = {record["metric"]: record["median"] for record in kept if record["contestant"] == product}
         assert measured["requests"] > 0, product
         assert 0 < measured["p50"] <= measured["p99"] <= measured["p99.9"], product
