@@ -23,6 +23,7 @@ COSTS = {
     "for an upload": ("bulk to the node, 1 stream", "ms per GB"),
 }
 """COSTS maps the label of a row to its case in bench/cpu.py, and its unit."""
+RATE = "**requests a second** on open connections, which the clients and servers limit"
 IDLE = "**an idle load balancer:** share of a core, and memory including the kernel's tables"
 
 
@@ -34,6 +35,8 @@ def headline(results: Mapping[str, Any]) -> str:
         rows.append([label, *(_harm([events[name] for name in names], product) for product in CLUSTERS)])
     for label, (case, unit) in COSTS.items():
         rows.append([label, *(f"{short(float(costs[cpu.CASES[case]][product]))} {unit}" for product in CLUSTERS)])
+    _, rate_row = cpu.RATES["requests, kept"]
+    rows.append([RATE, *(short(float(costs[rate_row][product])) for product in CLUSTERS)])
     rows.append([IDLE, *(_idle_cost(idle_costs[idle.CLUSTER_ROWS[product]]) for product in CLUSTERS)])
     abouts = [results[part]["about"] for part in PARTS]
     version, cost_versions = abouts[0]["version"], " and ".join(sorted({about["version"] for about in abouts[1:]}))
