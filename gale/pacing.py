@@ -15,7 +15,7 @@ from typing import Protocol
 
 ACTIVE_MS = 2_000
 BRIEFLY_MS = 1
-"""This replaces ACTIVE_MS where one more round is enough, as for a doubt that each round raises again."""
+"""Pass this to `hurry` for just one more round. A caller that waits for a late heartbeat calls it in every round."""
 REST_MAX_MS = 1_000
 TIMER_ERROR_MS = 2  # The event loop's timers count whole milliseconds, and may fire this much too early.
 
