@@ -37,7 +37,6 @@ from e2e.kernel.guest_network import GuestNetwork
 
 HERE = Path.cwd()
 WAIT_FOR_EXIT = f"while kill -0 $(cat {PID_FILE}); do sleep 0.5; done\n"
-PARTS = 3
 ROUTES_WITHIN_S = 500.0
 UPLOADS, UPLOAD_BYTES = 4, 200_000
 """Some requests are uploads, which are long enough for the NIC or the kernel to merge their segments."""
@@ -49,7 +48,6 @@ def main() -> None:
     parser.add_argument("--debian", type=Path)
     parser.add_argument("--keep", type=Path)
     parser.add_argument("--list", action="store_true", help="only name the cases")
-    parser.add_argument("--part", type=int, choices=range(1, PARTS + 1), help=f"run one of {PARTS} parts of the cases")
     parser.add_argument("name", nargs="*")
     options = parser.parse_args()
     if options.list:
@@ -61,8 +59,6 @@ def main() -> None:
         wanted = chosen(options.name, devices_of(options.debian))
     except ValueError as error:
         parser.error(str(error))
-    if options.part:
-        wanted = wanted[options.part - 1 :: PARTS]
     rows: list[Row] = []
     try:
         with tempfile.TemporaryDirectory(prefix="gale-cards-") as directory:

@@ -1,6 +1,7 @@
-"""Runs the steps of the release check one after another, and prints a table of their results.
+"""Runs the gate of a release, or other steps of the release check, and prints a table of their results.
 
-A step that has passed is not repeated until a file changes, so an interrupted check continues where it stopped.
+A step that has passed is not repeated until one of its inputs changes, so an interrupted check continues where it
+stopped. The results are kept in tests/release-check.json, which is committed.
 """
 
 import argparse
@@ -14,103 +15,161 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 from tests.support.release_steps import STEPS, Step
 
-RESULTS = Path("build/release-check")
+LOGS = Path("build/release-check")
+RESULTS = Path("tests/release-check.json")
+NO_INPUTS = ":!bench/results", ":!tests/support/release_*", f":!{RESULTS}"
+"""A change to these files makes no step due. A change to a step's own definition does."""
+INSTALLS_WITHIN_S = 1_800
+CLEANS_UP_WITHIN_S = 60
 UNEXCUSED_SKIP = re.compile(r"^SKIPPED (?:.*needs BPF|(?!.*this kernel))", re.MULTILINE)
 """As in CI, only the tests of optional kernel features may be left out."""
 COUNTS = re.compile(r"\d+ (?:passed|failed|errors?|skipped)")
 
 
 class Result(NamedTuple):
-    """A Result is the latest outcome of a step. `sources` is a hash of the files that it ran on."""
+    """A Result is the latest outcome of a step. `inputs` is a hash of the files that it ran on."""
 
-    verdict: str = "not run"
+    verdict: str = "due"
     seconds: int = 0
+    commit: str = ""
     details: str = ""
-    sources: str = ""
+    inputs: str = ""
 
 
-def sources_hash() -> str:
-    """Return a hash of all files that git does not ignore, committed or not, except the stored measurements."""
-    listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", ":!bench/results"]
-    digest = hashlib.sha256()
-    for name in sorted(subprocess.check_output(listing, text=True).split("\0")):
-        if Path(name).is_file():
+def git(*arguments: str) -> list[str]:
+    return subprocess.check_output(["git", "-c", "core.quotePath=false", *arguments], text=True).splitlines()
+
+
+def changed_since(commit: str) -> list[str]:
+    """Return the files that differ from a commit, including those that git does not track yet."""
+    changed = git("diff", "--name-only", "--no-renames", commit, "--", *NO_INPUTS)
+    return changed + git("ls-files", "--others", "--exclude-standard", *NO_INPUTS)
+
+
+def inputs_hash(step: Step) -> str:
+    """Return a hash of what a step does, and of its inputs as they are now, committed or not."""
+    digest = hashlib.sha256(repr(replace(step, minutes=0, installs=())).encode())
+    for name in sorted(git("ls-files", "--cached", "--others", "--exclude-standard", *NO_INPUTS)):
+        if step.depends_on(name) and Path(name).is_file():
             digest.update(name.encode() + b"\0" + Path(name).read_bytes())
-    return digest.hexdigest()
+    return digest.hexdigest()[:16]
 
 
-def stored(name: str, sources: str) -> Result:
-    try:
-        result = Result(*json.loads((RESULTS / f"{name}.json").read_text()))
-    except (OSError, ValueError):
-        return Result()
-    if result.sources == sources:
+def stored() -> dict[str, Result]:
+    results = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
+    return {name: Result(**result) for name, result in results.items()}
+
+
+def store(results: Mapping[str, Result]) -> None:
+    lines = (f"{json.dumps(name)}: {json.dumps(result._asdict())}" for name, result in sorted(results.items()))
+    RESULTS.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
+def current(name: str, step: Step) -> Result:
+    result = stored().get(name, Result(details="it has not run yet"))
+    if not result.inputs or result.inputs == inputs_hash(step):
         return result
-    return result._replace(verdict="outdated", details=f"{result.verdict} before files changed")
+    return result._replace(verdict="due", details=f"{result.verdict} before its inputs changed")
 
 
-def run(name: str, step: Step, sources: str) -> Result:
+def execute(command: Sequence[str], output: IO[str], within_s: float, downloads: bool) -> int | None:
+    """Run a command, and return its exit code, or None if it had to be stopped at its deadline."""
+    # The caller's proxy is for downloads. The clients of a lab must not use it.
+    env = {key: value for key, value in os.environ.items() if downloads or not key.lower().endswith("_proxy")}
+    process = subprocess.Popen(
+        command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=env, process_group=0
+    )
+    try:
+        return process.wait(within_s)
+    except subprocess.TimeoutExpired:
+        return None
+    finally:
+        if process.poll() is None:
+            os.killpg(process.pid, signal.SIGINT)  # The tests then remove their labs.
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(CLEANS_UP_WITHIN_S)
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+
+
+def run(name: str, step: Step) -> Result:
     """Install what a step needs, and run it. The time of the installation is not counted."""
-    log = RESULTS / f"{name}.log"
-    files = dict.fromkeys(path.partition("::")[0] for path in step.paths)
-    pytest = [sys.executable, "-m", "pytest", "-v", "--durations=20", f"--step={name}", *step.options, *files]
+    log, inputs = LOGS / f"{name}.log", inputs_hash(step)
+    (commit,) = git("rev-parse", "--short=8", "HEAD")
+    if any(map(step.depends_on, changed_since("HEAD"))):
+        commit += "+changes"
+    pytest = [sys.executable, "-m", "pytest", "-v", "--durations=20", f"--step={name}", *step.options, *step.files]
     with log.open("w") as output:
-        for command in [*map(str.split, step.installs), step.command or pytest]:
-            began_s = time.monotonic()
-            # The caller's proxy is for downloads. The clients of a lab must not use it.
-            downloads = command is not pytest or "--containers" in command
-            env = {key: value for key, value in os.environ.items() if downloads or not key.lower().endswith("_proxy")}
-            process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=env, process_group=0
-            )
-            try:
-                if process.wait():
-                    break
-            except KeyboardInterrupt:
-                os.killpg(process.pid, signal.SIGINT)
-                process.wait()  # The tests remove their labs.
-                raise
+        for install in step.installs:
+            if execute(install.split(), output, INSTALLS_WITHIN_S, downloads=True) != 0:
+                return Result("FAILED", 0, commit, f"its installation has failed, see {log}", inputs)
+        began_s = time.monotonic()
+        downloads = bool(step.command) or "--containers" in step.options
+        code = execute(step.command or pytest, output, 60 * step.minutes, downloads)
     seconds, text = round(time.monotonic() - began_s), log.read_text(errors="replace")
-    counts = COUNTS.findall(text.rstrip().rpartition("\n")[2])
-    if process.returncode or UNEXCUSED_SKIP.search(text):
-        return Result("FAILED", seconds, ", ".join([*counts, f"see {log}"]), sources)
-    return Result("passed", seconds, ", ".join(counts), sources)
+    details = COUNTS.findall(text.rstrip().rpartition("\n")[2])
+    if code is None:
+        details.append("stopped at its deadline")
+    if inputs != inputs_hash(step):
+        details.append("its inputs changed while it ran")
+    elif code == 0 and not UNEXCUSED_SKIP.search(text):
+        return Result("passed", seconds, commit, ", ".join(details), inputs)
+    return Result("FAILED", seconds, commit, ", ".join([*details, f"see {log}"]), inputs)
+
+
+def conclusion(results: Sequence[Result]) -> str:
+    passed = [result for result in results if result.verdict == "passed"]
+    text = f"{len(passed)} of {len(results)} steps have passed"
+    if not passed:
+        return f"{text}."
+    commits = list(dict.fromkeys(result.commit for result in passed))
+    where = f"commit {commits[0]}" if len(commits) == 1 else f"{len(commits)} different commits"
+    return f"{text}, on {where}, in {round(sum(result.seconds for result in passed) / 60)} minutes."
 
 
 def main(arguments: Sequence[str], steps: Mapping[str, Step] = STEPS) -> int:
     parser = argparse.ArgumentParser(prog="scripts/release-check", description=__doc__)
-    parser.add_argument("names", nargs="*", metavar="STEP", help="a step, or a group such as faults; by default all")
+    parser.add_argument(
+        "names", nargs="*", metavar="STEP", help="a step, a group such as faults, or all; by default gate"
+    )
+    parser.add_argument("--since", metavar="COMMIT", help="choose the steps whose inputs differ from this commit's")
     parser.add_argument("--list", action="store_true", help="only print the table")
     parser.add_argument("--again", action="store_true", help="also repeat the steps that have passed")
     options = parser.parse_args(arguments)
     chosen: dict[str, Step] = {}
-    for wanted in options.names or steps:
-        group = {name: step for name, step in steps.items() if f"{name}-".startswith(f"{wanted}-")}
+    for wanted in options.names or ["all" if options.since else "gate"]:
+        group = {name: step for name, step in steps.items() if wanted == "all" or f"{name}-".startswith(f"{wanted}-")}
         if not group:
-            parser.exit(2, f"release-check: there is no step {wanted}; --list shows the steps\n")
+            parser.exit(2, f"release-check: there is no step {wanted}; --list all shows the steps\n")
         chosen |= group
+    if options.since:
+        if subprocess.call(["git", "rev-parse", "--quiet", "--verify", options.since], stdout=subprocess.DEVNULL):
+            parser.exit(2, f"release-check: git does not know {options.since}; give --since a commit or a branch\n")
+        changed = changed_since(options.since)
+        chosen = {name: step for name, step in chosen.items() if any(map(step.depends_on, changed))}
 
-    RESULTS.mkdir(parents=True, exist_ok=True)
-    sources = sources_hash()
+    LOGS.mkdir(parents=True, exist_ok=True)
     with suppress(KeyboardInterrupt):
         for name, step in chosen.items():
-            if not options.list and (options.again or stored(name, sources).verdict != "passed"):
-                print(f"running {name}, with its output in {RESULTS / name}.log", flush=True)
-                file = RESULTS / f"{name}.json"
-                file.unlink(missing_ok=True)
-                file.write_text(json.dumps(run(name, step, sources)))
+            if not options.list and (options.again or current(name, step).verdict != "passed"):
+                print(f"running {name}, with its output in {LOGS / name}.log", flush=True)
+                store({other: result for other, result in stored().items() if other != name and other in steps})
+                result = run(name, step)
+                store(stored() | {name: result})
 
-    results = {name: stored(name, sources) for name in chosen}
-    for name, (verdict, seconds, details, _) in results.items():
-        print(f"{verdict:<9}{name:<28}{seconds // 60:>3}:{seconds % 60:02}  {details}".rstrip())
-    passed = sum(result.verdict == "passed" for result in results.values())
-    print(f"{passed} of {len(results)} steps have passed.")
-    return int(passed < len(results) and not options.list)
+    results = {name: current(name, step) for name, step in chosen.items()}
+    for name, (verdict, seconds, commit, details, _) in results.items():
+        times = f"{seconds // 60:>3}:{seconds % 60:02} of {steps[name].minutes:>3g} min"
+        print(f"{verdict:<8}{name:<26}{times}  {commit:<8}  {details}".rstrip())
+    print(conclusion(list(results.values())))
+    return int(any(result.verdict != "passed" for result in results.values()) and not options.list)
 
 
 if __name__ == "__main__":

@@ -1,214 +1,299 @@
-"""Lists the steps of scripts/release-check. Each, except `day`, should take at most 15 minutes on two cores.
+"""Lists the steps of scripts/release-check, each with its inputs and its deadline on two cores.
 
-A release test belongs to the step with the longest path that contains it. The part of a name before a hyphen is a
-group, which the command also accepts.
+The steps of GATE must pass on the commit of a release, and their deadlines add up to two hours at most. Every other
+step is due when one of its inputs has changed. A release test belongs to the gate if that selects it, and otherwise to
+the step with the longest path that contains it. The part of a name before a hyphen is a group, which the command also
+accepts.
 """
 
-from dataclasses import dataclass, field
+import re
+from dataclasses import dataclass
+from posixpath import basename, dirname
 
 
 @dataclass(frozen=True)
 class Step:
     """A Step runs a command, or else the release tests below `paths` with these pytest options.
 
-    The commands in `installs` run first. Tests that take too long for one step are divided among several `parts`.
+    The commands in `installs` run first, and do not count towards the deadline of `minutes`. A step with a pattern in
+    `only` runs the tests of any suite whose names match it. `inputs` has the beginnings of file names.
     """
 
+    inputs: tuple[str, ...] = ()
+    minutes: float = 20
     paths: tuple[str, ...] = ()
+    only: str = ""
     options: tuple[str, ...] = ()
     installs: tuple[str, ...] = ()
     command: tuple[str, ...] = ()
-    part: int = field(default=0, compare=False)
-    parts: int = 1
+
+    @property
+    def files(self) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(path.partition("::")[0] for path in self.paths))
+
+    def depends_on(self, file: str) -> bool:
+        """Return whether a file is one of the inputs, one of the step's tests, or a helper module beside those."""
+        is_helper = not basename(file).startswith("test_")
+        return file.startswith(self.inputs) or any(
+            f"{file}/".startswith(f"{own}/") or (is_helper and own.endswith(".py") and dirname(file) == dirname(own))
+            for own in self.files
+        )
+
+    def contains(self, test_id: str) -> int:
+        """Return the length of the longest path that contains this test, or 0 if the step does not select it."""
+        paths = [path for path in self.paths if f"{test_id}[".startswith((f"{path}/", f"{path}::", f"{path}["))]
+        return max(map(len, paths)) if paths and re.search(self.only, test_id) else 0
 
 
 def _tests(
-    name: str, paths: str, options: str = "", apt: str = "", script: str = "", parts: int = 1
-) -> dict[str, Step]:
+    paths: str, inputs: str, minutes: int = 20, *, only: str = "", options: str = "", apt: str = "", script: str = ""
+) -> Step:
     installs = tuple(filter(None, (apt and f"scripts/install-packages {apt}", script)))
-    names = [name] if parts == 1 else [f"{name}-{number + 1}" for number in range(parts)]
-    return {
-        name: Step(tuple(paths.split()), tuple(options.split()), installs, part=part, parts=parts)
-        for part, name in enumerate(names)
-    }
+    return Step(tuple(inputs.split()), minutes, tuple(paths.split()), only, tuple(options.split()), installs)
+
+
+def _command(command: str, inputs: str, minutes: int = 20, apt: str = "") -> Step:
+    installs = (f"scripts/install-packages {apt}",) if apt else ()
+    return Step(tuple(inputs.split()), minutes, installs=installs, command=tuple(command.split()))
 
 
 def _files(folder: str, subjects: str) -> str:
     return " ".join(f"{folder}/test_{subject}.py" for subject in subjects.split())
 
 
-def _faults(name: str, subjects: str, folder: str = "e2e/faults", apt: str = "") -> dict[str, Step]:
-    return _tests(f"faults-{name}", _files(folder, subjects), "--faults=long", apt)
+def _faults(subjects: str, inputs: str, minutes: int = 20, folder: str = "e2e/faults", apt: str = "") -> Step:
+    return _tests(
+        _files(folder, subjects), f"e2e/faults/results.py {inputs}", minutes, options="--faults=long", apt=apt
+    )
 
 
-def _containers(name: str, paths: str, parts: int = 2, apt: str = "") -> dict[str, Step]:
-    packages = f"debootstrap slirp4netns systemd-container {apt}".strip()
-    return _tests(f"containers-{name}", paths, "--containers", packages, parts=parts)
+def _containers(subjects: str, inputs: str, minutes: int = 45, more: str = "", apt: str = "") -> Step:
+    """Most of these tests run once for each Debian release, and the first to run also builds the packages."""
+    paths = f"{_files('e2e/containers', subjects)} {more}"
+    return _tests(paths, inputs, minutes, options="--containers", apt=f"{_NSPAWN} {apt}".strip())
 
 
-def _kernel(name: str, arguments: str, variables: str = "") -> dict[str, Step]:
-    return {f"kernel-{name}": Step(command=tuple(f"env {variables} scripts/kernel-e2e {arguments}".split()))}
+def _kernel(arguments: str, inputs: str, minutes: int = 20, variables: str = "") -> Step:
+    command = f"env {variables} scripts/kernel-e2e {arguments}"
+    return _command(command, f"scripts/kernel-e2e e2e/kernel/ {inputs}", minutes)
 
 
-def _sustained(cluster: str) -> dict[str, Step]:
-    command = ".venv/bin/python", "-m", "bench.sustained", "--product", cluster
-    return {f"sustained-{cluster}-{group}": Step(command=(*command, group)) for group in "1234"}
+# These are inputs that several steps share.
+_PROGRAMS = "bpf/ gale/dataplane/programs/ gale/linux/bpf/"
+_PACKETS = "bpf/ gale/dataplane/ gale/linux/"
+_RAFT = "gale/raft/ gale/codec/ gale/core/cluster/"
+_DECISIONS = "gale/core/ gale/lb/"
+_FLOATING = "gale/core/floating/ gale/core/cluster/patience.py gale/lb/floating/ gale/dataplane/floating/"
+_CHECKS = "gale/net/ gale/core/health/ gale/lb/checks/"
+_COMMANDS = "gale/cli/ gale/config/ gale/rpc/ proto/ cmd/"
+_LAB = "gale_lab/ e2e/conftest.py tests/support/"
+_BUILD = "pyproject.toml requirements/ setup.py MANIFEST.in scripts/install scripts/build scripts/deb"
+_PACKAGE = f"{_BUILD} debian/ systemd/"
+_IMAGE = f"{_BUILD} Containerfile .dockerignore compose.yaml gale/cli/setup/"
+_PRODUCT = "gale/ bpf/ proto/ requirements/runtime.lock"
 
-
-_ISOLATED_LEADER = "test_partitions.py::test_an_isolated_leader_acknowledges_nothing_that_it_could_not_commit"
 _NGINX = "nginx libnginx-mod-stream"
+_NSPAWN = "debootstrap slirp4netns systemd-container"
 _DATABASES = "mariadb-client-core mariadb-server-core pgbouncer postfix postgresql redis-server"
 DAY_PACKAGES = (
     f"{_NGINX} bind9-dnsutils conntrack haproxy keepalived openssh-server postgresql redis-server rsyslog unbound"
     " wireguard-go"
 )
 
+
+def _sustained(arguments: str) -> Step:
+    """Each workload runs for longer than its flows last in the table. `python -m bench sustained` runs longer still."""
+    command = f".venv/bin/python -m bench.sustained --seconds 200 --product {arguments}"
+    return _command(command, f"{_PRODUCT} {_LAB} bench/sustained/", 11)
+
+
+_SIMULATED_IN_GATE = (
+    r"test_seeds_that_once_found_defects_pass",
+    r"test_no_promise_is_broken\[[01]\]",
+    r"test_no_two_ever_answer_for_a_floating_address\[0\]",
+    r"test_one_cluster_remains_.*\[[1-3]\]",
+    r"test_every_fault_and_every_pair_of_faults\[\d\]",
+    r"test_every_fault_on_the_real_raft\[0\]",
+    r"test_every_history\[[01]\]",
+)
+GATE = {
+    "gate-simulation": _tests("tests/sim", _PRODUCT, 10, only="|".join(_SIMULATED_IN_GATE), options="-n2"),
+    "gate-verifier": _kernel("verifier --quick", _PROGRAMS, 10),
+    "gate-upgrades": _tests(
+        "e2e/dataplane/test_upgrade_procedure.py tests/unit/core/test_released_state.py"
+        " tests/rpc/test_public_surface.py",
+        f"{_PRODUCT} {_LAB} tests/unit/samples/",
+        12,
+        only=r"with_configuration_files\[\d|^tests/",
+    ),
+    "gate-package": _tests(
+        _files("e2e/containers", "package upgrade"),
+        f"{_PRODUCT} {_PACKAGE} {_LAB} cmd/ README.md docs/GETTING-STARTED.md docs/RECOVERY.md docs/UPGRADING.md",
+        15,
+        only="bookworm",
+        options="--containers",
+        apt=_NSPAWN,
+        script=".venv/bin/python -m e2e.containers.packages bookworm",
+    ),
+    "gate-chaos": _tests("e2e/chaos/test_seeds.py", f"{_PRODUCT} {_LAB}", 8, only=r"\[floating-(kill|gap)|\[pair-"),
+    "gate-sustained-pair": _sustained("pair 1 4"),
+    "gate-sustained-three": _sustained("three 2 3"),
+    "gate-day": _command(".venv/bin/python -m e2e.day --minutes 40", f"{_PRODUCT} {_LAB} e2e/day/", 43, DAY_PACKAGES),
+}
+
 STEPS = {
-    **_tests("unit", "tests/unit tests/rpc tests/raft", apt="ansible chromium haproxy prometheus"),
-    **_tests("unit-parsers", "tests/unit/test_parser_limits.py", "-n2"),
-    **_tests("sim-seeds", "tests/sim", "-n2", parts=2),
-    **_tests("sim-outages", "tests/sim/outages", "-n2", parts=4),
-    **_tests("sim-histories", "tests/sim/outages/test_histories.py", "-n2"),
-    **_tests("sim-mutants", "tests/sim/test_mutants.py", "-n2"),
-    **_tests("packet-long", "tests/packet", "-n2"),
-    **_tests("packet-fuzzer", "tests/packet/test_fuzz.py", "-n2", parts=2),
-    **_tests("packet-sustained", "tests/packet/test_sustained_load.py", "-n2"),
-    **_tests("packet-comparison", "tests/packet/test_splice_comparison.py"),
-    **_tests(
-        "labs-checks",
+    **GATE,
+    "unit": _tests("tests/unit tests/rpc tests/raft", _PRODUCT, apt="ansible chromium haproxy prometheus"),
+    "unit-parsers": _tests(
+        "tests/unit/test_parser_limits.py", "gale/config/ gale/importers/ gale/codec/", options="-n2"
+    ),
+    "sim-seeds": _tests("tests/sim", f"{_RAFT} {_DECISIONS}", 40, options="-n2"),
+    "sim-outages": _tests("tests/sim/outages", _DECISIONS, 75, options="-n2"),
+    "sim-histories": _tests("tests/sim/outages/test_histories.py", f"{_RAFT} {_DECISIONS}", options="-n2"),
+    "sim-mutants": _tests("tests/sim/test_mutants.py", f"{_RAFT} {_FLOATING} gale/core/health/", options="-n2"),
+    "packet-long": _tests("tests/packet", _PACKETS, options="-n2"),
+    "packet-fuzzer": _tests(
+        "tests/packet/test_fuzz.py", "bpf/ tests/packet/fuzz/ tests/packet/oracle/", 40, options="-n2"
+    ),
+    "packet-sustained": _tests("tests/packet/test_sustained_load.py", "bpf/ gale/dataplane/flows/", options="-n2"),
+    "packet-comparison": _tests("tests/packet/test_splice_comparison.py", "bpf/"),
+    "labs-checks": _tests(
         _files("e2e", "agentless checks failed_checks hostnames patroni protocol_checks retries shares unanswered"),
+        f"{_CHECKS} {_LAB} gale/lb/hostnames.py",
         apt=f"{_DATABASES} dnsmasq-base patroni python3-pysyncobj",
     ),
-    **_tests(
-        "labs-connections",
+    "labs-connections": _tests(
         _files("e2e", "colocated_servers connection_log flow_resets proxy_protocol server_names spliced_flows"),
+        f"bpf/ gale/dataplane/ gale/core/flows/ gale/lb/connection_log/ {_LAB}",
         apt=f"{_NGINX} chromium haproxy postfix wireguard-go",
     ),
-    **_tests(
-        "labs-addresses", _files("e2e", "ecmp floating_neighbours hardening silent_link site transit"), apt="bird2 frr"
+    "labs-addresses": _tests(
+        _files("e2e", "ecmp floating_neighbours hardening silent_link site transit"),
+        f"{_FLOATING} {_LAB} gale/dataplane/next_hops/ gale/lb/access.py",
+        apt="bird2 frr",
     ),
-    **_tests("labs-local", _files("e2e", "address_command foreign_programs local_check"), apt="haproxy"),
-    **_tests(
-        "labs-operating",
+    "labs-local": _tests(
+        _files("e2e", "address_command foreign_programs local_check"), f"{_FLOATING} {_LAB}", apt="haproxy"
+    ),
+    "labs-operating": _tests(
         _files("e2e", "forwarding manual_node_setup member_commands minimal_config operating reloads secrets tls"),
+        f"{_COMMANDS} {_LAB} gale/node/ gale/core/changes/",
     ),
-    **_tests("labs-switching", "e2e/test_switching.py", apt="haproxy keepalived"),
-    **_tests("labs-recovery", _files("e2e", "backup joining rebuilding recovery rejoining")),
-    **_tests("labs-dataplane", "e2e/dataplane", apt="fail2ban sip-tester vsftpd"),
-    **_tests(
-        "placement", "e2e/placement", apt=f"{_NGINX} busybox-static docker.io haproxy iptables podman runc", parts=2
+    "labs-switching": _tests("e2e/test_switching.py", f"{_FLOATING} {_LAB} gale/importers/", apt="haproxy keepalived"),
+    "labs-recovery": _tests(
+        _files("e2e", "backup joining rebuilding recovery rejoining"), f"{_RAFT} {_COMMANDS} {_LAB} docs/RECOVERY.md"
     ),
-    **_tests(
-        "placement-docker-28",
+    "labs-dataplane": _tests("e2e/dataplane", f"bpf/ gale/dataplane/ {_LAB}", apt="fail2ban sip-tester vsftpd"),
+    "placement": _tests(
+        "e2e/placement", _PACKETS, 40, apt=f"{_NGINX} busybox-static docker.io haproxy iptables podman runc"
+    ),
+    "placement-docker-28": _tests(
         "e2e/placement/test_docker_28.py",
+        f"{_PACKETS} docs/CONTAINERS.md",
         apt=f"{_NGINX} busybox-static debootstrap docker.io haproxy iptables",
     ),
-    **_tests("docs", _files("e2e", "demo docs")),
-    **_tests("monitoring", _files("e2e", "monitoring status_page"), "--monitoring", "chromium prometheus"),
-    **_tests("parity", "e2e/parity", apt=f"{_NGINX} dnsmasq-base haproxy postgresql redis-server"),
-    **_tests("parity-sync-group", "e2e/parity/test_sync_group.py", apt="haproxy keepalived"),
-    **_tests("parity-keepalived", "e2e/parity/test_keepalived.py", apt="curl haproxy keepalived"),
-    "day": Step(
-        installs=(f"scripts/install-packages {DAY_PACKAGES}",),
-        command=(".venv/bin/python", "-m", "e2e.day", "--minutes", "60"),
+    "docs": _tests(_files("e2e", "demo docs"), f"{_COMMANDS} {_LAB} README.md docs/ scripts/demo"),
+    "monitoring": _tests(
+        _files("e2e", "monitoring status_page"),
+        "gale/web/ gale/core/status/ monitoring/",
+        options="--monitoring",
+        apt="chromium prometheus",
     ),
-    **_tests(
-        "pair-patroni", "e2e/pair", apt="curl etcd-server haproxy keepalived patroni postgresql python3-etcd", parts=2
+    "parity": _tests(
+        "e2e/parity", f"bpf/ gale/dataplane/ {_CHECKS}", apt=f"{_NGINX} dnsmasq-base haproxy postgresql redis-server"
     ),
-    **_tests("pair-ftp", "e2e/pair/test_ftp.py", apt="curl vsftpd"),
-    **_tests("pair-survivor", "e2e/pair/test_survivor.py", apt="curl dnsmasq-base redis-server"),
-    **_tests("chaos", "e2e/chaos", apt="bird2", parts=2),
-    **_tests("chaos-replication", "e2e/chaos/test_seeds.py::test_missed_replication_misdirects_no_data", apt="bird2"),
-    **_tests("chaos-standby", "e2e/chaos/test_standby_faults.py", parts=2),
-    **_tests("upgrade-traffic", "e2e/dataplane/test_upgrade.py"),
-    **_tests("upgrade-procedure", "e2e/dataplane/test_upgrade_procedure.py", apt="bird2 wireguard-go", parts=2),
-    **_tests(
-        "bench",
+    "parity-keepalived": _tests(
+        _files("e2e/parity", "keepalived sync_group"), f"{_FLOATING} gale/importers/", 40, apt="curl haproxy keepalived"
+    ),
+    "pair-patroni": _tests(
+        "e2e/pair",
+        f"{_FLOATING} {_CHECKS}",
+        40,
+        apt="curl etcd-server haproxy keepalived patroni postgresql python3-etcd",
+    ),
+    "pair-ftp": _tests("e2e/pair/test_ftp.py", f"{_FLOATING} gale/dataplane/affinity.py", apt="curl vsftpd"),
+    "pair-survivor": _tests("e2e/pair/test_survivor.py", _DECISIONS, apt="curl dnsmasq-base redis-server"),
+    "chaos-seeds": _tests("e2e/chaos", f"bpf/ {_FLOATING} gale/core/flows/ gale/dataplane/flows/", 30, apt="bird2"),
+    "chaos-standby": _tests("e2e/chaos/test_standby_faults.py", f"{_FLOATING} {_CHECKS}"),
+    "upgrade": _tests(
+        _files("e2e/dataplane", "upgrade upgrade_procedure"),
+        f"{_RAFT} {_PROGRAMS} gale/dataplane/replacing/ gale/core/versions.py proto/ tests/support/released.py",
+        apt="bird2 wireguard-go",
+    ),
+    "bench": _tests(
         "e2e/test_bench.py tests/packet/test_bench.py",
+        "bench/",
         apt=f"{_NGINX} build-essential dnsmasq-base haproxy keepalived",
     ),
-    **_sustained("pair"),
-    **_sustained("three"),
-    **_tests("servers", "e2e/servers", apt=_DATABASES, script="scripts/install-test-servers"),
-    **_tests(
-        "pod",
+    "servers": _tests("e2e/servers", "gale/net/", apt=_DATABASES, script="scripts/install-test-servers"),
+    "pod": _tests(
         "e2e/kubernetes/static_pod",
+        f"{_IMAGE} cmd/static-pod.yaml cmd/gale-pod docs/KUBERNETES-API-SERVER.md",
+        40,
         apt="debootstrap slirp4netns",
         script="scripts/install-kubernetes-lab",
-        parts=2,
     ),
-    **_tests("kubernetes", "e2e/kubernetes", script="scripts/install-kubernetes-lab", parts=2),
-    **_tests("installation", "e2e/installation", apt="build-essential debhelper pipx", parts=2),
-    **_tests("image", "e2e/image", apt="debootstrap slirp4netns", parts=4),
-    **_tests("image-rebuild", "e2e/image/test_building.py", apt="debootstrap slirp4netns", parts=2),
-    **_tests("image-plain", "e2e/image/test_building.py::test_a_plain_clone_builds", apt="debootstrap slirp4netns"),
-    **_tests(
-        "image-release",
+    "kubernetes": _tests(
+        "e2e/kubernetes", "gale/kubernetes/ docs/KUBERNETES", 40, script="scripts/install-kubernetes-lab"
+    ),
+    "installation": _tests("e2e/installation", _PACKAGE, 40, apt="build-essential debhelper pipx"),
+    "image-running": _tests(
+        "e2e/image", f"{_IMAGE} docs/INSTALLING.md docs/HIGH-AVAILABILITY.md", 75, apt="debootstrap slirp4netns"
+    ),
+    "image-building": _tests("e2e/image/test_building.py", _IMAGE, 60, apt="debootstrap slirp4netns"),
+    "image-release": _tests(
         "e2e/image/test_release.py",
+        f"{_IMAGE} debian/",
         apt="build-essential debhelper debootstrap iptables podman runc slirp4netns",
     ),
-    **_faults("floating", "floating"),
-    **_faults("patience", "patience"),
-    **_faults("leaders", "leader_kills"),
-    **_tests("faults-isolation", f"e2e/faults/{_ISOLATED_LEADER}", "--faults=long"),
-    **_faults("partitions", "partitions"),
-    **_faults("disks", "clocks disks restarts"),
-    **_faults("takeover", "interfaces takeover"),
-    **_faults("nemesis", "flapping nemesis"),
-    **_faults("resources", "certificates flow_table poison"),
-    **_faults("membership", "configuration majority membership pauses"),
-    **_faults("hostile", "hostile"),
-    **_faults("modes", "changes modes path_mtu_discovery topologies", "e2e/dataplane"),
-    **_faults(
-        "wireguard", "managed_wireguard managed_wireguard_failures tailscale wireguard", "e2e/dataplane", "wireguard-go"
+    "faults-floating": _faults("floating", _FLOATING),
+    "faults-patience": _faults("patience", f"{_FLOATING} gale/raft/"),
+    "faults-leaders": _faults("leader_kills", _RAFT),
+    "faults-partitions": _faults("partitions", _RAFT, 40),
+    "faults-disks": _faults("clocks disks restarts", _RAFT),
+    "faults-takeover": _faults("interfaces takeover", "gale/dataplane/ gale/linux/"),
+    "faults-nemesis": _faults("flapping nemesis", _RAFT),
+    "faults-resources": _faults("certificates flow_table poison", f"{_RAFT} gale/rpc/ gale/dataplane/flows/"),
+    "faults-membership": _faults("configuration majority membership pauses", _RAFT),
+    "faults-hostile": _faults("hostile", "gale/raft/ gale/rpc/ gale/web/ proto/"),
+    "faults-modes": _faults("changes modes path_mtu_discovery topologies", "bpf/ gale/node/", folder="e2e/dataplane"),
+    "faults-wireguard": _faults(
+        "managed_wireguard managed_wireguard_failures tailscale wireguard",
+        "gale/node/ gale/lb/wireguard.py gale/linux/",
+        folder="e2e/dataplane",
+        apt="wireguard-go",
     ),
-    **_kernel("verifier-plain", "verifier --build plain --build node"),
-    **_kernel("verifier-floating", "verifier --build floating"),
-    **_kernel("verifier-routed", "verifier --build routed"),
-    **_kernel("bcc-13", "bcc --quick"),
-    **_kernel("bcc-testing", "bcc --quick", "CODENAME=forky"),
-    **_kernel("check", "check"),
-    **_kernel("packets", "packets"),
-    **_kernel("vlans", "packets tests/packet/test_further_interfaces.py -m release -k vlan"),
-    **_kernel("lab", "lab"),
-    **_kernel("no-btf", "no-btf"),
-    **_kernel("arm64-4k", "arm64"),
-    **_kernel("arm64-16k", "arm64-16k"),
-    **_kernel("mesh", "mesh"),
-    **_kernel("cards-12-1", "cards --part 1", "DEBIAN=12"),
-    **_kernel("cards-12-2", "cards --part 2", "DEBIAN=12"),
-    **_kernel("cards-12-3", "cards --part 3", "DEBIAN=12"),
-    **_kernel("cards-13-1", "cards --part 1", "DEBIAN=13"),
-    **_kernel("cards-13-2", "cards --part 2", "DEBIAN=13"),
-    **_kernel("cards-13-3", "cards --part 3", "DEBIAN=13"),
-    # Most of these tests run once for each Debian release.
-    **_containers("units", _files("e2e/containers", "imported_checks units")),
-    **_containers("migrating", "e2e/containers/test_migrating_guide.py"),
-    **_containers("build", "e2e/containers/test_package.py::test_what_an_operator_expects_is_installed"),
-    **_containers("package", "e2e/containers/test_package.py"),
-    **_containers("imported", "e2e/containers/test_imported_scripts.py"),
-    **_containers("guide", "e2e/containers/test_getting_started.py"),
-    **_containers("operating", _files("e2e/containers", "operating_guide security_guide")),
-    **_containers("recovery", "e2e/containers/test_recovery_guide.py"),
-    **_containers("upgrade", "e2e/containers/test_upgrade.py"),
-    **_containers("pipx", "e2e/containers/test_pipx.py", parts=1),
-    **_containers("network-tools", _files("e2e/containers", "firewalld netplan"), parts=1),
-    **_containers(
-        "hardened", "e2e/containers/test_hardened_kernels.py", apt="e2fsprogs openssh-client qemu-system-x86"
+    "kernel-verifier": _kernel("verifier", _PROGRAMS, 60),
+    "kernel-bcc-13": _kernel("bcc --quick", _PROGRAMS),
+    "kernel-bcc-testing": _kernel("bcc --quick", _PROGRAMS, variables="CODENAME=forky"),
+    "kernel-check": _kernel("check", "gale/linux/ gale/lb/machine/"),
+    "kernel-packets": _kernel("packets", "bpf/ gale/linux/"),
+    "kernel-vlans": _kernel("packets tests/packet/test_further_interfaces.py -m release -k vlan", "bpf/ gale/linux/"),
+    "kernel-lab": _kernel("lab", "gale/linux/"),
+    "kernel-no-btf": _kernel("no-btf", "gale/linux/bpf/"),
+    "kernel-arm64-4k": _kernel("arm64", _PROGRAMS),
+    "kernel-arm64-16k": _kernel("arm64-16k", _PROGRAMS),
+    "kernel-mesh": _kernel("mesh", "gale/linux/ gale/lb/wireguard.py"),
+    "kernel-cards-12": _kernel("cards", "gale/linux/", 60, "DEBIAN=12"),
+    "kernel-cards-13": _kernel("cards", "gale/linux/", 60, "DEBIAN=13"),
+    "containers-units": _containers("imported_checks imported_scripts units", "systemd/ gale/importers/", 75),
+    "containers-migrating": _containers("migrating_guide", "gale/importers/ docs/MIGRATING.md"),
+    "containers-package": _containers("package upgrade", f"{_PACKAGE} docs/UPGRADING.md"),
+    "containers-guide": _containers("getting_started", "docs/GETTING-STARTED.md gale/cli/setup/"),
+    "containers-operating": _containers("operating_guide security_guide", "docs/OPERATING.md docs/SECURITY.md"),
+    "containers-recovery": _containers("recovery_guide", "docs/RECOVERY.md gale/cli/setup/"),
+    "containers-pipx": _containers("pipx", f"{_BUILD} systemd/ docs/INSTALLING.md"),
+    "containers-network-tools": _containers("firewalld netplan", "systemd/ gale/linux/host/ docs/NETWORKS.md"),
+    "containers-hardened": _containers(
+        "hardened_kernels", "systemd/ gale/lb/machine/", apt="e2fsprogs openssh-client qemu-system-x86"
     ),
-    **_containers("without-apt", "e2e/containers/test_without_apt.py", parts=1),
-    **_containers("tests", "e2e/containers/test_clone.py::test_the_tests_of_the_readme_pass", parts=3),
-    **_containers("clone", "e2e/containers/test_clone.py", parts=3),
-    **_containers("fleet", "e2e/containers/test_fleet.py e2e/hosts", parts=1),
-    **_containers("wireguard", "e2e/containers/test_wireguard_fleet.py", parts=1),
+    "containers-without-apt": _containers("without_apt", f"{_BUILD} docs/INSTALLING.md"),
+    "containers-clone": _containers("clone", f"{_BUILD} scripts/test scripts/demo", 100),
+    "containers-fleet": _containers("fleet wireguard_fleet", "ansible/ debian/", 60, "e2e/hosts"),
 }
 
 
 def owner(test_id: str) -> Step | None:
-    """Return the step with the longest path that contains this test."""
-    return next(
-        (step for path, step in _PATHS if f"{test_id}[".startswith((f"{path}/", f"{path}::", f"{path}["))), None
-    )
-
-
-_PATHS = sorted(((path, step) for step in STEPS.values() for path in step.paths), key=lambda pair: -len(pair[0]))
+    """Return the step that runs this test."""
+    containing = [(bool(step.only), length, step) for step in STEPS.values() if (length := step.contains(test_id))]
+    return max(containing, key=lambda found: found[:2])[2] if containing else None

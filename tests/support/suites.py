@@ -40,8 +40,10 @@ def suite_of(item: pytest.Item) -> str:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
+        if suite_of(item) != "release":
+            continue
         step = owner(item.nodeid)
-        if suite_of(item) == "release" and not (step and _needed_options(item) - {"--inventory"} <= set(step.options)):
+        if not (step and _needed_options(item) - {"--inventory"} <= set(step.options)):
             raise pytest.UsageError(f"no command runs {item.nodeid}: give it a step in tests/support/release_steps.py")
     given = {option for option in ON_REQUEST.values() if config.getoption(option)}
     given.add(f"--faults={config.getoption('--faults')}")
@@ -59,9 +61,8 @@ def _needed_options(item: pytest.Item) -> set[str]:
 def _chosen(config: pytest.Config, items: list[pytest.Item]) -> list[pytest.Item]:
     if step := STEPS.get(config.getoption("--step")):
         # The long form of a test is another test, so it runs here even if CI runs the short one.
-        runs_all = "--faults=long" in step.options
-        own = [item for item in items if owner(item.nodeid) == step and (runs_all or suite_of(item) == "release")]
-        return sorted(own, key=lambda item: item.nodeid)[step.part :: step.parts]
+        runs_all = step.only or "--faults=long" in step.options
+        return [item for item in items if (runs_all or suite_of(item) == "release") and owner(item.nodeid) is step]
     is_selected = config.args_source is pytest.Config.ArgsSource.ARGS or any(
         config.getoption(option, None) for option in ("keyword", "markexpr", "lf")
     )

@@ -5,7 +5,7 @@ import pytest
 from bench.sustained.__main__ import loads, parse_group
 from bench.sustained.outcomes import POWER_CUT, by_phase, violations
 from bench.sustained.workloads import WORKLOADS
-from tests.support.release_steps import STEPS
+from tests.support.release_steps import GATE
 
 
 def judged(slot: str, foreign: int = 0) -> list[str]:
@@ -36,9 +36,8 @@ def test_a_foreign_answer_is_never_allowed() -> None:
     assert judged("", foreign=1)
 
 
-@pytest.mark.parametrize("cluster", ["pair", "three"])
-def test_a_release_needs_every_workload(cluster: str) -> None:
-    groups = [step.command[-1] for name, step in STEPS.items() if name.startswith(f"sustained-{cluster}-")]
+def test_a_release_needs_every_workload() -> None:
+    groups = [group for name, step in GATE.items() if "sustained" in name for group in step.command[-2:]]
     assert sorted(name for group in groups for name in parse_group(group, 1)) == sorted(WORKLOADS)
 
 

@@ -1,4 +1,4 @@
-"""Tests that the release check continues where it stopped, and that the three commands reach every test file."""
+"""Tests which steps the release check runs, how it stops them, and that the three commands reach every test file."""
 
 import re
 import subprocess
@@ -7,36 +7,101 @@ from pathlib import Path
 import pytest
 
 from tests.support.release_check import main
-from tests.support.release_steps import STEPS, Step
+from tests.support.release_steps import GATE, STEPS, Step, owner
+from tests.support.released import COMMITS
 
 ROOT = Path(__file__).parents[3]
 
 
+def commit():
+    git = "git -c user.name=test -c user.email=test@gale.invalid"
+    subprocess.run(f"git add --all && {git} commit --quiet --message Test", shell=True, check=True)
+    return subprocess.check_output(["git", "rev-parse", "--short=8", "HEAD"], text=True).strip()
+
+
 @pytest.fixture
 def check(tmp_path, monkeypatch):
-    """Return a function that runs shell commands as steps in a new clone, and returns the exit code and what ran."""
+    """Return a function that runs shell commands as steps in a new clone, and returns the exit code and what ran.
+
+    The inputs of a step are the files whose names begin with its own.
+    """
     monkeypatch.chdir(tmp_path)
     subprocess.run(["git", "init", "-q"], check=True)
     Path(".gitignore").write_text("build\n")
     Path("build").mkdir()
+    Path("tests").mkdir()
+    commit()
 
-    def check(scripts, *arguments):
+    def check(scripts, *arguments, minutes=1):
         Path("build/ran").write_text("")
-        steps = {name: Step(command=("sh", "-c", f"echo {name} >>build/ran; {text}")) for name, text in scripts.items()}
-        return main(arguments, steps), Path("build/ran").read_text().split()
+        steps = {
+            name: Step((name,), minutes, command=("sh", "-c", f"echo {name} >>build/ran; {text}"))
+            for name, text in scripts.items()
+        }
+        return main(arguments or ["all"], steps), Path("build/ran").read_text().split()
 
     return check
 
 
-def test_a_step_that_has_passed_is_repeated_only_after_a_change(check):
+def test_a_step_that_has_passed_is_repeated_only_after_a_change_of_its_own(check):
     assert check({"a": "false", "b": "true"}) == (1, ["a", "b"])
     repaired = {"a": "true", "b": "true"}
     assert check(repaired) == (0, ["a"])
     assert check(repaired) == (0, [])
     assert check(repaired, "--again", "b") == (0, ["b"])
-    Path("new.py").touch()
-    assert check(repaired, "--list") == (0, [])
-    assert check(repaired) == (0, ["a", "b"])
+    Path("a.py").touch()
+    Path("README.md").touch()
+    assert check(repaired, "--list", "all") == (0, [])
+    assert check(repaired) == (0, ["a"])
+    assert check({"a": "true", "b": "true --with-another-option"}) == (0, ["b"])
+
+
+def test_since_chooses_the_steps_that_a_change_concerns(check):
+    Path("a.py").touch()
+    commit()
+    Path("a.py").unlink()
+    Path("c.py").touch()
+    assert check(dict.fromkeys("abc", "true"), "--since", "HEAD") == (0, ["a", "c"])
+    with pytest.raises(SystemExit, match="2"):
+        check({"a": "true"}, "--since", "nowhere")
+
+
+def test_the_conclusion_names_a_commit_only_if_every_step_ran_on_it(check, capsys):
+    steps = dict.fromkeys("ab", "true")
+    Path("a.py").touch()
+    check(steps)
+    assert "on 2 different commits" in capsys.readouterr().out
+    head = commit()
+    check(steps, "--again", "all")
+    assert f"2 of 2 steps have passed, on commit {head}, in" in capsys.readouterr().out
+
+
+def test_a_step_fails_if_its_inputs_change_while_it_runs(check):
+    assert check({"a": "touch a.py"}) == (1, ["a"])
+    Path("a.py").unlink()
+    assert check({"a": "touch a.py"}) == (1, ["a"])
+
+
+@pytest.mark.parametrize("reaction", ["exit 0", ""], ids=["it exits", "it ignores the signal"])
+def test_a_step_is_stopped_at_its_deadline_and_the_next_one_runs(check, capsys, monkeypatch, reaction):
+    monkeypatch.setattr("tests.support.release_check.CLEANS_UP_WITHIN_S", 0.1)
+    steps = dict.fromkeys("ab", f"trap '{reaction}' INT; sleep 600")
+    assert check(steps, minutes=0.002)[0] == 1
+    assert len(re.findall("FAILED .* stopped at its deadline", capsys.readouterr().out)) == 2
+
+
+def test_the_deadlines_of_the_gate_add_up_to_two_hours_at_most():
+    assert sum(step.minutes for step in GATE.values()) <= 120
+
+
+def test_a_change_to_the_readme_makes_only_the_steps_due_that_read_it():
+    assert [name for name, step in STEPS.items() if step.depends_on("README.md")] == ["gate-package", "docs"]
+
+
+def test_the_gate_upgrades_from_every_release():
+    for version in COMMITS:
+        test = f"e2e/dataplane/test_upgrade_procedure.py::test_a_cluster_with_configuration_files[{version}]"
+        assert owner(test) is GATE["gate-upgrades"]
 
 
 def test_a_name_selects_its_group(check):
@@ -52,7 +117,7 @@ def test_only_tests_of_optional_kernel_features_may_be_left_out(check, reason, c
 
 
 def test_every_path_exists_and_belongs_to_one_step():
-    paths = [path for step in STEPS.values() if step.part == 0 for path in step.paths]
+    paths = [path for step in STEPS.values() if not step.only for path in step.paths]
     assert len(set(paths)) == len(paths)
     for path in paths:
         file, _, test = path.partition("::")
@@ -67,8 +132,7 @@ def test_every_test_file_is_in_a_layer_of_scripts_test():
     assert not [file for file in files if not any(map(file.is_relative_to, layers))]
 
 
-def test_contributing_names_exactly_the_groups_of_steps():
-    table = (ROOT / "CONTRIBUTING.md").read_text().partition("| after changing |")[2].partition("\n\n")[0]
-    named = {name for cell in re.findall(r"(?m)`([^`]*)` \|$", table) for name in cell.split()}
-    assert {name.partition("-")[0] for name in named} == {name.partition("-")[0] for name in STEPS}
-    assert not [name for name in named if not any(f"{step}-".startswith(f"{name}-") for step in STEPS)]
+def test_every_input_exists():
+    files = subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True).splitlines()
+    inputs = {beginning for step in STEPS.values() for beginning in step.inputs}
+    assert not [beginning for beginning in inputs if not any(file.startswith(beginning) for file in files)]
