@@ -129,14 +129,17 @@ class DisasterRun(Cluster):
 
     # The disasters.
 
-    def _give_up(self) -> None:
+    def _give_up(self, with_unequal_logs: bool = False) -> None:
         """Lose a majority of the machines, or of their logs, and recover. Then the lost machines come back."""
         self._require_refusal()
         everybody = self._rng.sample(self._all, len(self._all))
-        count = self._rng.randint(1, len(everybody) // 2)
+        count = 2 if with_unequal_logs else self._rng.randint(1, len(everybody) // 2)
         survivors, lost = everybody[:count], everybody[count:]
-        if count > 1 and self._rng.random() < 0.7:
-            self._cut_off(survivors[:1], 1.0)  # Its log falls behind that of the other survivor.
+        blocked = []
+        if with_unequal_logs or (count > 1 and self._rng.random() < 0.7):
+            blocked = links_between(survivors[0], lost)
+            self.network.block(*blocked)  # Otherwise the segments on their way would still bring its log up to date.
+            self._leave_behind(*survivors)
         # With a hand-written list, a majority without logs would start a new cluster.
         may_lose_logs = self.setting.managed or count == len(lost)
         how = self._rng.choice(("power", "network", "logs" if may_lose_logs else "power"))
@@ -156,11 +159,16 @@ class DisasterRun(Cluster):
             survivors[0].boot()
         self._pass(self._rng.choice((1.0, 5.5)))
         survivor = self._recover_on_one_of(survivors)
+        self.network.unblock(*blocked)
         self._take_snapshots()
         self._pass(self._rng.uniform(0.0, 1.0))
         if how == "power":
             self._bring_back(lost, never_leads=True)
         self._follow(survivor)
+
+    def _give_up_with_unequal_logs(self) -> None:
+        """Leave two of five machines, one of which is behind. Only few seeds of `_give_up` do that."""
+        self._give_up(with_unequal_logs=True)
 
     def _weekend(self) -> None:
         """Recover temporarily while the majority is away. The others return one by one."""
@@ -274,6 +282,15 @@ class DisasterRun(Cluster):
         self._pass(seconds)
         self.network.unblock(*links)
 
+    def _leave_behind(self, machine: Machine, other: Machine) -> None:
+        """Cut a machine off while the other one commits a change, so that only the other's log may be recovered."""
+        links = links_between(machine, self._others([machine]))
+        self.trace.add(f"leave {machine.ip} behind", self.world.now_s)
+        self.network.block(*links)
+        self._pass(1.0)
+        self._ban(other)
+        self.network.unblock(*links)
+
     async def _step_clocks(self) -> None:
         while True:
             await asyncio.sleep(self._rng.expovariate(0.5))
@@ -348,8 +365,8 @@ class DisasterRun(Cluster):
 
     def _require_refusal(self) -> None:
         machine = self._rng.choice(self._all)
-        if not self._recover(machine):
-            raise Violation(f"{machine.address} recovers a cluster that has a quorum")
+        if "has a quorum" not in (refusal := self._recover(machine)):  # Other refusals depend on the timing.
+            raise Violation(f"{machine.address} does not refuse a recovery because of its quorum: {refusal or 'done'}")
 
     def _require_answers(self, survivor: Machine, recovered: Floating) -> None:
         if recovered.holder != survivor.address:

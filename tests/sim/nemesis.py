@@ -403,13 +403,20 @@ class Nemesis:
             self._network.unblock(*apart)
         self._network.slow((slow.ip, leader.ip), 0.0)
 
+    def _following_holder(self) -> Machine | None:
+        """Return a holder of floating addresses that is not the leader."""
+        names = self.holders.holders(asyncio.get_running_loop().time()) if self.holders else []
+        leader = self._leader()
+        return next((machine for machine in self._machines if machine.address in names and machine is not leader), None)
+
+    async def _isolate_holder(self) -> None:
+        if holder := self._following_holder():
+            await self._block("isolate the holder", links_between(holder, self._others(holder)))
+
     def _pause_holder(self) -> tuple[Machine, Machine] | None:
         """Pause a holder of floating addresses for about as long as its lease. Return the leader and that holder."""
         now_s = asyncio.get_running_loop().time()
-        names, leader = self.holders.holders(now_s) if self.holders else [], self._leader()
-        holder = next(
-            (machine for machine in self._machines if machine.address in names and machine is not leader), None
-        )
+        leader, holder = self._leader(), self._following_holder()
         if leader is None or holder is None or holder.process is None:
             return None
         self._trace_fault("pause the holder", holder)
