@@ -16,7 +16,7 @@ demo: ## Show a cluster of network namespaces live, under real traffic.
 test: ## Run the quick tests of every layer, which takes minutes.
 	scripts/test
 
-release-check: ## Run the tests that CI leaves out, and continue where the last run stopped.
+release-check: ## Run the gate of a release, and continue where the last run stopped.
 	scripts/release-check
 
 test-all: ## Run every test.

@@ -1,4 +1,4 @@
-"""Runs the short day. The release check runs one of an hour."""
+"""Runs the short day. The release check runs a long one."""
 
 import shutil
 import subprocess
