@@ -116,6 +116,7 @@ def move(lab: Lab, name: str) -> None:
     Ctl.of(lab, name)("address move", service_endpoint(lab)[0], lab.topology.instance(name).private)
 
 
+@pytest.mark.release
 @pytest.mark.lab(PAIR)
 def test_the_route_follows_a_restart_and_a_power_loss(lab: Lab, provider: Provider) -> None:
     first = holder(lab)

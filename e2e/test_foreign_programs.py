@@ -37,6 +37,7 @@ def link(lab: Lab, name: str, program: ForeignProgram, first: bool = False) -> N
     netns.inside(lab.topology.instance(name).namespace, partial(program.link, *INTERFACES, first=first))
 
 
+@pytest.mark.release
 @pytest.mark.skipif(NO_TCX, reason="this kernel has no TCX")
 def test_connections_survive_a_failover_beside_another_tcx_program(lab: Lab) -> None:
     holder, names = wait_for_holder(lab), [lb.name for lb in lab.topology.lbs]

@@ -64,7 +64,7 @@ def move(lab: Lab, to: str) -> None:
     until(missing, within_s=30, pause_s=POLL_S)
 
 
-@pytest.mark.thorough("moves a floating address")
+@pytest.mark.release
 @pytest.mark.fresh_lab  # A leader that has handed over in other tests would pause for minutes.
 def test_the_leader_leaves_the_holder_unless_an_operator_has_chosen_it(lab: Lab) -> None:
     first = wait_until_apart(lab)

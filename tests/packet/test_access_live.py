@@ -12,6 +12,8 @@ from tests.packet.live import DNS, started
 from tests.packet.network import CLIENT, NODE, PUBLIC, Network, namespace
 from tests.support.timeouts import WAIT_S
 
+pytestmark = pytest.mark.thorough("it loads programs of its own")
+
 BROADCAST, PRIORITY_TAG = b"\xff" * 6, b"\x81\x00\x00\x00"
 
 

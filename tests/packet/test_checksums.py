@@ -25,6 +25,8 @@ from tests.packet.packets import (
     to_node,
 )
 
+pytestmark = pytest.mark.thorough("many packets")
+
 PORTS = st.integers(1, 65535)
 ADDRESSES = {
     4: st.ip_addresses(v=4).map(str),

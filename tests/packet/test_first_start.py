@@ -57,6 +57,7 @@ def running(command: list[str], folder: Path, *awaited: str) -> Iterator[None]:
             daemon.kill()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("address", "code", "count"), [("", 1, 4), ("192.0.2.1", 2, 3), ("192.168.1.2", 1, 2)])
 def test_a_start_and_a_check_list_the_same_obstacles(net: Network, address: str, code: int, count: int) -> None:
     if address:
@@ -70,6 +71,7 @@ def test_a_start_and_a_check_list_the_same_obstacles(net: Network, address: str,
     assert all(ADVICE in result.stderr for result in (started, checked))
 
 
+@pytest.mark.release
 def test_a_start_does_not_mistake_its_own_ports_for_obstacles(net: Network) -> None:
     net.ip(net.balancer, "link", "add", "eth0", "type", "veth", "peer", "name", "eth1")
     net.address(net.balancer, "eth0", ["192.168.1.2"])
@@ -108,6 +110,7 @@ def test_the_advice_uses_an_installed_unit_and_spares_a_former_member(
     assert not first_start.single_load_balancer_advice(config)
 
 
+@pytest.mark.release
 def test_an_agent_logs_the_obstacles_and_keeps_trying(tmp_path: Path) -> None:
     checked = run(*NODE, "--check")
     (obstacle,) = obstacles(checked)

@@ -239,6 +239,7 @@ def states(balancer: BpfDataplane) -> dict[int, str]:
     }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("address", [FLOATING, FLOATING6])
 @pytest.mark.parametrize("is_streamed", [False, True], ids=["mirrored", "streamed"])
 async def test_the_new_holder_finds_out_which_silent_connections_are_open(

@@ -24,7 +24,7 @@ from tests.packet.mirror_rig import HOLDER, MEMBERS, STANDBY, THIRD, Rig, both_v
 from tests.packet.network import namespace
 from tests.packet.packets import NODE_B, SECOND_VIP, SPORT, FrameBuilder
 
-pytestmark = needs.NAMESPACES
+pytestmark = [pytest.mark.thorough("it loads programs of its own"), needs.NAMESPACES]
 
 MESSAGE_SIZE = 184
 
@@ -143,7 +143,6 @@ def test_a_rebooted_standby_refuses_recorded_messages(rig: Rig) -> None:
     assert rig.deliver(message) == "mirror_refused"
 
 
-@pytest.mark.thorough("loads programs")
 def test_a_message_from_another_cluster_is_refused(rig: Rig) -> None:
     stranger = SyncingBalancer(OTHERS, Secrets(1, 2))
     stranger.table("mirror").update(0, rig.standby.table("mirror").lookup(0))

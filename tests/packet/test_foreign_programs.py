@@ -31,8 +31,12 @@ from tests.packet.restarts import OpenConnections, assert_new_connections_work, 
 from tests.support.foreign_programs import ACCEPT, NAME, PASS_ON, ForeignProgram, hide_tcx
 from tests.support.waiting import until
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.usefixtures("bpf")]
-thorough = pytest.mark.thorough("loads the programs many times")
+pytestmark = [
+    pytest.mark.thorough("it loads programs of its own"),
+    needs.NAMESPACES,
+    needs.ETHTOOL,
+    pytest.mark.usefixtures("bpf"),
+]
 
 TC = replace(SETTINGS4, hook="tc")
 INTERFACES = ("lo", "public", "private")
@@ -75,7 +79,7 @@ def send_to_host(net: Network, sender: str, address: str, number: int) -> None:
 
 
 @needs.TCX
-@pytest.mark.parametrize("hook", ["tc", pytest.param("xdp", marks=thorough)])
+@pytest.mark.parametrize("hook", ["tc", "xdp"])
 def test_gale_precedes_a_program_that_was_there_before_and_passes_the_rest_on(net: Network, hook: str) -> None:
     with ForeignProgram(ACCEPT, FRAME_LENGTH) as other:
         other.link(*INTERFACES)
@@ -180,7 +184,6 @@ def test_during_a_move_each_packet_passes_gale_once(net: Network, source: str) -
 
 
 @needs.TCX
-@thorough
 def test_a_program_that_insists_on_being_first_is_named_and_left_there(net: Network) -> None:
     with closing(started(net, SETTINGS4)) as dataplane, ForeignProgram(PASS_ON) as other:
         for attempt in range(OVERTAKINGS_MAX + 2):
@@ -197,7 +200,6 @@ def test_a_program_that_insists_on_being_first_is_named_and_left_there(net: Netw
 
 
 @needs.TCX
-@thorough
 def test_a_takeover_from_cls_bpf_filters_loses_no_packet(net: Network) -> None:
     with pytest.MonkeyPatch.context() as patch:
         hide_tcx(patch)
@@ -210,8 +212,8 @@ def test_a_takeover_from_cls_bpf_filters_loses_no_packet(net: Network) -> None:
     dataplane.close()
 
 
+@pytest.mark.release
 @needs.TCX
-@thorough
 @pytest.mark.parametrize("changes", range(1, 5))
 def test_gale_lb_may_be_killed_during_a_move(net: Network, changes: int) -> None:
     dataplane = started(net, TC)
@@ -242,7 +244,6 @@ def test_gale_lb_may_be_killed_during_a_move(net: Network, changes: int) -> None
 
 
 @needs.TCX
-@thorough
 def test_a_program_that_somebody_detaches_from_tcx_is_attached_again(net: Network) -> None:
     with closing(started(net, SETTINGS4)) as dataplane:
         settle(dataplane)
@@ -255,7 +256,6 @@ def test_a_program_that_somebody_detaches_from_tcx_is_attached_again(net: Networ
 
 
 @needs.TCX
-@thorough
 def test_two_load_balancers_share_lo_without_overtaking_each_other(net: Network) -> None:
     net.add_link("second", ("203.0.113.1",), net.client, "eth1", ("203.0.113.7",))
     settings = DataplaneSettings(
@@ -298,8 +298,8 @@ print(*repairs, sep="\\n")
 UNIT_RIGHTS = ("setpriv", "--bounding-set=-all,+bpf,+perfmon,+net_admin,+net_raw", "--inh-caps=-all", "--")
 
 
+@pytest.mark.release
 @needs.TCX
-@thorough
 def test_the_units_capabilities_are_enough_for_what_happens_while_gale_lb_is_stopped(net: Network) -> None:
     def start() -> str:
         return run(*UNIT_RIGHTS, sys.executable, "-c", START_WITHOUT_SYS_ADMIN)
@@ -365,7 +365,6 @@ FILTERS = {
 """This says for each filter whether it hides the nodes' replies from gale."""
 
 
-@thorough
 def test_without_tcx_only_filters_that_can_hide_packets_are_reported(
     net: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:

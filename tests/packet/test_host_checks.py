@@ -23,7 +23,12 @@ from gale.systemd import ServiceManager
 from tests.packet import needs
 from tests.packet.network import CLIENT, NODE, PRIVATE, PUBLIC, Network, namespace, network, run
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.usefixtures("bpf", "net")]
+pytestmark = [
+    pytest.mark.thorough("it loads programs of its own"),
+    needs.NAMESPACES,
+    needs.ETHTOOL,
+    pytest.mark.usefixtures("bpf", "net"),
+]
 TWO_INTERFACES = '[private_interface]\nnet_interface_private = "private"\n'
 FAILS = "warning: on this machine it will not work: "
 
@@ -115,7 +120,6 @@ def test_a_second_public_interface(tmp_path: Path) -> None:
             pass
 
 
-@pytest.mark.thorough("starts processes")
 def test_an_unprivileged_container(tmp_path: Path) -> None:
     command = ["unshare", "--map-root-user", "--net", sys.executable, "-m", "gale.cli.lb"]
     for option, code in ((["--check"], 0), ([], 1)):

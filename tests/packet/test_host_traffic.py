@@ -68,6 +68,7 @@ def net() -> Iterator[Network]:
         yield net
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("interface", ["private", "br.0"])
 def test_nodes_behind_another_interface_are_served(net: Network, interface: str) -> None:
     if interface != "private":

@@ -166,6 +166,7 @@ def test_changes_committed_during_a_reload_reach_the_new_maps(net: Network) -> N
     live(net, scenario, follow)
 
 
+@pytest.mark.release
 def test_a_machine_that_cannot_be_read_for_a_moment_is_read_again(net: Network) -> None:
     """This happens, for example, while unauthenticated clients hold every file descriptor."""
     reads = list[DataplaneSettings]()

@@ -25,6 +25,8 @@ from gale.linux.bpf.bpf_object import Compiled
 from gale.linux.bpf.compiler import source
 from gale.linux.bpf.verifier import load_verified
 
+pytestmark = pytest.mark.thorough("it loads programs of its own")
+
 ACCEPTED = f"kernel: Linux {platform.release()} accepts gale's BPF programs"
 XDP_LOAD_BYTES, FIRST_LISTED_HELPER = 189, 65
 NOBODY = 65534
@@ -74,7 +76,6 @@ def test_another_user_learns_that_the_kernel_was_not_tried() -> None:
     assert report == ("kernel: not tried, because only root may do that: sudo gale-lb --check", ())
 
 
-@pytest.mark.thorough("starts processes")
 def test_nothing_is_mounted_pinned_or_attached(file: Path) -> None:
     """The network namespaces of other tests are left out, because their mounts disappear here too when they end."""
     state = "ip -details link; tc qdisc; grep -v ^nsfs /proc/self/mounts; ls -AR /sys/fs/bpf"
@@ -83,7 +84,6 @@ def test_nothing_is_mounted_pinned_or_attached(file: Path) -> None:
     assert (before, done.stderr.splitlines()[-1]) == (after, ACCEPTED)
 
 
-@pytest.mark.thorough("starts processes")
 def test_a_container_without_the_right_to_mount_needs_the_bpf_file_system(file: Path) -> None:
     restricted = 'setpriv --bounding-set=-sys_admin --inh-caps=-sys_admin "$@"'
     without = check_in_namespaces(f"mount -t sysfs sys /sys; {restricted}", file).stderr

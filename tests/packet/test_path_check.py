@@ -17,7 +17,7 @@ pytestmark = [
 PING = "icmp type echo-request"
 
 
-@pytest.mark.thorough("waits for pings")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("rule", "expected"),
     [

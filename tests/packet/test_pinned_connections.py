@@ -17,6 +17,8 @@ from gale.types import FlowChoice
 from tests.packet.dsr import L2, L3_4, L3_6, METHODS, NODE, OTHER, SLOTS, DsrBalancer, Method
 from tests.packet.moving_slots import THIRD, Client, MovingSlots
 
+pytestmark = pytest.mark.thorough("it loads programs of its own")
+
 LEARNING_S = 60
 
 
@@ -249,7 +251,6 @@ def test_useless_entries_are_deleted(moving: MovingSlots, client: Client) -> Non
     assert len(moving.program.maps["strays"]) == 0
 
 
-@pytest.mark.thorough("many rounds")
 def test_a_connection_stays_pinned_while_timestamps_wrap_around(moving: MovingSlots, client: Client) -> None:
     """Its slot keeps its flag throughout. The timestamps go through their whole range one and a half times."""
     moving.assign_slots([NODE])

@@ -187,6 +187,7 @@ async def test_idle_connections_survive_a_move_a_reboot_and_a_move_back(site: Si
         talk(connections)
 
 
+@pytest.mark.release
 async def test_young_connections_survive_a_move(site: Site) -> None:
     """Their copies are half-open. With the PROXY protocol, a client's segment then becomes a probe for its node."""
     mirror_between(site.holder, site.standby)

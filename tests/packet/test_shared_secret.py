@@ -26,7 +26,12 @@ SECRET = bytes(range(32))
 OWN = replace(SETTINGS, flows=1 << 16)  # The table is so large that ports seldom collide.
 SHARED = replace(OWN, secret=SECRET)
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.thorough("it loads programs of its own"),
+    needs.NAMESPACES,
+    needs.ETHTOOL,
+    pytest.mark.timeout(240),
+]
 
 
 def test_a_flow_has_the_same_indexes_at_every_load_balancer(bpf: None) -> None:
@@ -72,7 +77,6 @@ def test_open_flows_survive_a_start_with_the_shared_secret(net: Network) -> None
         third.close()
 
 
-@pytest.mark.thorough("it loads the programs several times")
 def test_the_secret_is_adopted_while_gale_lb_runs(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
     agreed = [b""]
 
@@ -108,7 +112,6 @@ def following(stack: ExitStack, agreed: list[bytes]) -> DataplaneManager:
     return dataplane
 
 
-@pytest.mark.thorough("compiles")
 def test_no_flow_is_given_up_for_the_secret(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a small table, IPv4 and IPv6 flows collide under the new secret. It is tried again once they are gone."""
     monkeypatch.setattr(manager, "SECRET_RETRY_S", 0.0)

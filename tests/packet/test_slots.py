@@ -22,6 +22,7 @@ OF_BOTH_VERSIONS = st.tuples(
 )
 
 
+@pytest.mark.thorough("many packets")
 @pytest.mark.parametrize("builder", BUILDERS, ids=str)
 @settings(deadline=None, max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(clients=OF_BOTH_VERSIONS, sport=PORTS)

@@ -452,6 +452,7 @@ def test_the_return_table_has_as_many_entries_as_there_are_ports() -> None:
     assert 4 * FLOWS == 1 << 16
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("builder", [TCP_ONLY[0], UDP_ONLY[-1]], ids=builder_id)
 def test_flows_borrow_the_machines_ports_only_when_no_other_is_free(balancer: Balancer, builder: FrameBuilder) -> None:
     machine, maps = range(32_768, 61_000), balancer.program.maps

@@ -146,6 +146,7 @@ async def test_flows_are_listed_and_both_of_their_ends_are_reset(net: Network, s
         dataplane.close()
 
 
+@pytest.mark.release
 def test_the_programs_splice_until_the_last_spliced_connection_has_ended(net: Network, stack: ExitStack) -> None:
     always = tuple(listener for listener in spliced(SETTINGS).listeners if listener.cookies)
     dataplane = started(net, replace(SETTINGS, listeners=always))

@@ -40,6 +40,7 @@ def carry(site: Site, workload: Workload, seconds: int, seconds_after_moves: tup
     assert site.outcomes["lost"] <= in_flight
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "addresses", "seconds", "after_moves"),
     [
@@ -68,6 +69,7 @@ def test_no_answer_reaches_another_client_if_the_address_soon_moves_again(pair, 
     assert (site.outcomes["misdelivered"], site.outcomes["refused"]) == (0, refused)
 
 
+@pytest.mark.release
 def test_a_moderate_load_loses_only_what_is_in_flight_if_the_address_soon_moves_back(pair) -> None:
     carry(Site(pair, 2), replace(QUESTIONS, rate=1_000), 25, (4, 8))
 
@@ -127,6 +129,7 @@ def test_at_a_crowded_server_only_an_idle_timeout_makes_a_brief_exchange_last(pa
     assert kept == (len(clients) if timeout_s else 0)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("builder", [TCP4, UDP4], ids=["tcp", "udp"])
 def test_a_server_without_ports_costs_another_server_no_flow(pair, builder) -> None:
     site, flood = Site(pair, 3), Flood(pair[0])
@@ -149,6 +152,7 @@ def test_a_server_without_ports_costs_another_server_no_flow(pair, builder) -> N
     assert flood.send(TCP4, "S", range(40_000, 45_000)) == {"opened": 5_000}
 
 
+@pytest.mark.release
 def test_expired_udp_flows_make_room_before_an_idle_connection_does(pair) -> None:
     site, flood = Site(pair, 1), Flood(pair[0])
     holder = site.holder

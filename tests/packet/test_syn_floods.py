@@ -19,6 +19,8 @@ from tests.packet.flood import Flood
 from tests.packet.packets import NODE_A, TLS, FrameBuilder
 from tests.support.tick_rate import tick_rate
 
+pytestmark = pytest.mark.thorough("it loads programs of its own")
+
 TCP4 = FrameBuilder(4, "tcp")
 LIMIT = 128
 AUTO = replace(

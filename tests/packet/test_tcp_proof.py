@@ -14,6 +14,8 @@ from tests.packet.balancer import Outcome
 from tests.packet.floating import TCP4, TCP6, SyncingBalancer, adopt, move, source_of
 from tests.packet.packets import CLIENT, FrameBuilder
 
+pytestmark = pytest.mark.thorough("it loads programs of its own")
+
 Pair = tuple[SyncingBalancer, SyncingBalancer]
 both_versions = pytest.mark.parametrize("builder", [TCP4, TCP6], ids=["IPv4", "IPv6"])
 
@@ -190,7 +192,6 @@ def test_a_long_upload_is_exported_again(floating_pair: Pair) -> None:
         assert len(holder.exported()) == exported
 
 
-@pytest.mark.thorough("it takes some hundred frames")
 def test_no_history_of_losses_and_moves_delivers_to_another_client(floating_pair: Pair) -> None:
     """The node's one port serves client after client, and half of the messages never arrive, or arrive late."""
     rng, (holder, standby), delayed, verdicts = random.Random(1), floating_pair, [], set()

@@ -40,7 +40,7 @@ def test_the_longest_timeout_is_less_than_half_a_turn_of_the_timestamps(hz: int)
     assert longest < 1 << 31
 
 
-@pytest.mark.thorough("builds of its own")
+@pytest.mark.release
 @pytest.mark.parametrize(("holder_hz", "other_hz"), [(100, 1000), (1000, 300), (300, 250)])
 def test_a_replicated_flow_keeps_its_idle_time_at_another_rate(holder_hz: int, other_hz: int) -> None:
     with tick_rate(other_hz):

@@ -16,6 +16,8 @@ from gale.types import FlowChoice
 from tests.packet.floating import SOURCE, TCP4, SyncingBalancer, adopt, flow_admin, move
 from tests.packet.packets import CLIENT, NODE_B, SPORT, FrameBuilder
 
+pytestmark = pytest.mark.thorough("it loads programs of its own")
+
 Pair = tuple[SyncingBalancer, SyncingBalancer]
 UDP4 = FrameBuilder(4, "udp")
 OTHER = "198.51.100.99"
@@ -242,7 +244,6 @@ def test_a_load_balancer_that_is_alone_reserves_no_port(floating_pair: Pair) -> 
     assert send(alone, OTHER) == port
 
 
-@pytest.mark.thorough("loads more programs")
 def test_a_larger_table_keeps_the_port_of_a_killed_flow(pair: Pair) -> None:
     first, _ = pair
     first.sharing.set_cluster(ONE_PORT, False)
@@ -321,7 +322,6 @@ def test_a_flow_that_has_gone_on_unnoticed_keeps_its_port(pair: Pair) -> None:
     assert send(first, OTHER) == port
 
 
-@pytest.mark.thorough("it takes some thousand frames")
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.release) for seed in (2, 3))])
 def test_no_history_of_losses_and_moves_delivers_to_another_client(pair: Pair, seed: int) -> None:
     """Each load balancer has two ports. The node answers whoever has last sent from a port, as a real one would."""

@@ -19,6 +19,8 @@ from tests.raft.trio import Trio, announce, passed
 from tests.rpc.certificates import Folder
 from tests.support.timeouts import eventually
 
+pytestmark = pytest.mark.thorough("it waits for real timers")
+
 
 class Growing(Trio):
     """Growing is a cluster whose load balancers propose what gale/core/replication/next_proposal.py says is due."""
@@ -70,7 +72,6 @@ async def started_alone(cluster: Growing, address: str) -> None:
     await alone.propose(passed(address, "kept", 1))
 
 
-@pytest.mark.thorough("each case starts a cluster")
 @pytest.mark.parametrize("order", [*permutations(range(2)), *permutations(range(3))])
 async def test_one_becomes_several_in_any_order(cluster: Growing, order: tuple[int, ...]) -> None:
     members = cluster.quorum[: len(order)]
@@ -89,7 +90,6 @@ async def test_one_becomes_several_in_any_order(cluster: Growing, order: tuple[i
         await cluster.all_know("kept", "later")
 
 
-@pytest.mark.thorough("it waits for timeouts or several elections")
 async def test_new_ones_wait_for_the_first_over_tls(cluster: Growing, tmp_path: Path) -> None:
     """The first load balancer rejects the new ones even before the TLS handshake."""
     cluster.credentials = Folder(tmp_path / "certificates").load_balancer()
@@ -112,7 +112,6 @@ async def test_the_first_keeps_deciding_while_the_new_ones_are_down(cluster: Gro
     assert alone.state.members == (first,)
 
 
-@pytest.mark.thorough("it waits for timeouts or several elections")
 async def test_three_become_one_and_three_again(cluster: Growing) -> None:
     first, second, third = cluster.quorum
     await started_alone(cluster, first)

@@ -18,6 +18,8 @@ from gale.raft.consensus import RaftConsensus
 from tests.raft.trio import SHARED, CutStreams, Trio, announce, trio
 from tests.support.timeouts import eventually
 
+pytestmark = pytest.mark.thorough("it waits for real timers")
+
 NAME = "203.0.113.10"
 CLOCK = SystemClock()
 
@@ -93,7 +95,6 @@ async def test_a_holder_that_is_cut_off_loses_its_lease_before_another_gets_one(
         assert len(holders(cluster)) == 1
 
 
-@pytest.mark.thorough("waits for the reports to expire")
 async def test_link_reports_reach_every_peer_and_expire(tmp_path: Path) -> None:
     async with floating(tmp_path) as cluster:
         first, second, third = cluster.quorum

@@ -25,6 +25,8 @@ from tests.rpc.box import ADDRESS, Box, load_balancer
 from tests.rpc.certificates import Folder
 from tests.support.timeouts import WAIT_S
 
+pytestmark = pytest.mark.thorough("many servers")
+
 
 class Queue(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     """A Queue holds all calls of a server back until `moves` is set."""

@@ -33,6 +33,8 @@ from tests.rpc.box import ADDRESS, PRIVATE, SHARED, load_balancer, node
 from tests.support.fakes import MemoryConsensus, MemoryDataplane
 from tests.support.timeouts import WAIT_S, eventually
 
+pytestmark = pytest.mark.thorough("many servers")
+
 RARELY = replace(SHARED, health=HealthPolicy(1, 60_000))
 """With this configuration checks are 20 seconds apart, so a quicker report cannot have waited for the next one."""
 
@@ -86,7 +88,6 @@ async def test_a_node_changes_its_weight_without_leaving() -> None:
         assert box.phase() is Phase.ROUTING
 
 
-@pytest.mark.thorough("it waits for seconds")
 async def test_a_node_learns_a_shorter_timeout_without_failing() -> None:
     async with load_balancer() as box, node(box.nodes):
         await eventually(lambda: box.phase() is Phase.ROUTING)
@@ -175,7 +176,6 @@ async def test_a_node_learns_the_listeners_of_the_load_balancer() -> None:
     assert (first.port, first.target_port, list(first.protocols)) == (80, 8080, ["tcp", "udp"])
 
 
-@pytest.mark.thorough("it waits for seconds")
 async def test_a_node_that_is_not_prepared_does_not_route() -> None:
     """The node cannot take the load balancer's own address, so it reports that and changes nothing."""
     listeners = (Listener("web", PRIVATE[0], 80, "tcp", 80, "l2", 4),)

@@ -23,6 +23,8 @@ from tests.support.ctl import PROGRAM
 from tests.support.fakes import MemoryDataplane
 from tests.support.timeouts import WAIT_S, eventually
 
+pytestmark = pytest.mark.thorough("many servers")
+
 MIDDLE = PacketQuery("192.0.2.1", 40_000, "203.0.113.10", 8080)
 FIRST = replace(MIDDLE, opening=True)
 NO_FLOW = Explanation("no_flow", "pass", "belongs to none")
@@ -266,7 +268,6 @@ async def test_gale_ctl_counts_with_rates(box: Box) -> None:
     assert "opened" not in table
 
 
-@pytest.mark.thorough("it starts another Python")
 async def test_gale_ctl_watches_until_it_is_stopped(box: Box) -> None:
     command = [*PROGRAM, "counters", "--watch", "0.1", "-o", "json"]
     program = await asyncio.create_subprocess_exec(

@@ -25,6 +25,8 @@ from tests.rpc.ctl import ctl
 from tests.rpc.joining import HOUR_MS, LB, WEB, Cluster, ago, joinable_cluster, tls_files
 from tests.support.timeouts import WAIT_S
 
+pytestmark = pytest.mark.thorough("many servers")
+
 
 @pytest.fixture
 async def cluster(tmp_path, monkeypatch):

@@ -23,7 +23,7 @@ def resident_mib() -> float:
     return int(Path("/proc/self/statm").read_text().split()[1]) * 4 / 1024
 
 
-@pytest.mark.thorough("it waits for seconds")
+@pytest.mark.release
 @pytest.mark.parametrize("streams", [1, 12])
 async def test_a_flood_of_checks_is_held_back_at_its_sender(streams: int) -> None:
     gate = HeartbeatReceiver()

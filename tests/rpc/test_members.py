@@ -23,6 +23,8 @@ from tests.rpc.pseudo_terminal import OWN_TERMINAL, Terminal
 from tests.support.ctl import PROGRAM
 from tests.support.timeouts import WAIT_S, eventually
 
+pytestmark = pytest.mark.thorough("many servers")
+
 
 @pytest.fixture
 async def box(monkeypatch):
@@ -179,7 +181,6 @@ FLOATING = '[[floating_address]]\npublic = ["10.0.0.50"]\nsource = ["10.0.0.51"]
 API = f'[[service]]\nname = "api"\nport = 8000\ntarget_port = 8080\nnodes = ["{A}", "{B}"]\n'
 
 
-@pytest.mark.thorough("it tries many variations")
 @pytest.mark.parametrize(
     ("line", "text", "warning"),
     [

@@ -39,7 +39,7 @@ from tests.unit.statuses import many_nodes
 
 AT_ANY_SPEED = {"latency": 0, "downloadThroughput": -1, "uploadThroughput": -1}
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium (Debian: chromium)")
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.thorough("many servers"), pytest.mark.timeout(120)]
 
 
 async def send_drain(site: Site, headers: dict[str, str] | None = None, body: object = None, **about: Any) -> Response:

@@ -211,6 +211,7 @@ async def test_a_pair_recovers_after_its_first_machine_has_lost_its_log(site: Si
     assert first.consensus.state.roster.voters == (first.address, second.address)
 
 
+@pytest.mark.release
 async def test_two_survivors_that_have_both_recovered_both_say_so(site: Site) -> None:
     first = await site.found()
     second = await site.join(first, 2)

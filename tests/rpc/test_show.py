@@ -194,7 +194,7 @@ async def test_config_diff_shows_what_a_reload_would_do(tmp_path: Path) -> None:
         assert (preview["needs_restart"], box.consensus.state.revision) == (["forwarding.flows"], 2)
 
 
-@pytest.mark.thorough("its input is large")
+@pytest.mark.release
 async def test_as_many_nodes_as_there_can_be_are_shown(box: Box) -> None:
     """Their status is larger than gRPC's default limit of 4 MiB."""
     checks = {f"192.168.100.{number}:9090": 3 for number in range(100, 107)}

@@ -5,11 +5,10 @@ from dataclasses import replace
 import pytest
 
 from tests.sim.cluster import FLOATING, Cluster
-from tests.support.sampling import first_of
 
 
-@pytest.mark.thorough("simulated clusters")
-@pytest.mark.parametrize("seed", first_of(2, start=1))
+@pytest.mark.release
+@pytest.mark.parametrize("seed", [1, 2])
 def test_a_range_never_has_two_holders_while_its_addresses_change(seed: int) -> None:
     cluster = Cluster(seed, replace(FLOATING, services=True))
     cluster.run()

@@ -48,7 +48,7 @@ def test_the_last_load_balancer_answers_for_all_addresses(last: int, away_s: flo
     assert not overlaps_s or overlaps_s[-1] - overlaps_s[0] <= OVERLAP_S
 
 
-@pytest.mark.thorough("two more simulated clusters")
+@pytest.mark.release
 @pytest.mark.parametrize("takes", [True, False], ids=["take", "release"])
 def test_a_load_balancer_boots_alone_after_a_power_cut(takes: bool) -> None:
     cluster = Cluster(1, QUIET)

@@ -16,6 +16,8 @@ from tests.sim.cluster import Cluster, Setting
 from tests.sim.machine import Machine
 from tests.sim.network import Host
 
+pytestmark = pytest.mark.thorough("simulated clusters")
+
 TIMEOUT_S, BAN_S = 3.0, 4.0
 POLICY = HealthPolicy(2, round(1_000 * TIMEOUT_S), black_list_after_fails=1, black_list_expiry_ms=round(1_000 * BAN_S))
 TURN_S = 0.01  # The tests look at the cluster this often.
@@ -160,7 +162,6 @@ def test_floating_addresses_stay_served_during_a_rest(scene: Scene, turns_max: i
     assert (scene.world.turns - turns) / 3 < turns_max, "at the full pace, three take over 2,000 turns a second"
 
 
-@pytest.mark.thorough("it waits for three load balancers to rest")
 @EACH_HOLDS_AN_ADDRESS
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
 def test_a_rest_does_not_delay_a_failover(scene: Scene, leads: bool) -> None:
@@ -174,7 +175,6 @@ def test_a_rest_does_not_delay_a_failover(scene: Scene, leads: bool) -> None:
     assert took_s < elections * ELECTION_MAX_S + EXPIRY_WAIT_MS / 1_000 + 0.15
 
 
-@pytest.mark.thorough("it waits for three load balancers to rest")
 @EACH_HOLDS_AN_ADDRESS
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
 def test_a_rest_does_not_delay_the_move_from_an_ineligible_holder(scene: Scene, leads: bool) -> None:
@@ -193,7 +193,6 @@ def test_a_resting_follower_does_not_look_for_a_leader_whose_heartbeats_arrive(s
     assert 3 <= tick.call_count <= 12, "only whole seconds and the leader's empty appends cause ticks"
 
 
-@pytest.mark.thorough("it waits for three load balancers to rest")
 @EACH_HOLDS_AN_ADDRESS
 def test_leases_continue_over_tcp_when_udp_is_blocked_during_a_rest(scene: Scene) -> None:
     holders, term = scene.holders(), scene.machines[0].status().term
@@ -204,7 +203,6 @@ def test_leases_continue_over_tcp_when_udp_is_blocked_during_a_rest(scene: Scene
     assert scene.machines[0].status().term == term
 
 
-@pytest.mark.thorough("it waits for three load balancers to rest")
 @pytest.mark.parametrize(("size", "floating"), [(3, 1)])
 def test_one_late_reply_keeps_the_leader_awake_only_briefly(scene: Scene) -> None:
     leader, process = scene.with_role(True), scene.with_role(False).process
@@ -217,7 +215,6 @@ def test_one_late_reply_keeps_the_leader_awake_only_briefly(scene: Scene) -> Non
     assert controller(leader)._pacer.is_resting
 
 
-@pytest.mark.thorough("it waits for three load balancers to rest")
 @pytest.mark.parametrize(("size", "floating"), [(3, 1)])
 def test_a_leader_rests_while_a_follower_is_off_and_notices_the_next_events(scene: Scene) -> None:
     leader = scene.with_role(True)

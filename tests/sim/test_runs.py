@@ -72,8 +72,8 @@ def float_addresses(first: int, runs: int) -> None:
     assert len(results) == runs
 
 
-@thorough
-@pytest.mark.parametrize("part", [*first_of(2), *[NEW_SEEDS] * 2])
+@pytest.mark.release
+@pytest.mark.parametrize("part", [*range(2), *[NEW_SEEDS] * 2])
 def test_no_promise_is_broken_while_lists_change(part: int | str) -> None:
     first = batch_start(part, LISTS_RUNS)
     results = list(run_many(range(first, first + LISTS_RUNS), "lists", jobs=1))
@@ -81,7 +81,7 @@ def test_no_promise_is_broken_while_lists_change(part: int | str) -> None:
     assert not broken, f"{len(broken)} of {LISTS_RUNS} seeds from {first}:\n" + "\n".join(broken)
 
 
-@thorough
+@pytest.mark.release
 def test_one_load_balancer_becomes_two_or_three() -> None:
     """The machines start in any order and are killed in between. In the end, all are on the list in force."""
     broken = [
@@ -106,9 +106,9 @@ def test_one_cluster_remains_after_lost_majorities_old_disks_and_wrong_clocks(pa
     assert not broken, "\n".join(broken)
 
 
-@pytest.mark.parametrize("seeds", first_seeds(range(10, 16), 2))
-def test_a_seed_gives_the_same_run_twice(seeds: range) -> None:
-    once, again = (list(run_many(seeds, jobs=jobs)) for jobs in (1, 2))
+@pytest.mark.release
+def test_a_seed_gives_the_same_run_twice() -> None:
+    once, again = (list(run_many(range(10, 16), jobs=jobs)) for jobs in (1, 2))
     assert [result.hash for result in once] == [result.hash for result in again]
     assert len({result.hash for result in once}) == len(once)
 

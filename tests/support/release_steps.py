@@ -112,7 +112,7 @@ _SIMULATED_IN_GATE = (
     r"test_no_promise_is_broken\[[01]\]",
     r"test_no_two_ever_answer_for_a_floating_address\[0\]",
     r"test_one_cluster_remains_.*\[[1-3]\]",
-    r"test_every_fault_and_every_pair_of_faults\[\d\]",
+    r"test_every_fault_and_every_pair_of_faults\[[0-5]\]",
     r"test_every_fault_on_the_real_raft\[0\]",
     r"test_every_history\[[01]\]",
 )
@@ -148,10 +148,10 @@ STEPS = {
         "tests/unit/test_parser_limits.py", "gale/config/ gale/importers/ gale/codec/", options="-n2"
     ),
     "sim-seeds": _tests("tests/sim", f"{_RAFT} {_DECISIONS}", 40, options="-n2"),
-    "sim-outages": _tests("tests/sim/outages", _DECISIONS, 75, options="-n2"),
+    "sim-outages": _tests("tests/sim/outages", _DECISIONS, 80, options="-n2"),
     "sim-histories": _tests("tests/sim/outages/test_histories.py", f"{_RAFT} {_DECISIONS}", options="-n2"),
     "sim-mutants": _tests("tests/sim/test_mutants.py", f"{_RAFT} {_FLOATING} gale/core/health/", options="-n2"),
-    "packet-long": _tests("tests/packet", _PACKETS, options="-n2"),
+    "packet-long": _tests("tests/packet", _PACKETS, 30, options="-n2"),
     "packet-fuzzer": _tests(
         "tests/packet/test_fuzz.py", "bpf/ tests/packet/fuzz/ tests/packet/oracle/", 40, options="-n2"
     ),

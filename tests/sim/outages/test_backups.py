@@ -139,9 +139,9 @@ def test_a_failed_primary_needs_its_rise_even_after_a_restart():
         site.assert_stayed()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("size", SIZES)
-@pytest.mark.parametrize("agents", [False, pytest.param(True, marks=release)])
-@pytest.mark.thorough("it simulates minutes")
+@pytest.mark.parametrize("agents", [False, True])
 def test_clients_stay_through_elections_restarts_and_a_new_check_until_a_drain(size, agents):
     site = Database(size, agents, on_recovery="stay")
     with site.running():

@@ -102,6 +102,7 @@ def test_a_daemon_that_stays_stopped_is_replaced_while_its_kernel_still_serves(s
         assert site.forwarder().role != HOLDER
 
 
+@pytest.mark.release
 def test_the_cluster_becomes_more_patient_after_a_false_alarm(seed):
     with site_of(3, seed) as site:
         rng, changes = random.Random(seed), []
@@ -118,6 +119,7 @@ def test_the_cluster_becomes_more_patient_after_a_false_alarm(seed):
         assert watch(site, 3) < SECOND_REPEAT_S, "a starved daemon is no reason to wait longer for a dead machine"
 
 
+@pytest.mark.release
 def test_a_machine_that_freezes_now_and_then_loses_its_address_only_once(seed):
     with site_of(3, seed) as site:
         for _ in range(5):
@@ -171,7 +173,8 @@ def test_a_single_stall_delays_the_leaders_hand_over_only_briefly(seed):
         assert leader(site) is not first
 
 
-@pytest.mark.parametrize("seconds", [2.5, pytest.param(6, marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("seconds", [2.5, 6])
 def test_leadership_is_not_handed_back_and_forth_to_a_standby_that_keeps_stalling(seed, seconds):
     with site_of(3, seed) as site:
         stalling, term = leader(site), status(site).term
@@ -193,6 +196,7 @@ def test_the_holder_does_not_win_the_election_after_the_leaders_death(seed):
         assert holders(site) == [HOLDER]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seconds", [0.5, 0.7, 1.2, 2.0])
 def test_the_standby_of_a_pair_that_is_cut_off_takes_nothing(seed, seconds):
     with site_of(2, seed) as site:
@@ -200,6 +204,7 @@ def test_the_standby_of_a_pair_that_is_cut_off_takes_nothing(seed, seconds):
         assert holders(site) == [HOLDER]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "directions", [[(HOLDER, STANDBY)], [(STANDBY, HOLDER)], [(HOLDER, STANDBY), (STANDBY, HOLDER)]]
 )
@@ -233,6 +238,7 @@ def test_a_holder_keeps_serving_when_the_router_dies_with_its_partner(seed):
             assert site.lbs[HOLDER].kernel.opens_flows
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seconds", [0.85, 1.2, 1.3, 1.45, 1.75])
 def test_the_stand_in_keeps_the_address_when_its_partner_returns(seed, seconds):
     """Only the stand-in has the flows that have opened meanwhile."""

@@ -23,6 +23,7 @@ def _parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "TRIALS", tmp_path / "tries")
 
 
+@pytest.mark.thorough("it starts programs")
 @pytest.mark.parametrize(
     ("quiet", "options", "folder"), [(True, [], "results"), (False, [], "tries"), (True, ["--quick"], "tries")]
 )

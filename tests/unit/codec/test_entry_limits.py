@@ -63,6 +63,7 @@ SHARED = st.builds(
 )
 
 
+@pytest.mark.release
 @given(SHARED, TEXT, TEXT, TEXT, st.lists(TEXT, max_size=7))
 def test_the_computed_size_of_an_announcement_equals_its_encoded_size(
     shared: SharedConfig, load_balancer: str, api: str, version: str, members: list[str]

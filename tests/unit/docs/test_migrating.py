@@ -72,6 +72,7 @@ def test_each_sample_becomes_the_expected_file(example: dict[str, str], tmp_path
     require_accepted(toml, tmp_path)
 
 
+@pytest.mark.thorough("many imports")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "latin-1"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])

@@ -269,6 +269,7 @@ async def test_flows_that_cannot_be_ended_are_a_problem_until_they_can() -> None
     assert box.dataplane.flows.departures == [(1, "node_banned")]
 
 
+@pytest.mark.thorough("minutes of simulated time")
 async def test_the_kernel_is_verified_at_the_start_and_every_minute_with_a_warning_for_each_difference(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -289,6 +290,7 @@ async def test_the_kernel_is_verified_at_the_start_and_every_minute_with_a_warni
     ]
 
 
+@pytest.mark.thorough("minutes of simulated time")
 @pytest.mark.parametrize("failure", [DataplaneError("map nodes: not there"), OSError(24, "Too many open files")])
 async def test_a_failed_verification_is_logged_once_and_blocks_nothing_else(
     capsys: pytest.CaptureFixture[str], failure: Exception

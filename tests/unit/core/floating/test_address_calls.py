@@ -100,6 +100,7 @@ def test_the_holder_calls_once_more_when_the_call_of_a_silent_peer_must_be_over(
     assert calls.is_settled
 
 
+@pytest.mark.thorough("many histories")
 @pytest.mark.parametrize("lose", [LOSE, LOSE._replace(words=())])
 def test_the_calls_come_to_an_end_and_the_last_one_is_that_of_the_holder(lose: Call) -> None:
     """Machines gain and lose the address at random, even several at once. Calls and reports take any time."""

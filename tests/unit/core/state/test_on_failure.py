@@ -30,6 +30,8 @@ from tests.unit.check_rig import (
 )
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
+pytestmark = pytest.mark.thorough("minutes of simulated time")
+
 Answer = Callable[[Check], Result]
 
 
