@@ -103,8 +103,8 @@ DAY_PACKAGES = (
 
 def _sustained(arguments: str) -> Step:
     """Each workload runs for longer than its flows last in the table. `python -m bench sustained` runs longer still."""
-    command = f".venv/bin/python -m bench.sustained --seconds 200 --product {arguments}"
-    return _command(command, f"{_PRODUCT} {_LAB} bench/sustained/", 11)
+    command = f".venv/bin/python -m bench.sustained --seconds 190 --product {arguments}"
+    return _command(command, f"{_PRODUCT} {_LAB} bench/sustained/", 12)
 
 
 _SIMULATED_IN_GATE = (
@@ -117,11 +117,12 @@ _SIMULATED_IN_GATE = (
     r"test_every_history\[[01]\]",
 )
 GATE = {
-    "gate-simulation": _tests("tests/sim", _PRODUCT, 10, only="|".join(_SIMULATED_IN_GATE), options="-n2"),
-    "gate-verifier": _kernel("verifier --quick", _PROGRAMS, 10),
+    "gate-simulation": _tests("tests/sim", _PRODUCT, 8, only="|".join(_SIMULATED_IN_GATE), options="-n2"),
+    "gate-verifier": _kernel("verifier --quick", f"{_PROGRAMS} tests/packet/builds.py", 10),
     "gate-upgrades": _tests(
         "e2e/dataplane/test_upgrade_procedure.py tests/unit/core/test_released_state.py"
-        " tests/rpc/test_public_surface.py",
+        f" tests/rpc/test_public_surface.py {_files('tests/unit/lb', 'connection_log removal')}"
+        " tests/unit/core/test_backup.py tests/unit/core/cluster/test_roster.py",
         f"{_PRODUCT} {_LAB} tests/unit/samples/",
         12,
         only=r"with_configuration_files\[\d|^tests/",
@@ -129,7 +130,7 @@ GATE = {
     "gate-package": _tests(
         _files("e2e/containers", "package upgrade"),
         f"{_PRODUCT} {_PACKAGE} {_LAB} cmd/ README.md docs/GETTING-STARTED.md docs/RECOVERY.md docs/UPGRADING.md",
-        15,
+        14,
         only="bookworm",
         options="--containers",
         apt=_NSPAWN,
@@ -138,7 +139,7 @@ GATE = {
     "gate-chaos": _tests("e2e/chaos/test_seeds.py", f"{_PRODUCT} {_LAB}", 8, only=r"\[floating-(kill|gap)|\[pair-"),
     "gate-sustained-pair": _sustained("pair 1 4"),
     "gate-sustained-three": _sustained("three 2 3"),
-    "gate-day": _command(".venv/bin/python -m e2e.day --minutes 40", f"{_PRODUCT} {_LAB} e2e/day/", 43, DAY_PACKAGES),
+    "gate-day": _command(".venv/bin/python -m e2e.day --minutes 40", f"{_PRODUCT} {_LAB} e2e/day/", 44, DAY_PACKAGES),
 }
 
 STEPS = {
@@ -263,7 +264,7 @@ STEPS = {
         folder="e2e/dataplane",
         apt="wireguard-go",
     ),
-    "kernel-verifier": _kernel("verifier", _PROGRAMS, 60),
+    "kernel-verifier": _kernel("verifier", f"{_PROGRAMS} tests/packet/builds.py", 60),
     "kernel-bcc-13": _kernel("bcc --quick", _PROGRAMS),
     "kernel-bcc-testing": _kernel("bcc --quick", _PROGRAMS, variables="CODENAME=forky"),
     "kernel-check": _kernel("check", "gale/linux/ gale/lb/machine/"),
