@@ -5,7 +5,6 @@ stopped. The results are kept in tests/release-check.json, which is committed.
 """
 
 import argparse
-import hashlib
 import json
 import os
 import re
@@ -15,16 +14,13 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from tests.support.release_inputs import RESULTS, RUNNER, changed_since, git, inputs_hash, is_concerned
 from tests.support.release_steps import STEPS, Step
 
 LOGS = Path("build/release-check")
-RESULTS = Path("tests/release-check.json")
-NO_INPUTS = ":!bench/results", ":!tests/support/release_*", f":!{RESULTS}"
-"""A change to these files makes no step due. A change to a step's own definition does."""
 INSTALLS_WITHIN_S = 1_800
 CLEANS_UP_WITHIN_S = 60
 UNEXCUSED_SKIP = re.compile(r"^SKIPPED (?:.*needs BPF|(?!.*this kernel))", re.MULTILINE)
@@ -42,25 +38,6 @@ class Result(NamedTuple):
     inputs: str = ""
 
 
-def git(*arguments: str) -> list[str]:
-    return subprocess.check_output(["git", "-c", "core.quotePath=false", *arguments], text=True).splitlines()
-
-
-def changed_since(commit: str) -> list[str]:
-    """Return the files that differ from a commit, including those that git does not track yet."""
-    changed = git("diff", "--name-only", "--no-renames", commit, "--", *NO_INPUTS)
-    return changed + git("ls-files", "--others", "--exclude-standard", *NO_INPUTS)
-
-
-def inputs_hash(step: Step) -> str:
-    """Return a hash of what a step does, and of its inputs as they are now, committed or not."""
-    digest = hashlib.sha256(repr(replace(step, minutes=0, installs=())).encode())
-    for name in sorted(git("ls-files", "--cached", "--others", "--exclude-standard", *NO_INPUTS)):
-        if step.depends_on(name) and Path(name).is_file():
-            digest.update(name.encode() + b"\0" + Path(name).read_bytes())
-    return digest.hexdigest()[:16]
-
-
 def stored() -> dict[str, Result]:
     results = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
     return {name: Result(**result) for name, result in results.items()}
@@ -71,9 +48,9 @@ def store(results: Mapping[str, Result]) -> None:
     RESULTS.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
-def current(name: str, step: Step) -> Result:
+def current(name: str, steps: Mapping[str, Step]) -> Result:
     result = stored().get(name, Result(details="it has not run yet"))
-    if not result.inputs or result.inputs == inputs_hash(step):
+    if not result.inputs or result.inputs == inputs_hash(steps[name], steps.values()):
         return result
     return result._replace(verdict="due", details=f"{result.verdict} before its inputs changed")
 
@@ -99,11 +76,12 @@ def execute(command: Sequence[str], output: IO[str], within_s: float, downloads:
             process.wait()
 
 
-def run(name: str, step: Step) -> Result:
+def run(name: str, steps: Mapping[str, Step]) -> Result:
     """Install what a step needs, and run it. The time of the installation is not counted."""
-    log, inputs = LOGS / f"{name}.log", inputs_hash(step)
+    step, log = steps[name], LOGS / f"{name}.log"
+    inputs = inputs_hash(step, steps.values())
     (commit,) = git("rev-parse", "--short=8", "HEAD")
-    if any(map(step.depends_on, changed_since("HEAD"))):
+    if is_concerned(step, changed_since("HEAD")) or git("status", "--porcelain", RUNNER):
         commit += "+changes"
     pytest = [sys.executable, "-m", "pytest", "-v", "--durations=20", f"--step={name}", *step.options, *step.files]
     with log.open("w") as output:
@@ -117,7 +95,7 @@ def run(name: str, step: Step) -> Result:
     details = COUNTS.findall(text.rstrip().rpartition("\n")[2])
     if code is None:
         details.append("stopped at its deadline")
-    if inputs != inputs_hash(step):
+    if inputs != inputs_hash(step, steps.values()):
         details.append("its inputs changed while it ran")
     elif code == 0 and not UNEXCUSED_SKIP.search(text):
         return Result("passed", seconds, commit, ", ".join(details), inputs)
@@ -153,18 +131,17 @@ def main(arguments: Sequence[str], steps: Mapping[str, Step] = STEPS) -> int:
         if subprocess.call(["git", "rev-parse", "--quiet", "--verify", options.since], stdout=subprocess.DEVNULL):
             parser.exit(2, f"release-check: git does not know {options.since}; give --since a commit or a branch\n")
         changed = changed_since(options.since)
-        chosen = {name: step for name, step in chosen.items() if any(map(step.depends_on, changed))}
+        chosen = {name: step for name, step in chosen.items() if is_concerned(step, changed)}
 
     LOGS.mkdir(parents=True, exist_ok=True)
     with suppress(KeyboardInterrupt):
-        for name, step in chosen.items():
-            if not options.list and (options.again or current(name, step).verdict != "passed"):
+        for name in chosen:
+            if not options.list and (options.again or current(name, steps).verdict != "passed"):
                 print(f"running {name}, with its output in {LOGS / name}.log", flush=True)
-                store({other: result for other, result in stored().items() if other != name and other in steps})
-                result = run(name, step)
-                store(stored() | {name: result})
+                result = run(name, steps)
+                store({other: earlier for other, earlier in stored().items() if other in steps} | {name: result})
 
-    results = {name: current(name, step) for name, step in chosen.items()}
+    results = {name: current(name, steps) for name in chosen}
     for name, (verdict, seconds, commit, details, _) in results.items():
         times = f"{seconds // 60:>3}:{seconds % 60:02} of {steps[name].minutes:>3g} min"
         print(f"{verdict:<8}{name:<26}{times}  {commit:<8}  {details}".rstrip())

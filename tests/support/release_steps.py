@@ -8,7 +8,6 @@ accepts.
 
 import re
 from dataclasses import dataclass
-from posixpath import basename, dirname
 
 
 @dataclass(frozen=True)
@@ -16,7 +15,8 @@ class Step:
     """A Step runs a command, or else the release tests below `paths` with these pytest options.
 
     The commands in `installs` run first, and do not count towards the deadline of `minutes`. A step with a pattern in
-    `only` runs the tests of any suite whose names match it. `inputs` has the beginnings of file names.
+    `only` runs the tests of any suite whose names match it. `inputs` has the beginnings of file names. The
+    step's tests and the test code that they import are inputs too (release_inputs.py).
     """
 
     inputs: tuple[str, ...] = ()
@@ -30,14 +30,6 @@ class Step:
     @property
     def files(self) -> tuple[str, ...]:
         return tuple(dict.fromkeys(path.partition("::")[0] for path in self.paths))
-
-    def depends_on(self, file: str) -> bool:
-        """Return whether a file is one of the inputs, one of the step's tests, or a helper module beside those."""
-        is_helper = not basename(file).startswith("test_")
-        return file.startswith(self.inputs) or any(
-            f"{file}/".startswith(f"{own}/") or (is_helper and own.endswith(".py") and dirname(file) == dirname(own))
-            for own in self.files
-        )
 
     def contains(self, test_id: str) -> int:
         """Return the length of the longest path that contains this test, or 0 if the step does not select it."""
@@ -62,9 +54,7 @@ def _files(folder: str, subjects: str) -> str:
 
 
 def _faults(subjects: str, inputs: str, minutes: int = 20, folder: str = "e2e/faults", apt: str = "") -> Step:
-    return _tests(
-        _files(folder, subjects), f"e2e/faults/results.py {inputs}", minutes, options="--faults=long", apt=apt
-    )
+    return _tests(_files(folder, subjects), f"{_LAB} {inputs}", minutes, options="--faults=long", apt=apt)
 
 
 def _containers(subjects: str, inputs: str, minutes: int = 45, more: str = "", apt: str = "") -> Step:
@@ -86,7 +76,7 @@ _DECISIONS = "gale/core/ gale/lb/"
 _FLOATING = "gale/core/floating/ gale/core/cluster/patience.py gale/lb/floating/ gale/dataplane/floating/"
 _CHECKS = "gale/net/ gale/core/health/ gale/lb/checks/"
 _COMMANDS = "gale/cli/ gale/config/ gale/rpc/ proto/ cmd/"
-_LAB = "gale_lab/ e2e/conftest.py tests/support/"
+_LAB = "gale_lab/"
 _BUILD = "pyproject.toml requirements/ setup.py MANIFEST.in scripts/install scripts/build scripts/deb"
 _PACKAGE = f"{_BUILD} debian/ systemd/"
 _IMAGE = f"{_BUILD} Containerfile .dockerignore compose.yaml gale/cli/setup/"
@@ -149,7 +139,7 @@ STEPS = {
         "tests/unit/test_parser_limits.py", "gale/config/ gale/importers/ gale/codec/", options="-n2"
     ),
     "sim-seeds": _tests("tests/sim", f"{_RAFT} {_DECISIONS}", 40, options="-n2"),
-    "sim-outages": _tests("tests/sim/outages", _DECISIONS, 80, options="-n2"),
+    "sim-outages": _tests("tests/sim/outages", f"{_RAFT} {_DECISIONS}", 80, options="-n2"),
     "sim-histories": _tests("tests/sim/outages/test_histories.py", f"{_RAFT} {_DECISIONS}", options="-n2"),
     "sim-mutants": _tests("tests/sim/test_mutants.py", f"{_RAFT} {_FLOATING} gale/core/health/", options="-n2"),
     "packet-long": _tests("tests/packet", _PACKETS, 30, options="-n2"),

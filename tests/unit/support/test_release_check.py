@@ -2,11 +2,13 @@
 
 import re
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from tests.support.release_check import main
+from tests.support.release_inputs import input_files, inputs_hash
 from tests.support.release_steps import GATE, STEPS, Step, owner
 from tests.support.released import COMMITS
 
@@ -95,7 +97,28 @@ def test_the_deadlines_of_the_gate_add_up_to_two_hours_at_most():
 
 
 def test_a_change_to_the_readme_makes_only_the_steps_due_that_read_it():
-    assert [name for name, step in STEPS.items() if step.depends_on("README.md")] == ["gate-package", "docs"]
+    assert [name for name, step in STEPS.items() if "README.md".startswith(step.inputs)] == ["gate-package", "docs"]
+
+
+@pytest.mark.thorough("it reads much of the test code")
+@pytest.mark.parametrize(
+    ("name", "needed", "needless"),
+    [
+        ("sim-outages", "tests/sim/network.py", "tests/sim/test_runs.py"),
+        ("gate-sustained-pair", "bench/clusters.py", "bench/page.py"),
+        ("gate-upgrades", "e2e/chaos/bgp.py", "README.md"),
+        ("faults-leaders", "e2e/conftest.py", "e2e/faults/test_floating.py"),
+    ],
+)
+def test_the_test_code_that_a_step_imports_is_among_its_inputs(name, needed, needless, monkeypatch):
+    monkeypatch.chdir(ROOT)
+    assert input_files(STEPS[name]) & {needed, needless} == {needed}
+
+
+@pytest.mark.usefixtures("check")
+def test_a_step_is_due_when_another_leaves_tests_to_it():
+    step = Step(paths=("tests/sim",))
+    assert inputs_hash(step, [replace(step, only="a|b")]) != inputs_hash(step, [replace(step, only="a")])
 
 
 def test_the_gate_upgrades_from_every_release():
