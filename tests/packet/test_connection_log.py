@@ -289,6 +289,7 @@ def test_flows_that_compete_for_one_counter_keep_their_own_bytes(bpf: None, monk
     assert sorted(log.endings()) == [("idle_timeout", 11, 1_100), ("idle_timeout", 20, 1_010)]
 
 
+@pytest.mark.release
 @needs.NAMESPACES
 @pytest.mark.parametrize("flows", [live.SETTINGS.flows, 2 * live.SETTINGS.flows], ids=["same tables", "larger tables"])
 def test_a_restart_keeps_the_bytes_that_no_record_has_yet(net: Network, flows: int) -> None:

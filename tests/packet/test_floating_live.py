@@ -520,6 +520,7 @@ def test_generic_xdp_is_used_if_the_driver_has_no_native_xdp(net: Network) -> No
     works(net, replace(FIRST, public_interface="bridge0"), {"bridge0": "generic", "private": "tc"})
 
 
+@pytest.mark.release
 def test_a_larger_table_keeps_the_numbers_of_its_flows(bpf: None) -> None:
     with switched() as pair, ExitStack() as stack:
         dataplane = stack.enter_context(closing(started(pair.first, FIRST)))

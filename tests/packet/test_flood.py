@@ -95,6 +95,7 @@ def test_a_flood_leaves_established_flows_alone(
         must_be_consistent(balancer)
 
 
+@pytest.mark.release
 @every_tcp
 def test_forged_acknowledgements_make_a_flood_no_stronger(
     balancer: Balancer, flood: Flood, nodes: Mapping[int, str], builder: FrameBuilder

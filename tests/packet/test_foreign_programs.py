@@ -199,6 +199,7 @@ def test_a_program_that_insists_on_being_first_is_named_and_left_there(net: Netw
         assert (settle(dataplane), dataplane.obstacles) == ([], ())
 
 
+@pytest.mark.release
 @needs.TCX
 def test_a_takeover_from_cls_bpf_filters_loses_no_packet(net: Network) -> None:
     with pytest.MonkeyPatch.context() as patch:

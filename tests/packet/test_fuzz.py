@@ -70,6 +70,7 @@ def test_the_packet_path_agrees_with_the_model(part: int) -> None:
     assert {verdict.name for verdict in verdicts()} - reached <= elsewhere, "the frames do not reach these"
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("bpf", "one_cpu")
 @pytest.mark.parametrize(
     ("name", "epochs"),

@@ -180,9 +180,10 @@ def test_a_hello_may_be_split_at_any_byte(site: Site, sample: str) -> None:
         assert not exchange.retransmissions, pieces
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("node_cookies", [False, True])
-@pytest.mark.parametrize("port", [pytest.param(PLAIN, marks=long), PROXIED])
-@pytest.mark.parametrize("sample", ["chromium-156-name-last", pytest.param("chromium-156-name-early", marks=long)])
+@pytest.mark.parametrize("port", [PLAIN, PROXIED])
+@pytest.mark.parametrize("sample", ["chromium-156-name-last", "chromium-156-name-early"])
 def test_any_order_survives_the_loss_of_any_one_frame(site: Site, sample: str, port: int, node_cookies: bool) -> None:
     """The frame may be the client's, the node's or gale's. The last ACK of the handshake is reordered too."""
     stream = samples()[sample]

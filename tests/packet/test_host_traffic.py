@@ -128,6 +128,7 @@ def test_the_machine_keeps_some_ports(net: Network) -> None:
     assert "too few others are left" in line
 
 
+@pytest.mark.release
 @pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
 @pytest.mark.parametrize("offload", ["off", "on"])
 def test_resets_need_neither_the_firewall_nor_a_route(net: Network, offload: str) -> None:

@@ -84,6 +84,7 @@ def test_nothing_is_mounted_pinned_or_attached(file: Path) -> None:
     assert (before, done.stderr.splitlines()[-1]) == (after, ACCEPTED)
 
 
+@pytest.mark.release
 def test_a_container_without_the_right_to_mount_needs_the_bpf_file_system(file: Path) -> None:
     restricted = 'setpriv --bounding-set=-sys_admin --inh-caps=-sys_admin "$@"'
     without = check_in_namespaces(f"mount -t sysfs sys /sys; {restricted}", file).stderr

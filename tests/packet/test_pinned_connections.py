@@ -251,6 +251,7 @@ def test_useless_entries_are_deleted(moving: MovingSlots, client: Client) -> Non
     assert len(moving.program.maps["strays"]) == 0
 
 
+@pytest.mark.release
 def test_a_connection_stays_pinned_while_timestamps_wrap_around(moving: MovingSlots, client: Client) -> None:
     """Its slot keeps its flag throughout. The timestamps go through their whole range one and a half times."""
     moving.assign_slots([NODE])

@@ -353,6 +353,7 @@ class Killed(BaseException):
     """Killed stands for `kill -9`, after which nothing is cleaned up."""
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("done", [False, True])
 @pytest.mark.parametrize("at", range(6))
 def test_killed_at_any_change_it_can_be_undone(

@@ -132,6 +132,7 @@ def test_the_same_port_is_free_towards_another_node(balancer: Balancer, builder:
     balancer.public(first).must_be("opened", builder.to_node("S", node=NODE_B))
 
 
+@pytest.mark.release
 def test_a_thousand_clients_with_one_port(balancer: Balancer) -> None:
     """Every client gets its own SNAT port with its first packet, and none is refused."""
     builder = BUILDERS[0]

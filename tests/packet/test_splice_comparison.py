@@ -184,6 +184,7 @@ KNOWN = [
 MATRIX, SAMPLE, BATCH = matrix(), 24, 32
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("case", [*KNOWN, *MATRIX[:SAMPLE]], ids=str)
 def test_a_sample_of_settings(site: Site, case: Case) -> None:
     assert not difference(site, case)

@@ -119,6 +119,7 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
+@pytest.mark.release
 def test_connections_survive_restarts_and_new_tables(net: Network, stack: ExitStack) -> None:
     settings = spliced(SETTINGS)
     larger = replace(settings, flows=4 * settings.flows)

@@ -176,6 +176,7 @@ def _pin_again(source: str, target: str) -> None:
     os.close(descriptor)
 
 
+@pytest.mark.release
 def test_slots_that_move_while_there_is_no_gale_lb(net: Network) -> None:
     """The slots are compared with those that the previous start left, whatever numbers their services had."""
     near = Listener("near", PUBLIC, 81, "tcp", 81, "l2")

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from tests.sim.run import command, run_many
-from tests.support.sampling import first_of, first_seeds
+from tests.support.sampling import first_seeds
 
 RUNS = 25
 FIXED, FRESH = 12, 4
@@ -97,8 +97,8 @@ def test_there_are_never_two_majorities_while_load_balancers_join_and_leave(seed
     assert not broken, "\n".join(broken)
 
 
-@thorough
-@pytest.mark.parametrize("part", [*first_of(8), *[NEW_SEEDS] * 4])
+@pytest.mark.release
+@pytest.mark.parametrize("part", [*range(8), *[NEW_SEEDS] * 4])
 def test_one_cluster_remains_after_lost_majorities_old_disks_and_wrong_clocks(part: int | str) -> None:
     first = batch_start(part, 3)
     results = run_many(range(first, first + 3), "disasters", jobs=1)

@@ -101,7 +101,7 @@ _SIMULATED_IN_GATE = (
     r"test_seeds_that_once_found_defects_pass",
     r"test_no_promise_is_broken\[[01]\]",
     r"test_no_two_ever_answer_for_a_floating_address\[0\]",
-    r"test_one_cluster_remains_.*\[[1-3]\]",
+    r"test_one_cluster_remains_.*\[[0-2]\]",
     r"test_every_fault_and_every_pair_of_faults\[[0-5]\]",
     r"test_every_fault_on_the_real_raft\[0\]",
     r"test_every_history\[[01]\]",

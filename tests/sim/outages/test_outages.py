@@ -106,7 +106,7 @@ def test_all_is_well_again_after_the_repair(case):
         assert codes == ({"address failed"} if remembered else set())
 
 
-@pytest.mark.parametrize("size", [pytest.param(2, marks=thorough), pytest.param(3, marks=pytest.mark.release)])
+@pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("kind", [Kind.PUBLIC_LINK, Kind.STOPPED])
 def test_a_server_that_blocks_the_floating_source_stays_out_when_the_address_moves(size, kind):
     site = Site(CASES[f"{size}-listed-busy:server_firewall"])
@@ -156,9 +156,8 @@ def test_a_holder_that_loses_all_servers_removes_none_whatever_the_pace_of_their
         assert site.usable_servers() == set(SERVERS)
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(0, marks=thorough), *(pytest.param(n, marks=pytest.mark.release) for n in (1, 2, 3))]
-)
+@pytest.mark.release
+@pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(("cut", "holders"), [(HOLDER, [HOLDER, STANDBY]), (STANDBY, [HOLDER])])
 def test_the_return_of_the_quorum_leaves_the_address_where_it_is(cut, holders, seed):
     site = Site(CASES[f"2-agents-busy:{cut}.private_link"], real_raft=True, seed=seed)
