@@ -94,7 +94,7 @@ DAY_PACKAGES = (
 def _sustained(arguments: str) -> Step:
     """Each workload runs for longer than its flows last in the table. `python -m bench sustained` runs longer still."""
     command = f".venv/bin/python -m bench.sustained --seconds 190 --product {arguments}"
-    return _command(command, f"{_PRODUCT} {_LAB} bench/sustained/", 12)
+    return _command(command, f"{_PRODUCT} {_LAB} bench/sustained/", 11)
 
 
 _SIMULATED_IN_GATE = (
@@ -107,7 +107,7 @@ _SIMULATED_IN_GATE = (
     r"test_every_history\[[01]\]",
 )
 GATE = {
-    "gate-simulation": _tests("tests/sim", _PRODUCT, 8, only="|".join(_SIMULATED_IN_GATE), options="-n2"),
+    "gate-simulation": _tests("tests/sim", _PRODUCT, 11, only="|".join(_SIMULATED_IN_GATE), options="-n2"),
     "gate-verifier": _kernel("verifier --quick", f"{_PROGRAMS} tests/packet/builds.py", 10),
     "gate-upgrades": _tests(
         "e2e/dataplane/test_upgrade_procedure.py tests/unit/core/test_released_state.py"
@@ -129,7 +129,7 @@ GATE = {
     "gate-chaos": _tests("e2e/chaos/test_seeds.py", f"{_PRODUCT} {_LAB}", 8, only=r"\[floating-(kill|gap)|\[pair-"),
     "gate-sustained-pair": _sustained("pair 1 4"),
     "gate-sustained-three": _sustained("three 2 3"),
-    "gate-day": _command(".venv/bin/python -m e2e.day --minutes 40", f"{_PRODUCT} {_LAB} e2e/day/", 44, DAY_PACKAGES),
+    "gate-day": _command(".venv/bin/python -m e2e.day --minutes 40", f"{_PRODUCT} {_LAB} e2e/day/", 43, DAY_PACKAGES),
 }
 
 STEPS = {
