@@ -1,5 +1,6 @@
 """Changes the list of load balancers under load, one at a time, as docs/CLUSTERS.md describes."""
 
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -38,7 +39,19 @@ def rolling_restart(lab: Lab, running: Sequence[str], members: Sequence[str]) ->
             settle(lab, running)
         assert traffic.final is not None
         failed += traffic.final.total.failed
+    wait_for_list(lab, members)
     return failed
+
+
+def wait_for_list(lab: Lab, members: Sequence[str]) -> None:
+    """Wait until this list is in force. That happens a moment after the quorum is back."""
+
+    def missing() -> str | None:
+        *_, in_force = "none", *re.findall(r"list of load balancers changed.* to=(.*) cause=", lab.log(members[0]))
+        listed = {helpers.name_of(lab, address) for address in re.findall(r"([\d.]+):", in_force)}
+        return None if listed == set(members) else f"the list in force is {in_force}"
+
+    until(missing, STARTS_WITHIN_S, pause_s=0.1)
 
 
 def settle(lab: Lab, names: Sequence[str]) -> None:
@@ -139,6 +152,7 @@ def test_a_cluster_grows_from_one_to_three_and_shrinks_again_under_load(lab: Lab
             lab.start(name)
             settle(lab, ["lb-0"])
         settle(lab, names)
+        wait_for_list(lab, names)
         grown = count_commits(lab, names)
         for stays in (names[:2], names[:1]):
             lab.stop(names[len(stays)])
@@ -147,6 +161,7 @@ def test_a_cluster_grows_from_one_to_three_and_shrinks_again_under_load(lab: Lab
                 lab.stop(name)
                 lab.start(name)
             settle(lab, stays)
+            wait_for_list(lab, stays)
         alone = count_commits(lab, names[:1])
     assert traffic.final is not None
     failed = traffic.final.total.failed
