@@ -26,6 +26,7 @@ check unit rpc raft packet e2e: ## Run all tests of one layer.
 	scripts/test $@
 
 faults: ## Inject faults into real processes under traffic, and compare each figure with its limit.
+	rm -f build/faults/*.json
 	scripts/release-check --again faults; status=$$?; .venv/bin/python -m e2e.faults.page && exit $$status
 
 chaos: ## Open connections continuously during random faults, in every setup: make chaos SEED=1 RUNS=3
