@@ -335,7 +335,7 @@ static __always_inline bool is_served_here(__u16 listener, __u32 source) {
     return number == NOT_FLOATING || may_open(number, bpf_ktime_get_ns());
 }
 
-/* Return true if another load balancer has announced a listener's address since it last came here. */
+/* Return true if another load balancer has announced a listener's address since this one last did. */
 static __always_inline bool may_have_holder_elsewhere(const struct listener *listener) {
     __u32 number = listener->floating;
     const __u64 *holder = WITH_ROUTED ? NULL : holders.lookup(&number);

@@ -468,6 +468,28 @@ def test_an_address_is_defended(pair: Pair, first: BpfDataplane, host: str, addr
             pass
 
 
+def test_a_holder_that_has_defended_its_address_opens_flows_during_an_election(
+    pair: Pair, first: BpfDataplane, second: BpfDataplane
+) -> None:
+    """A load balancer that returns from an outage answers for a moment. That does not make it the next holder."""
+    net = pair.first
+
+    def neighbours_use(balancer: Network) -> bool:
+        sides = ((net.client, FLOATING, "public"), (net.node, SOURCE, "private"))
+        return all(mac_of(balancer, side) in net.ip(host, "neigh", "show", address) for host, address, side in sides)
+
+    second.serve_address(0, FOR_EVER_MS)
+    eventually(lambda: neighbours_use(pair.second))
+    second.serve_address(0, 0)
+    asyncio.run(while_held(first, lambda: neighbours_use(net)))
+    before = first.verdicts()
+    first.serve_address(0, in_ms(0))  # No leader renews the lease.
+    with ExitStack() as stack:
+        ((client, node),) = connections(pair, stack, 1)
+        assert_alive(client, node)
+    assert not verdicts_since(first, before).get("to_holder")
+
+
 @pytest.mark.parametrize(("address", "new"), [(FLOATING, "02:00:00:00:07:04"), (FLOATING6, "02:00:00:00:07:06")])
 def test_a_new_mac_address_is_announced(pair: Pair, first: BpfDataplane, address: str, new: str) -> None:
     net = pair.first
