@@ -44,7 +44,7 @@ GROUPS = {
         "stale leader": "The leader is cut off",
         "isolated leader with pending orders": "The leader is cut off with commands pending",
         "half-broken network": "Packets between load balancers are lost",
-        "ICMP fragmentation needed, packet too big": "A link on the way has a small MTU",
+        "ICMP fragmentation needed, packet too big": "A link on the path has a small MTU",
     },
     "Nodes": {
         "majority health": "Only some load balancers hear a node",
