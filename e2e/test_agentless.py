@@ -111,8 +111,10 @@ def test_reloads_one_by_one_cost_no_request(lab: Lab, order: tuple[str, ...]) ->
     failed = [helpers.logged(lab, name, "to=failed") for name in order]
     with lab.watch(interval_s=0.05) as watch, lab.traffic(rate=200) as traffic:
         until(lambda: helpers.missing_routing(lab, watch), within_s=10)
-        with lab.traffic(rate=400, keep=True) as kept:
+        # A node without a connection leaves at once, so there must be enough of them for node-2 to get one.
+        with lab.traffic(rate=400, concurrency=48, keep=True) as kept:
             until(lambda: None if sum(t.ok for t in kept.totals.values()) > 400 else "requests", within_s=10)
+            assert "node-2" in kept.between(0).nodes
             reload_all({"node-0": 1, "node-1": 3})
             until(lambda: missing_phase(watch, lab, "node-2", "draining"), within_s=5)
             assert weight() == 3

@@ -7,12 +7,14 @@ from functools import partial
 
 import pytest
 
+from gale.core.health.checks import silent_members
 from gale_lab.cluster import Lab
 from tests.support.commands import further_addresses
 from tests.support.connections import connect, further_server, listen, service_endpoint
 from tests.support.faults import HostFaults
 from tests.support.labs import CLUSTER
 from tests.support.listed_nodes import edit, mismatch, phases, relax_checks, status_page
+from tests.support.timeouts import WAIT_S
 from tests.support.waiting import until
 
 OPTIONS = CLUSTER
@@ -106,6 +108,8 @@ def test_connections_outlive_a_closed_port_but_not_a_dead_machine(lab: Lab, faul
         for name in listeners:
             faults.cut(name)
         kept = clients.pop("listed-keep")
+        # gale first waits for this server to return, because it is the last one of its service.
+        clients["listed"].settimeout(silent_members.WAIT_MS / 1000 + WAIT_S)
         assert all(map(is_reset, clients.values()))
         faults.heal("node-2")
         servers["listed-keep"].sendall(b"!")
