@@ -40,6 +40,7 @@ def microseconds(product: str, programs: Path, seconds: int) -> float:
         else:
             start_nginx(testbed)
         ForwarderLab(testbed.lab).tune_links()
+        overflows = testbed.overflows()
         start_s = time.monotonic() + SETTLE_S
         load = testbed.start_load(testbed.services[0], programs, start_s, SLOW_S + seconds)
         time.sleep(SETTLE_S)
@@ -51,9 +52,13 @@ def microseconds(product: str, programs: Path, seconds: int) -> float:
         after = cpu_sample()
         processes.wait_gone([load], within_s=30)
         counts = by_phase(tally_of(testbed, NAME), {})[STEADY]
+        overflows = testbed.overflows() - overflows
     sent, failed, unsent = counts["sent"], counts["failed"], counts["unsent"]
     if failed > FAILED_MAX * sent or unsent >= UNSENT_MAX * sent:
-        raise LabError(f"{product}: {failed:,} of {sent:,} questions failed, and {unsent:,} more were not sent")
+        raise LabError(
+            f"{product}: {failed:,} of {sent:,} questions failed, and {unsent:,} more were not sent. "
+            f"The causes were {dict(counts['causes'])}, and full queues lost {dict(overflows)}"
+        )
     return 1e6 * after.busy_s(before) / (after.at_s - before.at_s) / workload.rate
 
 
