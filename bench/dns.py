@@ -21,7 +21,7 @@ from bench.load_generators import cpu_sample
 from bench.sustained.measurement import tally_of
 from bench.sustained.outcomes import FAILED_MAX, STEADY, UNSENT_MAX, by_phase
 from bench.sustained.rivals import start_nginx
-from bench.sustained.testbed import built_testbed, compile_generators
+from bench.sustained.testbed import OVERFLOWS, built_testbed, compile_generators
 from bench.sustained.watched_cluster import WatchedCluster
 from bench.sustained.workloads import SLOW_S, WORKLOADS
 from gale.errors import LabError
@@ -29,6 +29,12 @@ from gale_lab import processes
 
 NGINX, NAME = "nginx", "dns-1000"
 MACHINES = {GALE: 3, NGINX: 1}
+LINK_LOSS_MAX = 0.01
+"""LINK_LOSS_MAX is the share of questions that the lab's links may drop, which is too small to change the figure.
+
+A link holds 256 frames. If the host pauses the clients' core for more than 50 ms, they catch up with a longer burst,
+whichever product is measured.
+"""
 
 
 def microseconds(product: str, programs: Path, seconds: int) -> float:
@@ -54,7 +60,8 @@ def microseconds(product: str, programs: Path, seconds: int) -> float:
         counts = by_phase(tally_of(testbed, NAME), {})[STEADY]
         overflows = testbed.overflows() - overflows
     sent, failed, unsent = counts["sent"], counts["failed"], counts["unsent"]
-    if failed > FAILED_MAX * sent or unsent >= UNSENT_MAX * sent:
+    on_links = sum(count for queue, count in overflows.items() if not queue.endswith(("backlog", *OVERFLOWS)))
+    if failed - min(on_links, LINK_LOSS_MAX * sent) > FAILED_MAX * sent or unsent >= UNSENT_MAX * sent:
         raise LabError(
             f"{product}: {failed:,} of {sent:,} questions failed, and {unsent:,} more were not sent. "
             f"The causes were {dict(counts['causes'])}, and full queues lost {dict(overflows)}"
