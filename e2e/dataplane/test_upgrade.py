@@ -85,6 +85,7 @@ def test_an_upgrade_one_by_one_fails_no_request_and_breaks_no_flow(released_lab:
         pytest.param("0.3.0", "auto", marks=pytest.mark.release),
         pytest.param("0.4.0", "xdp", marks=pytest.mark.release),
         pytest.param("0.6.0", "xdp", marks=pytest.mark.release),
+        pytest.param("0.7.0", "xdp", marks=pytest.mark.release),
         (released.LATEST, "xdp"),
     ],
 )

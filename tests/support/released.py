@@ -8,7 +8,7 @@ These tests run the releases against the present code:
 - tests/packet/test_released_takeover.py replaces the programs of each release without losing a datagram.
 - tests/unit/core/test_released_state.py replays the log of each release.
 
-Upgrades from releases before 0.7.0 are untested with the Debian package, TLS, WireGuard or BGP.
+Upgrades from releases before 0.8.0 are untested with the Debian package, TLS, WireGuard or BGP.
 """
 
 import os
@@ -31,6 +31,7 @@ COMMITS = {
     "0.5.0": "10c1a33e",
     "0.6.0": "9263665f",
     "0.7.0": "17ebf789",
+    "0.8.0": "cd809454",
 }
 *_, LATEST = COMMITS
 *_, PREVIOUS = (version for version in COMMITS if version != gale.__version__)

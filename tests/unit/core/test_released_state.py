@@ -12,9 +12,11 @@ import pytest
 from gale.codec.backup import unpack_backup
 from gale.codec.commands import encode
 from gale.codec.snapshot import encode_snapshot
+from gale.codec.verdicts import decode_verdicts
 from gale.core.flows.connection_log import RECORD, decoded_batch, stored_batches
+from gale.core.private_state import private_copy
 from gale.core.state import commands as c
-from gale.core.state.cluster_state import NodeInfo
+from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.core.steps import at_once
 from gale.lb.access import is_upgraded
 from gale.lb.loaded_files import LoadedFiles
@@ -24,8 +26,9 @@ from tests.unit.strategies import OTHER, PLAIN, proposed
 
 SAMPLES = Path(__file__).parents[1] / "samples"
 # The samples "state-" were written by running load balancers. The samples "log-" have about 600 random commands, which
-# the release encoded. In those since 0.6.0, first two and then three load balancers disagree about their nodes. The
-# fingerprints are what replay.py prints with the source of that release.
+# the release encoded. In those since 0.6.0, first two and then three load balancers disagree about their nodes. That
+# of 0.8.0 adds backups, and verdicts that were reached without a quorum. The fingerprints are what replay.py prints
+# with the source of that release.
 FINGERPRINTS = json.loads((SAMPLES / "fingerprints.json").read_text())
 
 
@@ -77,6 +80,15 @@ def test_the_other_files_of_version_0_5_open_whole(tmp_path: Path) -> None:
     assert not is_upgraded(tmp_path / "lb-0")
     batches = stored_batches((tmp_path / "lb-0/connections/0000000001.log").read_bytes())
     assert sum(len(decoded_batch(stored).records) // RECORD.size for _, stored in batches) == 3
+
+
+def test_the_verdicts_of_version_0_8_open_whole(tmp_path: Path) -> None:
+    """lb-0 wrote them after it had lost the quorum, and node-2 had left."""
+    *_, state = replay.replayed(SAMPLES / "state-cd809454.tar.xz", tmp_path)
+    report = decode_verdicts((tmp_path / "lb-0/verdicts").read_bytes(), state)
+    assert (len(report.nodes), len(report.tables), len(report.events)) == (1, 7, 2)
+    private = at_once(private_copy(state, report))
+    assert (state.nodes["node-2"].phase, private.nodes["node-2"].phase) == (Phase.ROUTING, Phase.LEFT)
 
 
 @pytest.mark.release
