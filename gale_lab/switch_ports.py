@@ -1,10 +1,13 @@
 """Connects and disconnects instances at the ports of the lab's switch.
 
 There are two kinds of faults. A disabled bridge port forwards no frames while the link stays up, as with a broken
-switch, so no program is notified. An unplugged port makes the instance's interface lose its carrier.
+switch, so no program is notified. An unplugged port makes the instance's interface lose its carrier. The switch can
+also separate a group of instances from all others.
 """
 
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 
 from pyroute2.iproute.linux import IPRoute
@@ -35,6 +38,22 @@ def plug(topology: Topology, instance: Instance, interface: str, *, plugged: boo
     """Bring a switch port up or down, so that the instance's interface gains or loses its carrier."""
     port = topology.port(instance, interface)
     run_command(namespace_command(topology.switch_namespace, ["ip", "link", "set", port, "up" if plugged else "down"]))
+
+
+@contextmanager
+def uplink_down(topology: Topology, *names: str) -> Iterator[None]:
+    """Drop every frame between these instances and all others during the block, as when a hypervisor loses its uplink.
+
+    The instances keep their carrier, and still reach each other on all networks.
+    """
+    ports = ", ".join(topology.port(one, link.interface) for one in map(topology.instance, names) for link in one.links)
+    rules = f"iifname {{ {ports} }} oifname != {{ {ports} }} drop; iifname != {{ {ports} }} oifname {{ {ports} }} drop"
+    nft = namespace_command(topology.switch_namespace, ["nft", "-f", "-"])
+    run_command(nft, f"table bridge uplink {{ chain forward {{ type filter hook forward priority 0; {rules}; }}; }}\n")
+    try:
+        yield
+    finally:
+        run_command(nft, "delete table bridge uplink\n")
 
 
 def is_plugged(topology: Topology, instance: Instance, interface: str) -> bool:

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from e2e.day import programs
 from e2e.day.programs import CURL, DOWNLOAD, PSQL, Program, Session, connect_and_ask, redis_cli
-from e2e.day.records import LOCAL, Records, Request
+from e2e.day.records import GUEST, LOCAL, Records, Request
 from e2e.day.rules import REQUEST_INTERVAL_S
-from e2e.day.servers import LOCAL_PORT, Servers
+from e2e.day.servers import KEEP_PORT, LOCAL_PORT, STAY_PORT, Servers
 from e2e.day.site import Site
 from e2e.parity.backends import REDIS_PORT
 from gale_lab import netns
@@ -26,7 +26,7 @@ class Kind(NamedTuple):
 
     name: str
     machine: str
-    request: Callable[[], None] | None
+    request: Callable[[], bytes | None] | None
     programs: Sequence[Program] = ()
 
 
@@ -34,11 +34,16 @@ def kinds(site: Site, servers: Servers) -> list[Kind]:
     redis, ssh = redis_cli(REDIS_PORT), programs.ssh(servers.ssh_key)
     get = partial(connect_and_ask, 80, b"GET / HTTP/1.0\r\n\r\n", b"HTTP/1.1 200")
     ping, local = (partial(connect_and_ask, port, b"PING\r\nQUIT\r\n", b"+PONG") for port in (REDIS_PORT, LOCAL_PORT))
+    keep, stay = (partial(connect_and_ask, port, b"GET role\r\nQUIT\r\n", b"$") for port in (KEEP_PORT, STAY_PORT))
     return [
         Kind("LAN web", "client", get, [CURL]),
         Kind("LAN data", "client", ping, [PSQL, redis, ssh]),
         Kind("NAT web", "office", get, [CURL]),
         Kind("NAT data", "office", ping, [PSQL, redis, ssh]),
+        Kind("LAN keep", "client", keep, [redis_cli(KEEP_PORT)]),
+        Kind("NAT stay", "office", stay, [redis_cli(STAY_PORT)]),
+        Kind(f"{GUEST} keep", GUEST, keep, [redis_cli(KEEP_PORT)]),
+        Kind(f"{GUEST} stay", GUEST, stay, [redis_cli(STAY_PORT)]),
         Kind("container", "container", ping, [PSQL, redis]),
         Kind("VPN", "laptop", ping, [redis, ssh]),
         Kind("DNS", "client", programs.Resolver(site.hosts["client"].namespace)),
@@ -105,8 +110,10 @@ class Clients:
                 _in_background(self._make_request)
 
     def _make_request(self) -> None:
-        assert self.kind.request
-        self._record("", time.time(), _error_of(self.kind.request))
+        request, start_s, answers = self.kind.request, time.time(), list[bytes | None]()
+        assert request
+        error = _error_of(lambda: answers.append(request()))
+        self._record("", start_s, error, reached_backup=b"$6\r\nbackup\r\n+OK\r\n" in answers)
 
     def _keep_busy(self, number: int) -> None:
         pause_s = REQUEST_INTERVAL_S if self.kind.programs[number].question else 0
@@ -125,10 +132,11 @@ class Clients:
             self._sessions.pop(number).close()
         return not error
 
-    def _record(self, connection: str, start_s: float, error: str) -> None:
+    def _record(self, connection: str, start_s: float, error: str, *, reached_backup: bool = False) -> None:
         if not self._stopped.is_set():
             times = round(start_s, 3), round(time.time(), 3)
-            self._records.requests.append(Request(self._product, self.kind.name, connection, *times, error))
+            request = Request(self._product, self.kind.name, connection, *times, error, reached_backup)
+            self._records.requests.append(request)
             if not error:
                 self._served_s[connection] = max(start_s, self._served_s[connection])
 

@@ -2,19 +2,21 @@
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 from e2e.day.products import SERVICES, STAGING
-from e2e.day.records import LOCAL
+from e2e.day.records import GUEST, LOCAL, Partition, Records
 from e2e.day.servers import PARTS
 from e2e.day.sides import Side
-from e2e.day.site import BALANCERS, DATA_SERVER, WEB_SERVERS
-from gale_lab import processes
+from e2e.day.site import BACKUP, BALANCERS, DATA_SERVER, WEB_SERVERS
+from gale_lab import processes, switch_ports
 from tests.support.waiting import until
 
 SNAPSHOT_S, DISK_STALL_S, DEAD_S, DEAD_PORT_S = 7, 10, 7, 25
+CUT_OFF_S, REUNITED_S = 12, 5
 QUIET = ("quiet", "night")
 
 
@@ -24,6 +26,7 @@ class Scene:
 
     gale: Side
     peers: Side
+    records: Records
     holder: str = ""
     seconds: float = 0.0
 
@@ -207,3 +210,51 @@ def dead_switch_port(scene: Scene) -> str:
     time.sleep(DEAD_PORT_S)
     scene.on_both(lambda side: side.site.faults.repair())
     return f"dead switch port of holder {scene.holder}"
+
+
+@contextmanager
+def _uplink_down(scene: Scene, balancer: str, *others: str) -> Iterator[None]:
+    """Cut off a load balancer, the backup and the `others` together, during the block and for CUT_OFF_S after it."""
+    scene.on_both(lambda side: side.stop_clients(balancer))  # Its container or its VPN would be in the group.
+    start_s = time.time()
+    with ExitStack() as uplinks:
+        for side in (scene.gale, scene.peers):
+            uplinks.enter_context(switch_ports.uplink_down(side.site.topology, balancer, BACKUP, *others))
+        yield
+        time.sleep(CUT_OFF_S)
+        scene.records.partitions.append(Partition(balancer, balancer == scene.holder, start_s, time.time()))
+    until(scene.gale.product.lacks_quorum, 10, 0.2)
+    time.sleep(REUNITED_S)
+    scene.on_both(Side.start_clients)
+
+
+@event
+def standby_group(scene: Scene) -> str:
+    with _uplink_down(scene, scene.standby):
+        return f"uplink of standby {scene.standby}"
+
+
+@event
+def standby_group_with_client(scene: Scene) -> str:
+    scene.on_both(lambda side: side.start_clients(on_guest=True))
+    time.sleep(1)
+    with _uplink_down(scene, scene.standby, GUEST):
+        pass
+    return f"uplink of standby {scene.standby} and a client"
+
+
+@event
+def standby_group_reboot(scene: Scene) -> str:
+    """Reboot the standby once it has had the time to choose the backup."""
+    with _uplink_down(scene, scene.standby):
+        time.sleep(CUT_OFF_S)
+        scene.on_both(lambda side: side.shut_down(scene.standby))
+        scene.on_both(lambda side: side.power_on(scene.standby))
+    scene.on_both(lambda side: side.finish_boot(scene.standby))
+    return f"uplink and reboot of standby {scene.standby}"
+
+
+@event
+def holder_group(scene: Scene) -> str:
+    with _uplink_down(scene, scene.holder):
+        return f"uplink of holder {scene.holder}"

@@ -8,8 +8,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
-from e2e.day.servers import FILES_PORT, UNBOUND_PORT, write_stream_config
-from e2e.day.site import ADDRESS, BALANCERS, DATA_SERVER, SOURCE, WEB_SERVERS, Site
+from e2e.day.servers import FILES_PORT, KEEP_PORT, STAY_PORT, UNBOUND_PORT, write_stream_config
+from e2e.day.site import ADDRESS, BACKUP, BALANCERS, DATA_SERVER, PRIMARY, SOURCE, WEB_SERVERS, Site
 from e2e.parity.backends import DATABASE_PORT, REDIS_PORT
 from e2e.parity.pair import keepalived_command
 from gale_lab import netns, processes
@@ -45,6 +45,15 @@ SERVICES = (
         ALONE,
         'check = { protocol = "postgresql", user = "postgres" }',
         "option pgsql-check user postgres",
+    ),
+    Service("keep", KEEP_PORT, (PRIMARY, BACKUP), server_port=REDIS_PORT),
+    Service(
+        "stay",
+        STAY_PORT,
+        (PRIMARY, BACKUP),
+        'on_recovery = "stay"',
+        "stick-table type ip size 2 expire 5s\nstick on dst",
+        server_port=REDIS_PORT,
     ),
     Service(
         "ssh",
@@ -84,7 +93,7 @@ frontend health
     mode http
     bind 127.0.0.1:8404
     monitor-uri /
-    monitor fail if { nbsrv(web) eq 0 } { nbsrv(redis) eq 0 }
+    monitor fail if { nbsrv(web) eq 0 } { nbsrv(redis) eq 0 } { nbsrv(keep) eq 0 }
 """
 KEEPALIVED = f"""
 global_defs {{
@@ -185,9 +194,14 @@ class Gale(Product):
         lines = []
         for service in self.services:
             lines += ["[[service]]", f'name = "{service.name}"', f"port = {service.port}", service.gale]
-            lines += [f"nodes = {json.dumps(list(service.endpoints(self.site).values()))}"]
+            nodes = service.endpoints(self.site).items()
+            backup = f'{{ node = "{self.hosts[BACKUP].ip}", port = {service.server_port}, backup = true }}'
+            tables = (backup if name == BACKUP else f'"{at}"' for name, at in nodes)
+            lines += [f"nodes = [{', '.join(tables)}]"]
             lines += ['protocols = ["udp"]'] * service.is_udp
         host = self.hosts[BALANCERS[0]]
+        if host.release and host.release.name == "0.7.0":  # It lacks this value, which the next reload then adds.
+            lines.remove('on_recovery = "stay"')
         host.write("etc/services.toml", "\n".join(lines))
         self._ctl("apply", host.root / "etc/services.toml")
 
@@ -207,6 +221,10 @@ class Gale(Product):
     def not_ready(self, name: str) -> str | None:
         code, text = self.get(name, "/readyz")
         return None if code == 200 else f"gale-lb on {name} is not ready: {text}"
+
+    def lacks_quorum(self) -> str | None:
+        answers = (self.get(name, "/readyz") for name in BALANCERS)
+        return next((text for code, text in answers if code != 200 or "without a quorum" in text), None)
 
     def get(self, name: str, path: str) -> tuple[int, str]:
         """Return the status code and the text of one of gale-lb's pages. The code is 0 if it does not answer."""
@@ -306,7 +324,8 @@ class Peers(Product):
         for service in self.services:
             if not service.is_udp:
                 lines += [f"listen {service.name}", f"bind {ADDRESS}:{service.port}", service.peer]
-                lines += [f"server {server} {at} check" for server, at in service.endpoints(self.site).items()]
+                for server, at in service.endpoints(self.site).items():
+                    lines.append(f"server {server} {at} check" + " backup" * (server == BACKUP))
         self.hosts[name].write("etc/haproxy.cfg", "\n".join(lines) + "\n")
         return haproxy.command(Path("/etc/haproxy.cfg"), "-W")
 

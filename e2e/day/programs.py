@@ -88,13 +88,14 @@ class Session:
         self._pipe.close()
 
 
-def connect_and_ask(port: int, question: bytes, answer: bytes) -> None:
+def connect_and_ask(port: int, question: bytes, answer: bytes) -> bytes:
     """Send a request on a new connection. Starting a program for each would overload a small machine."""
     with socket.create_connection((ADDRESS, port), REQUEST_TIMEOUT_S) as connection:
         connection.sendall(question)
         with connection.makefile("rb") as reader:
             if not (received := reader.read()).startswith(answer):
                 raise ConnectionError(f"the answer was {received[:40]!r}")
+            return received
 
 
 class Resolver:

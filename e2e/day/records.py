@@ -7,6 +7,8 @@ from typing import NamedTuple
 GALE, PEERS = PRODUCTS = ("gale", "peers")
 LOCAL = "local proxy"
 """This kind of client uses a program on the holder, so it loses its connections whenever the address moves."""
+GUEST = "guest"
+"""The kinds of client whose names begin with this word exist only in events that cut them off with a load balancer."""
 
 
 class Request(NamedTuple):
@@ -18,6 +20,7 @@ class Request(NamedTuple):
     start_s: float
     end_s: float
     error: str = ""
+    reached_backup: bool = False
 
 
 class Period(NamedTuple):
@@ -30,6 +33,15 @@ class Period(NamedTuple):
 
     def has(self, at_s: float) -> bool:
         return self.start_s <= at_s < self.end_s
+
+
+class Partition(NamedTuple):
+    """In a Partition, a group of machines with this load balancer is cut off from the others until `end_s`."""
+
+    machine: str
+    was_holder: bool
+    start_s: float
+    end_s: float
 
 
 class Move(NamedTuple):
@@ -70,6 +82,7 @@ class Records:
     statuses: list[Status] = field(default_factory=list)
     resources: list[Resources] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
+    partitions: list[Partition] = field(default_factory=list)
 
     def to_json(self) -> str:
         return json.dumps(vars(self))
@@ -78,4 +91,5 @@ class Records:
     def from_json(cls, text: str) -> "Records":
         stored = json.loads(text)
         rows = {"requests": Request, "periods": Period, "moves": Move, "statuses": Status, "resources": Resources}
+        rows["partitions"] = Partition
         return cls(**stored | {name: [kind(*row) for row in stored[name]] for name, kind in rows.items()})

@@ -34,6 +34,7 @@ def _row(records: Records, period: Period) -> dict[str, str]:
         "seconds": f"{period.end_s - period.start_s:.0f}",
         "moves": " / ".join(map(str, moves)),
         "failed requests": " / ".join(str(sum(both[side].failed for both in cells.values())) for side in (0, 1)),
+        "on backup": " / ".join(str(sum(both[side].on_backup for both in cells.values())) for side in (0, 1)),
         **{kind: _cell(period, kind, both) for kind, both in cells.items()},
     }
 

@@ -3,6 +3,9 @@
 - No connection to a service of gale breaks. The local proxy loses no more connections than with keepalived.
 - New requests go unanswered for at most a second longer than at the other site, except in KNOWN_OUTAGES. Open
   connections may stall for twice that time, because TCP backs off.
+- No client reaches the backup, because the primary never fails. A guest may while it is cut off with the backup.
+- The clients outside a group that is cut off notice nothing, and the address stays. If the group has the holder, this
+  applies from the repair on. A guest in the group loses no more than with the peers.
 - Without an event, no request fails, the address stays, and the status has no problem.
 - The status has a problem once an outage has lasted ten seconds, and says "NOT SERVING" only when clients notice.
 - In a day with at least four long quiet stretches, gale-lb's memory, descriptors, flows and log stay level.
@@ -15,11 +18,12 @@ from itertools import accumulate, pairwise
 from statistics import median
 from typing import NamedTuple
 
-from e2e.day.records import GALE, LOCAL, PEERS, Period, Records, Request, Resources, Status
+from e2e.day.records import GALE, GUEST, LOCAL, PEERS, Partition, Period, Records, Request, Resources, Status
 
 REQUEST_INTERVAL_S = 0.2
 MARGIN_S = 1.0
 STATUS_LAG_S = 10.0  # With default checks, the status can be this far behind the clients.
+REUNION_S = 3.0  # A guest may reach its half's backup for this long after a repair.
 LONG_STRETCH_S = 60.0
 LOG_LINES_PER_MINUTE = 2
 GROWTH = {"megabytes": 10, "descriptors": 10, "flows": 100}
@@ -34,6 +38,7 @@ class Cell(NamedTuple):
     outage_s: float = 0.0  # the longest time from the start of a new request until it or a later one was answered
     failed: int = 0  # new requests without an answer
     stall_s: float = 0.0  # the longest wait for an answer on an open connection that survived
+    on_backup: int = 0  # new requests that the backup has answered
 
 
 def outages(requests: Iterable[Request]) -> Iterator[tuple[float, float]]:
@@ -67,6 +72,7 @@ def measure(requests: Sequence[Request]) -> Cell:
         longest_outage_s(requests),
         sum(bool(one.error) for one in requests if not one.connection),
         max((one.end_s - one.start_s for one in requests if one.connection and not one.error), default=0.0),
+        sum(one.reached_backup for one in requests),
     )
 
 
@@ -87,8 +93,10 @@ def cells(records: Records, period: Period) -> dict[str, tuple[Cell, Cell]]:
 def compare(kind: str, gale: Cell, peers: Cell, *, is_quiet: bool = False) -> Iterator[str]:
     """Yield each way in which gale is worse than the peers, or than it promises."""
     # The peers lose every connection when the address moves, so a mere comparison would allow gale anything then.
-    if gale.broken > (peers.broken if kind == LOCAL and not is_quiet else 0):
+    if gale.broken > (peers.broken if kind.startswith((LOCAL, GUEST)) and not is_quiet else 0):
         yield f"{gale.broken} connections broke, and {peers.broken} with the peers"
+    if gale.on_backup and not kind.startswith(GUEST):
+        yield f"{gale.on_backup} requests reached the backup, and {peers.on_backup} with the peers"
     if gale.outage_s > peers.outage_s + MARGIN_S:
         yield f"the outage lasted {gale.outage_s:.1f} s, and {peers.outage_s:.1f} s with the peers"
     elif gale.failed and (is_quiet or (not peers.failed and gale.failed * REQUEST_INTERVAL_S > MARGIN_S)):
@@ -124,12 +132,33 @@ def unrest(records: Records, period: Period) -> Iterator[str]:
         yield f"the status had a problem: {problems[0]}"
 
 
+def noticed(records: Records, period: Period, partition: Partition) -> Iterator[str]:
+    """Yield what gale's clients have noticed of a partition, although they could reach the holder and their servers."""
+    repaired = period._replace(start_s=partition.end_s)
+    calm = repaired if partition.was_holder else period
+    if moves := sum(move.product == GALE and calm.has(move.at_s) for move in records.moves):
+        yield f"the address moved {moves} times although its holder was serving"
+    for kind, requests in requests_by_kind(records, GALE, period).items():
+        if kind.startswith(GUEST):
+            if any(one.reached_backup and one.start_s > partition.end_s + REUNION_S for one in requests):
+                yield f"{kind}: requests still reached the backup long after the repair"
+            continue
+        judged = repaired if kind == "DNS" else calm  # The load balancer in the group is also a DNS server.
+        if errors := [one.error for one in requests if one.error and judged.has(one.start_s)]:
+            yield f"{kind}: {len(errors)} requests failed outside the group, the first with: {errors[0]}"
+
+
 def judge_period(records: Records, period: Period) -> Iterator[str]:
     for kind, (gale, peers) in cells(records, period).items():
         if (period.title.partition(". ")[2], kind) in KNOWN_OUTAGES:
             gale = Cell(gale.broken)
         yield from (f"{kind}: {text}" for text in compare(kind, gale, peers, is_quiet=period.is_quiet))
     statuses = [status for status in records.statuses if period.has(status.at_s)]
+    for partition in (one for one in records.partitions if period.has(one.start_s)):
+        yield from noticed(records, period, partition)
+        # The load balancer in the group is right to say that it cannot serve.
+        cut_off = Period("", partition.start_s, partition.end_s + STATUS_LAG_S)
+        statuses = [one for one in statuses if one.machine != partition.machine or not cut_off.has(one.at_s)]
     yield from disagreements(statuses, requests_by_kind(records, GALE, period))
     if period.is_quiet:
         yield from unrest(records, period)
@@ -163,7 +192,9 @@ def growth(measured: dict[Period, dict[str, float]]) -> Iterator[str]:
 
 def between_periods(records: Records) -> Iterator[str]:
     """Yield what went wrong with gale between two periods, as while the peers' address was moved to gale's holder."""
-    failures = [request for request in records.requests if request.error and request.product == GALE]
+    failures = [
+        request for request in records.requests if (request.error or request.reached_backup) and request.product == GALE
+    ]
     for before, after in pairwise(records.periods):
         gap = Period(f"after {before.title}", before.end_s, after.start_s)
         if kinds := sorted({request.kind for request in failures if gap.has(request.start_s)}):

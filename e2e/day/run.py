@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 
 from e2e.day.events import EVENTS, QUIET, Scene
 from e2e.day.programs import HUNG_AFTER_S
-from e2e.day.records import GALE, LOCAL, PEERS, Period, Records
+from e2e.day.records import GALE, GUEST, LOCAL, PEERS, Period, Records
 from e2e.day.schedule import Step
 from e2e.day.sides import Side
 from e2e.day.site import BALANCERS
@@ -36,7 +36,7 @@ def run(steps: Sequence[Step], version: str, records: Records, folder: Path) -> 
         if release := Path(code, version) if version else None:
             release.mkdir()
             released.unpack(release, version)
-        scene = Scene(gale, peers)
+        scene = Scene(gale, peers, records)
         recovery = Recovery(scene, records)
         scene.on_both(lambda side: side.set_up(release))
         recovery.await_calm()
@@ -53,6 +53,7 @@ def run(steps: Sequence[Step], version: str, records: Records, folder: Path) -> 
                 scene.on_both(lambda side: side.product.await_ready())
                 recovery.await_calm()
                 recovery.await_clients(title)
+                scene.on_both(lambda side: side.stop_clients(GUEST))
             finally:
                 records.periods.append(Period(title, start_s, time.time(), step.event in QUIET))
             yield records.periods[-1]

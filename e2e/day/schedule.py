@@ -17,9 +17,10 @@ SHORT_DAY = (MAINTENANCE, "deployment", "reload", "server_snapshot", "stalled_di
 WITHOUT_RESTARTS = (
     *("deployment", "reload", "stalled_disks", "busy_neighbour", "dead_switch_port"),
     *("server_snapshot", "holder_snapshot", "standby_snapshot", "pair_snapshot"),
+    *("standby_group", "standby_group_with_client", "holder_group"),
 )
-EVERYTHING = (*WITHOUT_RESTARTS, MAINTENANCE, "death", "standby_death")
-EVENT_S = 17  # An event takes about this long on average.
+EVERYTHING = (*WITHOUT_RESTARTS, MAINTENANCE, "death", "standby_death", "standby_group_reboot")
+EVENT_S = 19  # An event takes about this long on average.
 SHORT_MINUTES, MINUTES_PER_ROUND = 4, 20
 
 

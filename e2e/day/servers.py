@@ -6,13 +6,15 @@ import signal
 from contextlib import ExitStack
 from pathlib import Path
 
-from e2e.day.site import ADDRESS, BALANCERS, DATA_SERVER, WEB_SERVERS, Host, Site
+from e2e.day.site import ADDRESS, BACKUP, BALANCERS, DATA_SERVER, PRIMARY, WEB_SERVERS, Host, Site
 from e2e.parity.backends import REDIS_PORT, Database
 from e2e.parity.products import STREAM_MODULE
 from gale_lab import processes
 from tests.support.timeouts import WAIT_S
 
 FILES_PORT, LOCAL_PORT, UNBOUND_PORT = 8080, 7000, 5335
+KEEP_PORT, STAY_PORT = 6380, 6381
+"""These services have a primary and a backup, and are named after their `on_recovery`."""
 PARTS, PART_BYTES = 100, 64 << 20
 """After this download, the sequence numbers have wrapped around, and the first one seems to lie in the future."""
 UNBOUND = f"""
@@ -42,6 +44,10 @@ class Servers:
         self.ssh_key, self.syslog = self._data.root / "etc/guest", self._data.root / "var/log/user.log"
         database = Database(site, DATA_SERVER, site.store.directory / "postgresql", stack)
         self._data.spawn("redis", "redis-server", "--protected-mode", "no", "--dir", "/var/lib")
+        for name, role in ((PRIMARY, "primary"), (BACKUP, "backup")):
+            site.hosts[name].spawn("redis", "redis-server", "--protected-mode", "no", "--dir", "/var/lib")
+            site.hosts[name].await_port(REDIS_PORT)
+            site.hosts[name].shell(f"redis-cli set role {role}")
         self._start_sshd()
         self._start_rsyslog()
         self._start_file_server()

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from e2e.day.clients import Clients, kinds
 from e2e.day.products import Gale, Peers
-from e2e.day.records import GALE, Move, Records, Resources, Status
+from e2e.day.records import GALE, GUEST, Move, Records, Resources, Status
 from e2e.day.servers import Servers
 from e2e.day.site import ADDRESS, BALANCERS, GATEWAYS, Site
 from gale_lab import netns
@@ -46,35 +46,42 @@ class Side(ExitStack):
         for name in BALANCERS:
             self.servers.start_local_proxy(name)
         self._kinds = kinds(self.site, self.servers)
-        self.callback(self._stop_clients)
+        self.callback(self.stop_clients)
         self._watch()
 
-    def start_clients(self, except_for: Container[str] = ()) -> None:
+    def start_clients(self, except_for: Container[str] = (), *, on_guest: bool = False) -> None:
         for kind in self._kinds:
-            if kind.name not in self.clients and kind.name not in except_for:
+            if kind.name not in self.clients and kind.name not in except_for and on_guest == (kind.machine == GUEST):
                 self.clients[kind.name] = Clients(self.site, self.name, kind, self._records)
 
-    def _stop_clients(self, gateway: str = "") -> None:
+    def stop_clients(self, machine: str = "") -> None:
+        """Stop the clients that run on this machine or depend on it, or else all."""
         for name, clients in list(self.clients.items()):
-            if gateway in ("", GATEWAYS.get(clients.kind.machine)):
+            if machine in ("", clients.kind.machine, GATEWAYS.get(clients.kind.machine)):
                 self.clients.pop(name).stop()
 
     def shut_down(self, name: str) -> None:
-        self._stop_clients(name)
+        self.stop_clients(name)
         self.product.stop(name)
         self.site.hosts[name].kill_everything()
         self.site.power_off(name)
 
     def power_off(self, name: str) -> None:
         """Cut a load balancer's power. No product can serve the clients that depend on it, so they stop as well."""
-        self._stop_clients(name)
+        self.stop_clients(name)
         self.site.power_off(name)
 
-    def boot(self, name: str) -> None:
+    def power_on(self, name: str) -> None:
         self.product.clear_kernel(name)
         self.site.power_on(name)
         self.servers.start_unbound(name)
         self.product.start(name)
+
+    def boot(self, name: str) -> None:
+        self.power_on(name)
+        self.finish_boot(name)
+
+    def finish_boot(self, name: str) -> None:
         self.product.await_ready()
         self.servers.start_local_proxy(name)
         self.start_clients()

@@ -1,7 +1,8 @@
 """Builds the machines and networks of a small site, and switches machines off or pauses them.
 
     office, laptop ── router ──┬── lb-0 (with a container) ──┬── node-0, node-1 (nginx)
-                      client ──┴── lb-1 (the VPN server) ────┴── node-2 (the only server of everything else)
+                      client ──┼── lb-1 (the VPN server) ────┼── node-3, node-4 (a primary and its backup)
+                       guest ──┘                             └── node-2 (the only server of everything else)
 
 Each product gets a site of its own, with the same addresses.
 """
@@ -29,6 +30,7 @@ from tests.support.waiting import STARTS_WITHIN_S, until
 ADDRESS, SOURCE = "10.77.1.50", "10.77.2.51"
 CONTAINER_HOST, VPN_SERVER = BALANCERS = ("lb-0", "lb-1")
 WEB_SERVERS, DATA_SERVER = ("node-0", "node-1"), "node-2"
+PRIMARY, BACKUP = "node-3", "node-4"
 GATEWAYS = {"container": CONTAINER_HOST, "laptop": VPN_SERVER}
 """These clients have no network while that load balancer is off."""
 
@@ -51,7 +53,7 @@ table ip firewall {
 
 
 class SiteTopology(Topology):
-    """A SiteTopology adds the router and the clients that are not on the LAN."""
+    """A SiteTopology adds the router and the further clients."""
 
     @property
     def others(self) -> tuple[Instance, ...]:
@@ -61,6 +63,7 @@ class SiteTopology(Topology):
             self._instance("office", InstanceRole.CLIENT, Link(Segment.FAR, Segment.FAR, 200)),
             self._instance("laptop", InstanceRole.CLIENT, Link(Segment.FAR, Segment.FAR, 201)),
             self._instance("container", InstanceRole.CLIENT),
+            self._instance("guest", InstanceRole.CLIENT, Link(Segment.PUBLIC, Segment.PUBLIC, 201)),
         )
 
 
@@ -115,7 +118,7 @@ class Site(Lab):
 
     @property
     def topology(self) -> Topology:
-        return SiteTopology(self.prefix, len(BALANCERS), len(WEB_SERVERS) + 1)
+        return SiteTopology(self.prefix, len(BALANCERS), len((*WEB_SERVERS, DATA_SERVER, PRIMARY, BACKUP)))
 
     def build(self) -> None:
         self.store.create(LabRecord(LabOptions()))

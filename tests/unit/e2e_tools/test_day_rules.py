@@ -4,7 +4,7 @@ import pytest
 
 from e2e.day import report, rules
 from e2e.day.events import EVENTS
-from e2e.day.records import GALE, LOCAL, PEERS, Move, Period, Records, Request, Resources, Status
+from e2e.day.records import GALE, LOCAL, PEERS, Move, Partition, Period, Records, Request, Resources, Status
 from e2e.day.rules import Cell
 from e2e.day.schedule import plan
 
@@ -45,6 +45,9 @@ def test_an_open_connection_either_breaks_or_stalls() -> None:
         ("web", Cell(broken=1), Cell(broken=20), True),
         (LOCAL, Cell(broken=2), Cell(broken=2), False),
         (LOCAL, Cell(broken=2), Cell(), True),
+        ("guest stay", Cell(broken=1, on_backup=9), Cell(broken=1), False),
+        ("guest stay", Cell(broken=1), Cell(), True),
+        ("web", Cell(on_backup=1), Cell(on_backup=9), True),
         ("web", Cell(failed=1), Cell(), False),
         ("web", Cell(failed=6), Cell(), True),
         ("web", Cell(outage_s=7, stall_s=13), Cell(outage_s=7), False),
@@ -82,6 +85,29 @@ def test_the_status_must_agree_with_the_clients(pattern: str, impact: str, is_wr
 def test_nothing_may_happen_without_an_event(seen: dict[str, list], is_quiet: bool) -> None:
     records = Records(**{"periods": [Period("noon", 0, 20, is_quiet)], "statuses": [CALM], **seen})
     assert len(rules.judge(records)) == is_quiet
+
+
+@pytest.mark.parametrize(
+    ("seen", "is_wrong_for"),
+    [
+        (Request(GALE, "web", "", 5, 5, "refused"), ["standby"]),
+        (Request(GALE, "web", "", 13, 13, "refused"), ["standby", "holder"]),
+        (Request(GALE, "web", "", 5, 5, reached_backup=True), ["standby", "holder"]),
+        (Request(GALE, "DNS", "", 5, 5, "timed out"), []),
+        (Request(GALE, "DNS", "", 13, 13, "timed out"), ["standby", "holder"]),
+        (Request(GALE, "guest keep", "", 13, 13, reached_backup=True), []),
+        (Request(GALE, "guest keep", "", 16, 16, reached_backup=True), ["standby", "holder"]),
+        (Move(GALE, 5, "lb-1"), ["standby"]),
+        (Move(GALE, 13, "lb-1"), ["standby", "holder"]),
+        (Status("lb-1", 5, "not_served", ["web has no member"]), []),
+        (Status("lb-0", 5, "not_served", ["web has no member"]), ["standby", "holder"]),
+    ],
+)
+@pytest.mark.parametrize("role", ["standby", "holder"])
+def test_clients_outside_a_group_notice_nothing(seen: tuple, is_wrong_for: list[str], role: str) -> None:
+    records = Records(periods=[Period("uplink", 0, 20)], partitions=[Partition("lb-1", role == "holder", 1, 12)])
+    {Request: records.requests, Move: records.moves, Status: records.statuses}[type(seen)].append(seen)
+    assert bool(rules.judge(records)) == (role in is_wrong_for)
 
 
 @pytest.mark.parametrize("leak", ["", "megabytes", "descriptors", "flows", "log_lines"])
