@@ -203,6 +203,7 @@ STEPS = {
         apt="curl etcd-server haproxy keepalived patroni postgresql python3-etcd",
     ),
     "pair-ftp": _tests("e2e/pair/test_ftp.py", f"{_FLOATING} gale/dataplane/affinity.py", apt="curl vsftpd"),
+    "pair-reunion": _tests("e2e/pair/test_reunion.py", _DECISIONS, 25, apt="curl haproxy keepalived"),
     "pair-survivor": _tests("e2e/pair/test_survivor.py", _DECISIONS, apt="curl dnsmasq-base redis-server"),
     "chaos-seeds": _tests("e2e/chaos", f"bpf/ {_FLOATING} gale/core/flows/ gale/dataplane/flows/", 30, apt="bird2"),
     "chaos-standby": _tests("e2e/chaos/test_standby_faults.py", f"{_FLOATING} {_CHECKS}"),
