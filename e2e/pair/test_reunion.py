@@ -127,6 +127,17 @@ def test_the_standby_returns_with_the_backup(lab: Lab, pair: Pair, on_recovery: 
                 time.sleep(CUT_OFF_S)
 
 
+def test_a_reboot_reconnects_the_standby(lab: Lab, pair: Pair) -> None:
+    """The standby has chosen the backup alone, and finds that choice on its disk."""
+    set_up(pair, "stay")
+    for _ in range(ROUNDS):
+        with unnoticed(pair, FIRST):
+            with uplink_down(lab.topology, SECOND, UNUSED):
+                time.sleep(CUT_OFF_S)
+                pair.power_off(SECOND)
+            pair.power_on(SECOND)
+
+
 @pytest.mark.parametrize(
     ("pair", "dying"), [(GalePair, "holder"), (GalePair, "standby"), (HaproxyPair, "standby")], indirect=["pair"]
 )
