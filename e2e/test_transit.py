@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
+from pathlib import Path
 
 import pytest
 
@@ -27,6 +28,7 @@ from tests.support.floating import holder, wait_for_holder
 from tests.support.labs import COLOCATED
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.wg_quick import NEEDS_WG_QUICK, full_tunnel
 
 pytestmark = pytest.mark.thorough("it moves the address")
 
@@ -225,6 +227,28 @@ def test_vpn_connections_outlive_gale_lb_and_never_guess_their_ports(lab: Lab, v
             with pytest.raises(ConnectionResetError):
                 ask(masqueraded, "/")
         transfer(kept[2:] + vpn.connect_all(stack))
+
+
+@NEEDS_WG_QUICK
+@pytest.mark.release
+@pytest.mark.discards
+@pytest.mark.lab(TWO_ARMS)
+@pytest.mark.parametrize("state", ["running", "stopped", "killed"])
+def test_wg_quick_cuts_off_neither_the_machine_nor_vpn_clients(lab: Lab, vpn: Vpn, tmp_path: Path, state: str) -> None:
+    server = lab.topology.instance(vpn.server)
+    if state != "running":
+        (lab.stop if state == "stopped" else lab.kill)(vpn.server)
+    with full_tunnel(server.namespace, tmp_path), ExitStack() as stack:
+        for address in (str(server.address("public", version)) for version in (4, 6)):
+            with pytest.raises(ConnectionRefusedError):  # Only the machine's own kernel sends that answer.
+                connect(lab, "client", (address, PROGRAM_PORT))
+        if state != "running":
+            lab.start(vpn.server)
+            lab.wait_routing(STARTS_WITHIN_S)
+        for name in (wait_for_holder(lab), vpn.server):
+            until(lambda: next((r for r in vpn.rules() if "iif vpn" not in r.splitlines()[1]), None), WAIT_S)
+            vpn.move_to(name)
+            transfer(vpn.connect_all(stack))
 
 
 @pytest.mark.release

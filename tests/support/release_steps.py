@@ -160,8 +160,8 @@ STEPS = {
     ),
     "labs-addresses": _tests(
         _files("e2e", "ecmp floating_neighbours hardening silent_link site transit"),
-        f"{_FLOATING} {_LAB} gale/dataplane/next_hops/ gale/lb/access.py",
-        apt="bird2 frr",
+        f"{_FLOATING} {_LAB} gale/dataplane/next_hops/ gale/dataplane/host/ gale/lb/access.py",
+        apt="bird2 frr wireguard-go wireguard-tools",
     ),
     "labs-local": _tests(
         _files("e2e", "address_command foreign_programs local_check"), f"{_FLOATING} {_LAB}", apt="haproxy"

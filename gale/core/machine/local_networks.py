@@ -52,6 +52,13 @@ def transit_interfaces(links: Collection[Link], sides: Collection[str], containe
     return [link.name for link in links if link.name not in served and (link.has_network or link.kind in _TUNNELS)]
 
 
+def exclusive_prefix(addresses: Collection[bytes], others: Iterable[bytes]) -> int:
+    """Return the length of the longest prefix that covers the addresses, or 0 if it also covers one of `others`."""
+    lowest = int.from_bytes(min(addresses))
+    host_bits = (lowest ^ int.from_bytes(max(addresses))).bit_length()
+    return 8 * len(min(addresses)) - host_bits if all((lowest ^ int.from_bytes(a)) >> host_bits for a in others) else 0
+
+
 def host_macvlan(links: Iterable[Link], parent: str, listed: Collection[str]) -> str:
     """Return the macvlan through which this machine reaches the containers on an interface, or an empty string."""
     candidates = (link for link in links if link.below == parent and link.reaches_siblings and not link.master)

@@ -7,6 +7,7 @@ from gale.core.machine.local_networks import (
     Link,
     assign_aliases,
     container_interfaces,
+    exclusive_prefix,
     host_macvlan,
     transit_interfaces,
 )
@@ -66,3 +67,12 @@ def test_aliases_are_distinct_and_stay_when_addresses_are_added() -> None:
     assert present.items() <= aliases.items()
     assert len(set(aliases.values())) == len(sources)
     assert all(ip_address(alias) in ALIASES[4] for alias in aliases.values())
+
+
+def test_the_prefix_of_floating_addresses_covers_no_other_address() -> None:
+    low, own, high, far, six = (
+        ip_address(a).packed for a in ("10.0.0.8", "10.0.0.9", "10.0.0.11", "192.0.2.1", "fd00::1")
+    )
+    assert (exclusive_prefix([low], [own, six]), exclusive_prefix([six], [own])) == (32, 128)
+    assert exclusive_prefix([high, low], [far, six]) == 30
+    assert exclusive_prefix([high, low], [far, own]) == exclusive_prefix([low, far], []) == 0
