@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 ROLES = HOLDER, STANDBY, THIRD = "holder", "standby", "third"
 SERVERS = FIRST_SERVER, SECOND_SERVER = "10.4.0.1", "10.4.0.2"
+ROUTER, LOCAL_CLIENT = "203.0.113.1", "203.0.113.77"  # All other clients are behind the router.
 
 
 class Kind(Enum):
@@ -86,15 +87,22 @@ def all_cases() -> Iterator[Case]:
 
 
 class Paths:
-    """Paths is the truth about who reaches whom while some faults last. gale never sees it."""
+    """Paths is the truth about who reaches whom while some faults last. gale never sees it.
 
-    def __init__(self, faults: Iterable[Fault] = ()) -> None:
-        self.faults = tuple(faults)
+    `group` has the roles and addresses behind a hypervisor or switch that has lost its uplink. They keep their carrier
+    and reach each other, but nobody else.
+    """
+
+    def __init__(self, faults: Iterable[Fault] = (), group: Iterable[str] = ()) -> None:
+        self.faults, self.group = tuple(faults), frozenset(group)
         self._kinds = {role: [kind for kind, hit in self.faults if hit in (role, "")] for role in ROLES}
 
     def has(self, role: str, *kinds: Kind) -> bool:
         """Return whether one of these faults has hit the load balancer or the whole site."""
         return any(kind in kinds for kind in self._kinds[role])
+
+    def together(self, *machines: str) -> bool:
+        return len({machine in self.group for machine in machines}) == 1
 
     def runs(self, role: str) -> bool:
         return not self.has(role, Kind.POWER, Kind.STOPPED, Kind.FROZEN)
@@ -103,15 +111,17 @@ class Paths:
         return not self.has(role, Kind.PROGRAM_DEAD, Kind.PROGRAMS_DEAD)
 
     def private_peers(self, *roles: str) -> bool:
-        return not any(self.has(role, Kind.POWER, Kind.PRIVATE_LINK, Kind.NO_PRIVATE_PEERS) for role in roles)
+        cuts = Kind.POWER, Kind.PRIVATE_LINK, Kind.NO_PRIVATE_PEERS
+        return self.together(*roles) and not any(self.has(role, *cuts) for role in roles)
 
     def public_peers(self, *roles: str) -> bool:
         cuts = Kind.POWER, Kind.PUBLIC_LINK, Kind.NO_PUBLIC_PEERS, Kind.ISOLATED_PORTS
-        return not any(self.has(role, *cuts) or (role == HOLDER and self.has(role, Kind.ISLAND)) for role in roles)
+        is_cut = any(self.has(role, *cuts) or (role == HOLDER and self.has(role, Kind.ISLAND)) for role in roles)
+        return self.together(*roles) and not is_cut
 
     def router(self, role: str) -> bool:
         """Return whether the load balancer's own address reaches the router, behind which the clients are."""
-        is_on_island = role != HOLDER and self.has(role, Kind.ISLAND)
+        is_on_island = (role != HOLDER and self.has(role, Kind.ISLAND)) or not self.together(role, ROUTER)
         return not (is_on_island or self.has(role, Kind.POWER, Kind.PUBLIC_LINK, Kind.NO_CLIENTS, Kind.ROUTER_DEAD))
 
     def may_use_address(self, role: str) -> bool:
@@ -126,7 +136,7 @@ class Paths:
         cuts += [Kind.SOURCE_FILTERED, Kind.SERVERS_FIREWALL] if from_source else [Kind.OWN_ADDRESS_FILTERED]
         if server == FIRST_SERVER:
             cuts += [Kind.NO_FIRST_SERVER, Kind.SERVER_DEAD, *([Kind.SERVER_FIREWALL] if from_source else [])]
-        return not self.has(role, *cuts)
+        return self.together(role, server) and not self.has(role, *cuts)
 
     def usable_servers(self, role: str) -> set[str]:
         """Return the servers that clients could use if this load balancer held the address."""

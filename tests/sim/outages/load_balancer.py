@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import math
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -14,6 +15,7 @@ from gale.core.changes.validation import Reserved
 from gale.core.cluster.handshake import Hello
 from gale.core.config.check import Check
 from gale.core.dns.tracking import Reply
+from gale.core.floating.announcements import SEARCH_MS
 from gale.core.floating.evidence.traffic import Sent
 from gale.core.forwarding.plan import Write
 from gale.core.forwarding.view import View
@@ -33,9 +35,10 @@ from gale.lb.hostnames import HostnameLookups
 from gale.log import Refusals
 from gale.net.probe import Result
 from gale.raft.consensus import RaftConsensus
+from gale.types import Counters
 from tests.sim.disk import Drive, SimDisk
 from tests.sim.machine import SimClock
-from tests.sim.outages.faults import FIRST_SERVER, Kind
+from tests.sim.outages.faults import FIRST_SERVER, LOCAL_CLIENT, ROUTER, Kind
 from tests.sim.outages.ideal_log import IdealReplica
 from tests.sim.outages.servers import ROUND_TRIP_S
 from tests.support.fakes import MemoryDataplane
@@ -43,7 +46,7 @@ from tests.support.fakes import MemoryDataplane
 if TYPE_CHECKING:
     from tests.sim.outages.site import Site
 
-ADDRESS, SOURCE, ROUTER = "203.0.113.50", "10.0.0.50", "203.0.113.1"
+ADDRESS, SOURCE = "203.0.113.50", "10.0.0.50"
 GRACE_S = 2.0  # This is LEASE_GRACE in bpf/failover/floating.c.
 LOCAL_CHECK = LocalProbe(Check(tcp=443))
 
@@ -56,6 +59,8 @@ class Kernel(MemoryDataplane):
         self._lb = lb
         self.until_s = self.announced_s = -math.inf
         self.known_holder: LoadBalancer | None = None
+        self.counted = Counters(verdicts=Counter())
+        self._searched_s, self._is_cut_off = -math.inf, False
         self._previous_view = View()
 
     @property
@@ -83,6 +88,11 @@ class Kernel(MemoryDataplane):
     def opens_flows(self) -> bool:
         return self.answers or (not self.known_holder and self._lb.site.world.now_s < self.until_s + GRACE_S)
 
+    @property
+    def is_quiet(self) -> bool:
+        """Return whether it sends nothing that would draw neighbours to the address, as the scheduler decides it."""
+        return self._is_cut_off and self._lb.site.world.now_s - self._searched_s <= SEARCH_MS / 1_000
+
     def serve_address(self, number: int, until_ms: int) -> None:
         answered = self.answers
         self.until_s = self._lb.clock.true_s(until_ms) if until_ms else -math.inf
@@ -95,13 +105,16 @@ class Kernel(MemoryDataplane):
         site.note_holder(lb)
         if site.paths.clients(lb.role):
             site.neighbour_entries[ROUTER] = lb
+        if site.paths.together(lb.role, LOCAL_CLIENT):
+            site.neighbour_entries[LOCAL_CLIENT] = lb
         site.neighbour_entries |= {s: lb for s in site.servers.addresses if site.paths.server(lb.role, s, True)}
         for peer in lb.public_peers() if site.paths.may_use_address(lb.role) else ():
             peer.kernel.known_holder = lb
         site.kernel_changed()
 
-    def find_holders(self) -> set[int]:
+    def find_holders(self, is_cut_off: bool = False) -> set[int]:
         paths = self._lb.site.paths
+        self._searched_s, self._is_cut_off = self._lb.site.world.now_s, is_cut_off
         return {0 for peer in self._lb.public_peers() if peer.kernel.answers and paths.may_use_address(peer.role)}
 
 
@@ -137,7 +150,9 @@ class PublicSide:
         return False  # The simulated links fall silent, but stay up.
 
     def askers(self) -> Sequence[str]:
-        return [ROUTER] if self._lb is self._lb.site.neighbour_entries.get(ROUTER) else []
+        site = self._lb.site
+        neighbours = ROUTER, *(site.servers.addresses if site.setup.one_network else ())
+        return [neighbour for neighbour in neighbours if site.neighbour_entries.get(neighbour) is self._lb]
 
     def load_balancers(self) -> Sequence[str]:
         return []
@@ -152,12 +167,17 @@ class PublicSide:
 
     async def probe(self, neighbour: str, source: str, by_ping: bool, timeout_s: float) -> bool | None:
         lb, site, paths = self._lb, self._lb.site, self._lb.site.paths
-        if paths.has(lb.role, Kind.LOCAL_ERROR) or (source and not lb.kernel.answers):
+        if paths.has(lb.role, Kind.LOCAL_ERROR) or (source and (lb.kernel.is_quiet or not lb.kernel.answers)):
             return None
         works = paths.router(lb.role) and (not by_ping or (site.answers_pings and site.admits_ping(source or lb.ip)))
+        if neighbour != ROUTER:
+            works = neighbour not in site.servers.off and paths.server(lb.role, neighbour, False)
         if source:
             works = works and paths.may_use_address(lb.role) and not paths.has(lb.role, Kind.ROUTER_IGNORES)
             works = works and (not by_ping or site.neighbour_entries.get(ROUTER) is lb)
+            if works and not by_ping:  # A neighbour learns from the sender of an ARP request.
+                site.neighbour_entries[neighbour] = lb
+                site.kernel_changed()
         await asyncio.sleep(ROUND_TRIP_S if works else timeout_s)
         return None if source and not lb.kernel.answers else works
 
@@ -217,7 +237,7 @@ class LoadBalancer:
 
     async def probe_server(self, target: CheckTarget, timeout_s: float) -> Result:
         """Answer a probe in place of the machine's sockets."""
-        paths, from_source = self.site.paths, target.source == SOURCE
+        paths, from_source = self.site.paths, target.source in (SOURCE, ADDRESS)
         if paths.has(self.role, Kind.LOCAL_ERROR):
             return Result("Too many open files", error_number=errno.EMFILE)
         if from_source and paths.has(self.role, Kind.NO_LOOPBACK):

@@ -23,9 +23,8 @@ import re
 from typing import NamedTuple
 
 from gale.core.status.verdict import Impact
-from tests.sim.outages.faults import FIRST_SERVER, HOLDER, Case, Kind
+from tests.sim.outages.faults import FIRST_SERVER, HOLDER, ROUTER, Case, Kind
 from tests.sim.outages.histories import History
-from tests.sim.outages.load_balancer import ROUTER
 from tests.sim.outages.site import TIMEOUT_S, Site
 from tests.sim.outages.undecidable import Doubt, doubts_about
 

@@ -28,6 +28,7 @@ class Setup(NamedTuple):
     slow_check: bool = False  # This adds the service "mail" on B, which is checked once a minute.
     host_name: bool = False  # This adds the service "app", whose member is a host name.
     busy: bool = True
+    one_network: bool = False  # The address is its own source, and the servers are neighbours on the public link.
     health: HealthPolicy = HealthPolicy()
 
     def __str__(self) -> str:

@@ -27,9 +27,9 @@ from gale.rpc.management.cluster_verdict import cluster_verdict
 from gale.rpc.management.status import local_status
 from tests.sim.loop import VirtualLoop, World, monotonic_s
 from tests.sim.network import Network
-from tests.sim.outages.faults import HOLDER, ROLES, SERVERS, Case, Fault, Kind, Paths
+from tests.sim.outages.faults import HOLDER, LOCAL_CLIENT, ROLES, ROUTER, SERVERS, Case, Fault, Kind, Paths
 from tests.sim.outages.ideal_log import NOTICED_S, TICK_S, IdealLog
-from tests.sim.outages.load_balancer import ADDRESS, ROUTER, SOURCE, LoadBalancer
+from tests.sim.outages.load_balancer import ADDRESS, SOURCE, LoadBalancer
 from tests.sim.outages.servers import Servers
 from tests.sim.outages.setups import ALL_SERVERS, NAMED_SERVERS, A, Setup
 from tests.sim.outages.single import SingleLoadBalancer
@@ -59,13 +59,13 @@ class Site:
         self.log = None if real_raft or isinstance(case, Setup) else IdealLog()
         self.has_route, self.answers_pings = rng.random() < 0.7, rng.random() < 0.7
         self.admits_ping: Callable[[str], bool] = lambda source: True  # This is the router's firewall.
-        self.has_new_clients = True
+        self.has_new_clients, self.has_local_client = True, False
         self.splices = random.Random(f"{seed} {case} splices").random() < 0.5  # gale then answers handshakes itself.
         self.neighbour_entries: dict[str, LoadBalancer] = {}  # where the router and the servers send floating addresses
         self.holders: list[tuple[float, str]] = []  # when the address arrived where
         self.members = tuple(f"10.0.0.{number + 1}:9090" for number in range(case.size))
         addresses = rng.sample(self.members, case.size)
-        floating = FloatingAddress((ADDRESS,), (SOURCE,))
+        floating = FloatingAddress((ADDRESS,), (ADDRESS if self.setup.one_network else SOURCE,))
         if isinstance(case, Setup):
             self.servers = Servers((*ALL_SERVERS, *NAMED_SERVERS), case.off, named=NAMED_SERVERS[0])
             self.servers.primaries = {A}
@@ -137,14 +137,15 @@ class Site:
     def wait(self, seconds: float) -> None:
         self.world.run_until(self.world.now_s + seconds)
         for lb in self.lbs.values():
-            if lb.is_running and lb.kernel.answers and self.world.now_s >= lb.kernel.announced_s + ANNOUNCE_S:
+            is_due = self.world.now_s >= lb.kernel.announced_s + ANNOUNCE_S and not lb.kernel.is_quiet
+            if lb.is_running and lb.kernel.answers and is_due:
                 lb.kernel.announce()
 
     # Faults.
 
     def inject(self, fault: Fault) -> None:
         self.trace.add(f"FAULT: {fault.role} {fault.kind.description}", self.world.now_s)
-        self.paths = Paths((*self.paths.faults, fault))
+        self.paths = Paths((*self.paths.faults, fault), self.paths.group)
         lb = self.lbs.get(fault.role)
         if fault.kind is Kind.STOPPED and lb.is_running:
             lb.stopping = lb.loop.create_task(lb.stop())
@@ -165,7 +166,7 @@ class Site:
         for role, lb in self.lbs.items():
             while ended.has(role, Kind.STOPPED) and lb.is_running:  # Like systemd, wait until it has stopped.
                 self.wait(0.05)
-        self.paths = Paths(fault for fault in self.paths.faults if fault not in faults)
+        self.paths = Paths((fault for fault in self.paths.faults if fault not in faults), self.paths.group)
         for role, lb in () if self.log else self.lbs.items():
             if ended.has(role, Kind.POWER):
                 lb.boot()
@@ -176,6 +177,12 @@ class Site:
                 lb.loop.resume()
         self._reconnect(NOTICED_S)
         self.world.run_until(self.world.now_s)  # A new gale-lb builds its parts in its first turn.
+
+    def cut_off(self, *group: str) -> None:
+        """Cut a group of machines off from all others. Without any, repair the uplink."""
+        self._note(f"{', '.join(group) or 'nobody'} is cut off")
+        self.paths = Paths(self.paths.faults, group)
+        self._reconnect(NOTICED_S)
 
     def cut_power(self, role: str) -> None:
         self.inject(Fault(Kind.POWER, role))
@@ -278,20 +285,28 @@ class Site:
     def _connect_client(self) -> None:
         if self.has_new_clients and (self.forwarder() if self.splices else self.usable_servers()):
             self.forwarder().public.handshakes += 1
+        neighbours = [ROUTER] * self.has_new_clients + [LOCAL_CLIENT] * self.has_local_client
+        for neighbour, lb in ((neighbour, self.forwarder(neighbour)) for neighbour in neighbours):
+            if lb:
+                is_answered = any(self.usable_servers(name, neighbour) for name in self.shared.by_name)
+                lb.kernel.counted.verdicts.update(forwarded=1, returned=int(is_answered))
         self.outside.call_later(BUSY_S if self.case.busy else RARE_S, self._connect_client)
 
     def note_holder(self, lb: LoadBalancer) -> None:
         if not self.holders or self.holders[-1][1] != lb.role:
             self.holders.append((self.world.now_s, lb.role))
 
-    def forwarder(self) -> LoadBalancer | None:
+    def forwarder(self, neighbour: str = ROUTER) -> LoadBalancer | None:
         """Return the load balancer that would open the flow of a client now."""
-        lb = self.neighbour_entries.get(ROUTER)
-        return lb if lb and self.paths.clients(lb.role) and lb.kernel.opens_flows else None
+        lb = self.neighbour_entries.get(neighbour)
+        has_path = lb and (
+            self.paths.clients(lb.role) if neighbour == ROUTER else self.paths.together(lb.role, neighbour)
+        )
+        return lb if has_path and lb.kernel.opens_flows else None
 
-    def usable_servers(self, service: str = "web") -> set[str]:
+    def usable_servers(self, service: str = "web", neighbour: str = ROUTER) -> set[str]:
         """Return the servers from which a client would get an answer now."""
-        lb = self.forwarder()
+        lb = self.forwarder(neighbour)
         in_use = lb.servers_in_use(service) - self.servers.off if lb else ()
         return {s for s in in_use if self.paths.server(lb.role, s, True) and self.neighbour_entries.get(s) is lb}
 
