@@ -69,7 +69,7 @@ struct neighbour_event {
  *
  * Routers also probe for addresses and answer for them, so a load balancer is recognised by PEER_MARK. But replies have
  * no space for the mark, and version 0.3.0 does not send it. So a message in the form of an announcement counts too,
- * unless the address is held here.
+ * unless the address is held here with a quorum.
  */
 long learn_neighbour(struct neighbour_event *event) {
     const struct floating *floating = event ? floating_at(&event->claim.address) : NULL;
@@ -89,7 +89,8 @@ long learn_neighbour(struct neighbour_event *event) {
     bool open_ended = lease->until >= UNTIL_REPLACED, not_held = open_ended || now >= lease->until;
     __u8 one = 1;
 
-    if ((event->marked || (event->announces && not_held)) && (!peer_until || *peer_until < until)) {
+    if ((event->marked || (event->announces && (not_held || GLOBALS->is_searching))) &&
+        (!peer_until || *peer_until < until)) {
         *GLOBAL_ARRAY(__u8, mac_hints, mac) = 1;
         load_balancers.update(&mac, &until);
     }
@@ -192,7 +193,7 @@ static __always_inline enum verdict handle_arp(const struct packet *packet, cons
         return claim_verdict(claimed, packet->eth, side, verdict);
     verdict = may_answer_for(&target, packet->eth, side, link, verdict, &mac);
     if (verdict == ADDRESS_ANSWERED)
-        write_arp_reply(packet->eth, arp, mac);
+        write_arp_reply(packet->eth, arp, mac, GLOBALS->is_searching);
     return verdict;
 }
 
@@ -206,7 +207,7 @@ static __always_inline enum verdict advertise(void *frame, const void *end, __u3
     if (frame + sizeof(struct ethhdr) > end || (void *)(reply + 1) > end)
         return NOT_HELD;
     reply_to_frame(frame, mac);
-    write_advertisement(frame, reply, mac);
+    write_advertisement(frame, reply, mac, GLOBALS->is_searching);
     return ADDRESS_ANSWERED;
 }
 

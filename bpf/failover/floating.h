@@ -116,16 +116,19 @@ static __always_inline bool is_arp(const struct arp *arp) {
 
 /*
  * Turn an ARP request into its reply, which goes to the requester's hardware address. A request from a load balancer
- * gets a broadcast announcement instead, which saves the other load balancers their own probes.
+ * gets a broadcast announcement instead, which saves the other load balancers their own probes. With `only_to_asker`,
+ * that frame is not broadcast. A machine without a quorum must not draw the neighbours away from a better holder.
  */
-static __always_inline void write_arp_reply(struct ethhdr *eth, struct arp *arp, __u64 own) {
+static __always_inline void write_arp_reply(struct ethhdr *eth, struct arp *arp, __u64 own, bool only_to_asker) {
     __be32 requested = arp->target;
 
+    __builtin_memcpy(eth->h_dest, arp->sender_mac, ETH_ALEN);
     if (mac_number(arp->target_mac) == PEER_MARK) {
         __builtin_memset(arp->sender_mac, 0xff, ETH_ALEN);
         arp->sender = requested;
+        if (!only_to_asker)
+            __builtin_memset(eth->h_dest, 0xff, ETH_ALEN);
     }
-    __builtin_memcpy(eth->h_dest, arp->sender_mac, ETH_ALEN);
     write_mac(eth->h_source, own);
     arp->operation = ARP_REPLY;
     __builtin_memcpy(arp->target_mac, arp->sender_mac, ETH_ALEN);
@@ -141,9 +144,10 @@ static __always_inline __u64 address_words_sum(const union address *address) {
 
 /*
  * Overwrite a neighbour solicitation with its advertisement. A solicitation from the unspecified address is duplicate
- * address detection, and its reply goes to all nodes on the link.
+ * address detection, and its reply goes to all nodes on the link. `only_to_asker` is as in write_arp_reply().
  */
-static __always_inline void write_advertisement(struct ethhdr *eth, struct advertisement *reply, __u64 own) {
+static __always_inline void write_advertisement(struct ethhdr *eth, struct advertisement *reply, __u64 own,
+                                                bool only_to_asker) {
     const __be16 length = bpf_htons(sizeof(*reply) - sizeof(reply->about.ip));
     union address target, asker;
     __be32 flags = SOLICITED | OVERRIDE;
@@ -152,8 +156,8 @@ static __always_inline void write_advertisement(struct ethhdr *eth, struct adver
     load_address(&asker, &reply->about.ip.saddr);
     if (!asker.halves[0] && !asker.halves[1]) {
         asker = (union address){.words = {bpf_htonl(0xff020000), 0, 0, bpf_htonl(1)}};
-        *(__be16 *)eth->h_dest = bpf_htons(0x3333);
-        *(__be32 *)(eth->h_dest + 2) = bpf_htonl(1);
+        if (!only_to_asker)
+            write_mac(eth->h_dest, (__u64)bpf_htonl(0x33330000) << 16 | bpf_htons(1));
         flags = OVERRIDE;
     }
     *(__be32 *)&reply->about.ip = bpf_htonl(0x60000000);

@@ -50,7 +50,7 @@ long answer_on_macvlan(struct call call) {
         target = address4(arp->target);
         if (!is_arp(arp) || arp->operation != ARP_REQUEST || !has_on_parent(&target, *mac))
             return false;
-        write_arp_reply(eth, arp, *mac);
+        write_arp_reply(eth, arp, *mac, false);
         return true;
     }
     if (eth->h_proto != bpf_htons(ETH_P_IPV6) || (void *)(message + 1) > FRAME_END(skb) ||
@@ -67,7 +67,7 @@ long answer_on_macvlan(struct call call) {
     if ((void *)(reply + 1) > FRAME_END(skb))
         return false;
     reply_to_frame(eth, *mac);
-    write_advertisement(eth, reply, *mac);
+    write_advertisement(eth, reply, *mac, false);
     return true;
 }
 

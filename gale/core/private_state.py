@@ -5,16 +5,17 @@ The copy differs from the committed state only in nodes, slot tables, choices, b
 Operators' commands never reach it.
 
 When the quorum is back, the copy stays in force until the log agrees with it, so that no outdated verdict returns. The
-halves of a split cluster may have judged differently. The one that keeps the floating address then reports its verdicts
-(health/verdict_reports.py), because the clients are there, and the other one discards its own.
+halves of a split cluster may have judged differently. The one that keeps the floating address (floating/claims.py) then
+reports its verdicts (health/verdict_reports.py), because the clients are there, and the other one discards its own.
 """
 
-from collections.abc import Iterator, Set
+from collections.abc import Iterable, Iterator, Set
 from dataclasses import replace
 from enum import Enum, auto
 
 from gale.core.apply import apply_in_steps
 from gale.core.cluster.lost_majority import SEPARATOR
+from gale.core.floating.reach import Reach
 from gale.core.state import commands as c
 from gale.core.state.cluster_state import BLOCKED, DOWN, MAX_TRANSITIONS, UP, ClusterState, Node, Votes
 from gale.core.state.outcome import Outcome
@@ -89,6 +90,7 @@ def handover(
     committed: ClusterState,
     me: str,
     *,
+    had_clients: bool,
     answered_ago_ms: float,
     leased: Set[str],
     connected: Set[str],
@@ -97,7 +99,8 @@ def handover(
     """Decide whether a load balancer's own verdicts are the ones that the cluster should continue with.
 
     `before` is the committed state from when the quorum was lost. `answered_ago_ms` says when it last answered for a
-    floating address, and `leased` has those that it serves with a lease again.
+    floating address, and `leased` has those that it serves with a lease again. `had_clients` says whether it has served
+    a real client by these verdicts.
     """
     is_superseded = _has_continued_without(me, before, committed)
     if committed.floating and not committed.shared.routed:
@@ -112,16 +115,26 @@ def handover(
         return Handover.DISCARD
     # Others forward too. If one of them has run all the time, it may be using servers that the partition hid from here.
     was_split = any(_epoch(before, peer) == _epoch(committed, peer) for peer in connected - {me})
+    if was_split and not had_clients:
+        return Handover.DISCARD
     is_early = quorum_for_ms < RECHECK_TIMEOUTS * committed.shared.health.checks_timeout_ms
     return Handover.WAIT if was_split and is_early and any(removed_privately(private, committed)) else Handover.REPORT
 
 
-def outlasting_restart(stored: c.ReportVerdicts, before: ClusterState, committed: ClusterState) -> c.ReportVerdicts:
-    """Return what new checks cannot find out again: the events, and the members that its clients have to stay with."""
-    me = stored.load_balancer
-    had_clients = before.shared.routed or not before.floating or any(f.holder == me for f in before.floating.values())
-    had_clients = had_clients or any(event.after == f"served by {me}" for event in stored.events)
-    counts = had_clients and not _has_continued_without(me, before, committed)
+def lasting(private: ClusterState, before: ClusterState, had_clients: bool) -> ClusterState:
+    """Return what may be stored or reported of a private state. Clients stay only on a backup that they have used."""
+    return private if had_clients else replace(private, choices=before.choices)
+
+
+def outlasting_restart(
+    stored: c.ReportVerdicts, before: ClusterState, committed: ClusterState, peers: Iterable[Reach]
+) -> c.ReportVerdicts:
+    """Return what new checks cannot find out again: the events, and the members that its clients have to stay with.
+
+    Those members do not count if another load balancer has the clients now.
+    """
+    me, is_replaced = stored.load_balancer, any(claim.has_served for peer in peers for claim in peer.claims)
+    counts = not (is_replaced or _has_continued_without(me, before, committed))
     return c.ReportVerdicts(0, me, events=stored.events, choices=stored.choices if counts else {})
 
 

@@ -5,17 +5,30 @@ changes meanwhile, it then ends without a commit, which would only stall again.
 """
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from enum import Enum, auto
 from math import inf
 
 from gale.codec.verdicts import entries
-from gale.contracts import Clock, Consensus
-from gale.core import private_state
+from gale.contracts import Clock, Consensus, DataplaneControl
 from gale.core.conditions import Condition
+from gale.core.floating.claims import ServedClients
+from gale.core.floating.link_check import ROUND_MS
+from gale.core.floating.reach import Reach
+from gale.core.floating.without_quorum import ASK_MS
 from gale.core.health.verdict_reports import QUORUM, as_votes, verdict_report
-from gale.core.private_state import RECHECK_TIMEOUTS, Automatic, Handover, apply_alone, handover, private_copy
+from gale.core.private_state import (
+    RECHECK_TIMEOUTS,
+    Automatic,
+    Handover,
+    apply_alone,
+    handover,
+    lasting,
+    outlasting_restart,
+    private_copy,
+)
 from gale.core.replication.next_proposal import timed_proposal
 from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import Barrier, Command, Noted, ReportVerdicts
@@ -24,13 +37,29 @@ from gale.core.versions import VERDICTS_SINCE
 from gale.errors import ConsensusError
 from gale.lb.feature import Feature
 from gale.lb.verdict_file import VerdictFile
+from gale.pacing import REST_MAX_MS
 from gale.runner import Run, in_slices, run_steps
 
 ELECTION_MS = 1_000  # An election takes up to this long, so a shorter time without a quorum is normal.
 REPORT_MS = 1_500
 """A load balancer that returns leaves this long for a survivor's report, so as not to decide on an outdated state."""
+CLAIMS_S = 1.2 * ROUND_MS / 1_000  # Within this time, every peer that answers for an address has reported its claim.
 PARTS_MAX = 1_000  # Servers may keep changing during a report. After so many commands, ordinary votes take over.
 NOT_STORED = Condition("disk", "the verdicts that it has reached without a quorum would not survive a restart")
+
+
+class Stage(Enum):
+    """A Stage says what a load balancer acts on. The last three have a private state.
+
+    An outage usually passes through those in their order, and ends in FOLLOWING. A slow disk skips ALONE, and another
+    loss of the quorum leads from RETURNING back to STALLED.
+    """
+
+    STARTING = auto()  # It has proposed nothing yet, and may have the stored verdicts of the previous gale-lb.
+    FOLLOWING = auto()  # It acts on the committed state.
+    STALLED = auto()  # The log cannot commit, but the quorum does not count as lost yet.
+    ALONE = auto()  # The private state has recorded the loss of the quorum.
+    RETURNING = auto()  # It has caught up with the log, and is about to report or discard its verdicts.
 
 
 class StateInForce(Feature):
@@ -42,26 +71,36 @@ class StateInForce(Feature):
     name = "consensus"
 
     def __init__(
-        self, me: str, consensus: Consensus, clock: Clock, changed: Callable[[], None], file: VerdictFile | None
+        self,
+        me: str,
+        consensus: Consensus,
+        dataplane: DataplaneControl,
+        clock: Clock,
+        changed: Callable[[], None],
+        file: VerdictFile | None,
     ) -> None:
         super().__init__(clock)
         self._me, self._consensus, self._changed, self._file = me, consensus, changed, file
+        self._dataplane = dataplane
+        self._stage = Stage.STARTING
         self.private: ClusterState | None = None
         self.base = ClusterState()  # the newest committed state that the private one includes
         self.was_reported = False  # The log has taken over the verdicts of the last private state.
+        self.clients = ServedClients()
         self.answers_for: Callable[[], Collection[str]] = tuple  # FloatingAddresses sets this.
+        self.peer_reaches: Callable[[], Mapping[str, Reach]] = dict  # The ReachMonitor sets this.
         self._before = self.base  # the committed state from when the quorum was lost
         self._stored: ReportVerdicts | None = None  # what the previous gale-lb has left in the file
         self._lock = asyncio.Lock()  # A change of a large private state takes several turns of the event loop.
         self._quorum_ms: int | None = None  # when there was a quorum last
-        self._returned_ms: int | None = None  # when it caught up with the log after the quorum had returned
-        self._sent = list[Command]()  # what the log has got since then, without the times
+        self._began_ms = self._returned_ms = 0  # when the private state was made, and when RETURNING began
+        self._had_clients = False  # It has served a real client by the private state.
+        self._sent = list[Command]()  # what the log has got while RETURNING, without the times
         self._answered_ms = -inf  # when it last answered for a floating address
         self._waits_until_ms = -inf  # See REPORT_MS.
-        self._was_cut_off = False  # The private state has recorded a loss of the quorum, and not yet its return.
         self._waits = set[asyncio.Timeout]()  # one for each proposal that is on its way to the log
-        self._is_new = True  # This process has proposed nothing here yet.
         self._served: Collection[str] = ()  # the floating addresses that need no further event
+        self.add_job(self._look_for_clients, 0)
         self.add_job(self._follow_quorum, 0)
         self.add_job(self._hand_over_if_due, 0)
         self._saving = self.add_job(self._save, None, kind=NOT_STORED)
@@ -129,22 +168,31 @@ class StateInForce(Feature):
 
     def _set(self, private: ClusterState | None, base: ClusterState) -> None:
         self.private, self.base = private, base
+        self._stage = self._stage if private else Stage.FOLLOWING
         self._saving.request()
         self._changed()
 
     async def _save(self) -> None:
-        private, base = self.private, self.base
+        private, base = self.private and lasting(self.private, self.base, self._had_clients), self.base
         if self._file:
             report = await run_steps(verdict_report(private, base, base, self._me)) if private else None
             await self._file.write(report, base)
+
+    def _look_for_clients(self) -> None:
+        now_ms = self._clock.monotonic_ms()
+        if now_ms - self.clients.sampled_ms >= (REST_MAX_MS if self._consensus.status().quorum else ASK_MS):
+            self.clients.record(self._dataplane.inspection.verdicts(), now_ms)
+        if self.private and not self._had_clients and self.clients.last_ms >= self._began_ms:
+            self._had_clients = True
+            self._saving.request()
 
     def _follow_quorum(self) -> Run:
         status = self._consensus.status()
         if status.quorum or status.stalled:
             self._quorum_ms = self._clock.monotonic_ms()
             self._waits_until_ms = min(self._waits_until_ms, self._quorum_ms + REPORT_MS)
-        else:
-            self._returned_ms = None
+        elif self._stage is Stage.RETURNING:
+            self._stage = Stage.STALLED
         while self._waits and self.private and status.stalled:  # Later verdicts must not wait behind these.
             self._waits.pop().reschedule(0)
         if self.private and self.answers_for():
@@ -155,16 +203,17 @@ class StateInForce(Feature):
         me, committed = self._me, self._consensus.state
         self._before, self.was_reported = committed, False
         self._served = [name for name, floating in committed.floating.items() if floating.holder == me]
+        stored = self._stored or ReportVerdicts(0, me)
+        self._began_ms, self._had_clients = self._clock.monotonic_ms(), bool(stored.choices)
         async with self._lock:
-            self._set(await run_steps(private_copy(committed, self._stored or ReportVerdicts(0, me))), committed)
-        self._stored = self._returned_ms = None
-        self._was_cut_off = False
+            self._set(await run_steps(private_copy(committed, stored)), committed)
+        self._stage, self._stored = Stage.STALLED, None
         await self._record_loss()
 
     async def _record_loss(self) -> None:
-        if self._was_cut_off or not self._lacks_quorum:
+        if self._stage is not Stage.STALLED or not self._lacks_quorum:
             return
-        me, committed, self._was_cut_off = self._me, self._consensus.state, True
+        me, committed, self._stage = self._me, self._consensus.state, Stage.ALONE
         missing = ", ".join(sorted(set(committed.members) - self._consensus.status().connected)) or "a leader"
         how = "has started without" if self._quorum_ms is None else "cannot reach"
         await self._record(QUORUM, "present", "lost", f"{me} {how} {missing}, and judges the servers alone")
@@ -187,40 +236,43 @@ class StateInForce(Feature):
                 self._set(await run_steps(private_copy(committed, report)), committed)
 
     def _hand_over_if_due(self) -> Run:
-        is_wanted = self.private or (self._is_new and len(self._consensus.state.members) > 1)
+        is_wanted = self.private or (self._stage is Stage.STARTING and len(self._consensus.state.members) > 1)
         return self._hand_over() if is_wanted and self._consensus.status().can_commit else None
 
     async def _hand_over(self) -> None:
         """Catch up with the log, and report or discard the private state. The next step continues what is left."""
         with suppress(ConsensusError):
-            if self._returned_ms is None:
-                # After a start, this also shows the others that this load balancer has not been judging servers.
-                if self._is_new or self._was_cut_off:
-                    await self._consensus.propose(Barrier(0))
-                if self._stored and not self._consensus.state.why_unsupported(VERDICTS_SINCE):
-                    for part in entries(
-                        private_state.outlasting_restart(self._stored, self._before, self._consensus.state)
-                    ):
-                        await self._consensus.propose(part)
-                self._returned_ms, self._is_new, self._stored = self._clock.monotonic_ms(), False, None
-                self._sent.clear()
-                self._saving.request()
-                if self._was_cut_off:
-                    self._was_cut_off = False
-                    await self._record(QUORUM, "lost", "present", f"{self._me} follows the cluster's decisions again")
-                elif self.private and self.private.last_event > self.base.last_event:
-                    await self._record(QUORUM, "stalled", "present", f"{self._me} judged the servers alone meanwhile")
+            if self._stage is not Stage.RETURNING:
+                await self._catch_up()
             while self.private and (commands := await self._report_or_end()):
                 for command in commands:
                     await self._consensus.propose(command)
                     self._sent.append(replace(command, time_ms=0))
+
+    async def _catch_up(self) -> None:
+        """Learn what the log has, and give it what the previous gale-lb has stored. Raises ConsensusError."""
+        if self._stage is not Stage.STALLED:
+            await self._consensus.propose(Barrier(0))  # After a start, this also shows that it has judged no servers.
+        if (stored := self._stored) and not self._consensus.state.why_unsupported(VERDICTS_SINCE):
+            await asyncio.sleep(CLAIMS_S if stored.choices else 0)
+            peers = self.peer_reaches().values()
+            for part in entries(outlasting_restart(stored, self._before, self._consensus.state, peers)):
+                await self._consensus.propose(part)
+        before, self._stage = self._stage, Stage.RETURNING if self.private else Stage.FOLLOWING
+        self._returned_ms, self._stored = self._clock.monotonic_ms(), None
+        self._sent.clear()
+        self._saving.request()
+        if before is Stage.ALONE:
+            await self._record(QUORUM, "lost", "present", f"{self._me} follows the cluster's decisions again")
+        elif self.private and self.private.last_event > self.base.last_event:
+            await self._record(QUORUM, "stalled", "present", f"{self._me} judged the servers alone meanwhile")
 
     async def _report_or_end(self) -> list[Command]:
         """Return what the log has to learn now. If it needs nothing more, end the private state."""
         await self._rebase()
         async with self._lock:
             private, committed, now_ms = self.private, self.base, self._clock.monotonic_ms()
-            if not private or self._returned_ms is None or self._consensus.status().stalled:
+            if not private or self._stage is not Stage.RETURNING or self._consensus.status().stalled:
                 return []
             quorum_for_ms = now_ms - self._returned_ms
             served = self.answers_for()  # A holder leaves its lease unused while it waits for another one's claim.
@@ -230,6 +282,7 @@ class StateInForce(Feature):
                 self._before,
                 committed,
                 self._me,
+                had_clients=self._had_clients,
                 answered_ago_ms=now_ms - self._answered_ms,
                 leased={name for name, held in own.items() if self._consensus.leases.until_ms(held.index) > now_ms},
                 connected=self._consensus.status().connected,
@@ -238,6 +291,7 @@ class StateInForce(Feature):
             if decision is Handover.WAIT:
                 return []
             if decision is Handover.REPORT and len(self._sent) < PARTS_MAX:
+                private = lasting(private, self._before, self._had_clients)
                 report = await run_steps(verdict_report(private, self.base, committed, self._me))
                 is_older = committed.why_unsupported(VERDICTS_SINCE)
                 wanted = [timed_proposal(committed, report.time_ms), *as_votes(report)] if is_older else entries(report)

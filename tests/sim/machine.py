@@ -78,7 +78,7 @@ class SimDataplane(MemoryDataplane):
             with holders.trace.deferring_violations():
                 holders.serve(self._machine, number, until_ms, loop.time())
 
-    def find_holders(self) -> set[int]:
+    def find_holders(self, is_cut_off: bool = False) -> set[int]:
         """Return the addresses that other machines answer for. The clients' network never loses packets."""
         holders, loop = self._machine.holders, self._machine.clock.loop
         held = holders.holders(loop.time()) if holders and loop else []

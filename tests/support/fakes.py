@@ -296,7 +296,7 @@ class MemoryDataplane:
     def conflicts(self) -> dict[str, str]:
         return {}
 
-    def find_holders(self) -> set[int]:
+    def find_holders(self, is_cut_off: bool = False) -> set[int]:
         return self.others
 
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from gale.core.floating import without_quorum as times
 from gale.core.floating.pair import Partner
+from gale.core.floating.reach import UNLIMITED, Claim
 
 NEVER = -(10**15)
 UNKNOWN = -1  # A previous run may have left a lease in the kernel.
@@ -38,8 +39,8 @@ class AddressState(NamedTuple):
     silent_ms: int = NEVER  # Without a quorum, nobody else has answered since then.
     heard_ms: int = NEVER  # when another machine last answered a probe
     contested_ms: int = NEVER  # Another machine has been answering beside this stand-in since then.
-    cut_off_ms: int = NEVER  # when clients last seemed unable to reach this machine
-    served_ms: int = NEVER  # when it last served clients without a lease
+    since_ms: int = NEVER  # It has been answering since then, without a break in which another one could take over.
+    served_ms: int = NEVER  # when it last answered without a lease, and had a claim
     defers_until_ms: int = NEVER
 
     def with_lease(self, assignment: int, end_ms: int) -> "AddressState":
@@ -54,6 +55,16 @@ class AddressState(NamedTuple):
 
     def was_just_leased(self, now_ms: int) -> bool:
         return now_ms - self.lease_ms < times.GRACE_MS
+
+    def is_in_use(self, now_ms: int) -> bool:
+        return self.has_claim(now_ms) or self.was_just_leased(now_ms)
+
+    def claim(self, number: int, here: "Situation") -> Claim | None:
+        """Return what the other load balancers need to know to decide who keeps the address."""
+        if not self.is_in_use(here.now_ms):
+            return None
+        age_ms, idle_ms = min(here.now_ms - self.since_ms, UNLIMITED - 1), min(here.now_ms - here.client_ms, UNLIMITED)
+        return Claim(number, age_ms, int(idle_ms), here.is_cut_off)
 
     def may_be_replaced(self, now_ms: int) -> bool:
         """Return whether this is a holder that has been silent for so long that another one may be standing in."""
@@ -71,20 +82,22 @@ class Situation(NamedTuple):
     has_committed: bool = True  # A proposal of this run is in the log, so those of earlier runs have no effect.
     all_claim: bool = True  # No load balancer runs a version whose stand-ins may fail to claim.
     partner: Partner = Partner.PRESENT
-    reaches_public: bool | None = True  # A public neighbour or a client is heard. With None, servers decide.
+    is_cut_off: bool = False  # Within the last RECONNECT_MS, most clients seemed unable to reach this machine.
+    client_ms: float = NEVER  # when it last served a real client
     server_ms: int = NEVER  # when a server was last heard
     stalled: bool = False  # The log waits for slow disks, so leases go on but cannot be moved.
     exits: bool = False  # This is the last step of a planned stop.
 
 
 class Logged(NamedTuple):
-    """Logged is what the log and the leader say about an address."""
+    """Logged is what the log and the other load balancers say about an address."""
 
     assignment: int = 0  # the index of the entry that made this load balancer the holder, or 0 if it is not
     is_next: bool = False  # This load balancer is the holder once any planned move is complete.
     is_leaving: bool = False  # It is the holder, and a move is planned.
     is_flushed: bool = False  # The last flows have been sent for that move.
     lease_ms: int = 0  # the end of its lease
+    is_beaten: bool = False  # Another load balancer has reported a better claim (claims.py).
 
 
 class Probe(NamedTuple):
@@ -105,6 +118,10 @@ def transition(state: AddressState, here: Situation, logged: Logged, probe: Prob
         return state._replace(role=Role.LEFT_TO_KERNEL, until_ms=until_ms)
     if state.lease_ms != NEVER and (logged.assignment != state.assignment or logged.is_leaving):
         state = state._replace(lease_ms=NEVER)
+    if not state.is_in_use(here.now_ms):
+        state = state._replace(since_ms=here.now_ms)
+    elif logged.is_beaten and state.has_claim(here.now_ms):
+        state = state._replace(served_ms=NEVER, lease_ms=NEVER, heard_ms=here.now_ms)
     if here.quorum or not here.may_take:
         role, state = _with_quorum(_plan_deferral(state, here, logged), here, logged)
     else:
@@ -180,28 +197,22 @@ def _note_evidence(state: AddressState, here: Situation, probe: Probe | None) ->
         state = state._replace(lost_ms=now_ms, silent_ms=now_ms, heard_ms=NEVER)
     elif state.role is Role.CLAIMING and state.until_ms <= now_ms:
         state = state._replace(silent_ms=now_ms)
-    if here.partner is Partner.GONE:
-        state = state._replace(cut_off_ms=NEVER)  # A neighbour has just answered.
-    elif here.partner is Partner.UNREACHABLE or here.reaches_public is False:
-        state = state._replace(cut_off_ms=now_ms, served_ms=NEVER)
     if probe and probe.is_answered:
         return state._replace(silent_ms=now_ms, heard_ms=now_ms)
     if probe and probe.must_yield:
         # Another load balancer may be about to take the address, so the last part of the wait has to be repeated.
         silent_ms = max(state.silent_ms, now_ms - times.SILENT_MS + times.STAGGER_MS)
         return state._replace(silent_ms=silent_ms, served_ms=NEVER, lease_ms=NEVER if here.stalled else state.lease_ms)
+    if probe and probe.needs_server and here.server_ms < state.silent_ms:
+        # The private link may be down, so the holders get time to answer after its repair.
+        return state._replace(silent_ms=max(state.silent_ms, now_ms - times.SILENT_MS // 2))
     return state
 
 
 def _stand_in(state: AddressState, here: Situation) -> AddressState:
-    """Answer without a lease. That earns a claim only if clients can reach this machine.
-
-    One that is cut off hears no holder either, but has no flows that would justify taking the address from it.
-    """
+    """Answer without a lease. A machine that is cut off gets a claim from that only by serving real clients."""
     now_ms = here.now_ms
-    if here.reaches_public is None and here.server_ms < state.silent_ms:
-        state = state._replace(cut_off_ms=now_ms)
-    served_ms = now_ms if now_ms - state.cut_off_ms >= times.RECONNECT_MS else NEVER
+    served_ms = NEVER if here.is_cut_off and here.client_ms < state.lost_ms else now_ms
     return state._replace(until_ms=now_ms + times.UNLEASED_MS, served_ms=served_ms, defers_until_ms=NEVER)
 
 
@@ -218,7 +229,7 @@ def _plan_deferral(state: AddressState, here: Situation, logged: Logged) -> Addr
     was_away = state.role is Role.STANDING_IN or (
         state.role is Role.SEARCHING and now_ms - state.lost_ms >= times.SILENT_MS
     )
-    has_signs = now_ms - state.heard_ms < times.OVERLAP_MS or now_ms - state.cut_off_ms < times.RECONNECT_MS
+    has_signs = now_ms - state.heard_ms < times.OVERLAP_MS or here.is_cut_off
     if (here.size > 2 and was_away and has_signs) or (logged.lease_ms > now_ms and state.may_be_replaced(now_ms)):
         return state._replace(defers_until_ms=now_ms + times.DEFER_MS)
     if here.size > 2 and state.until_ms == UNKNOWN:

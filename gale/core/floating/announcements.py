@@ -21,6 +21,8 @@ ROUTINE_SHARE = 0.6
 """Routine frames may use this share of the budget. The rest is for first announcements and probes of neighbours."""
 PAUSES_MS = (20, 80, 200, 700, 2_000)
 """These are the pauses between the first few announcements of an address."""
+QUIET_AFTER_MS = 400
+"""A machine that is cut off repeats its announcements only for this long, and again when that has ended."""
 EVERY_MS = 10_000
 """This is the interval between later announcements of one address, and between its probes."""
 PROBES_MS, SEARCH_PROBES_MS = 2_000, 1_000
@@ -95,6 +97,7 @@ class AnnouncementScheduler:
         self._neighbour_probes_ms = defaultdict[str, deque[int]](deque)  # This has those that probed a neighbour.
         self._probed_ms: dict[tuple[str, bool], int] = {}  # The key is the port, and whether the probe was for IPv6.
         self._searched_ms = -inf
+        self._is_cut_off = False
         self._claimed: set[int] = set()  # Other load balancers have claimed these since the last call of `search`.
         # For each conflict, this has the other machine's MAC address and the time of its last claim.
         self._conflicts: dict[AddressOnInterface, tuple[str, int]] = {}
@@ -171,8 +174,9 @@ class AnnouncementScheduler:
 
         `was_load_balancer` says that the machine was known as a load balancer before it fell silent.
         """
+        from_load_balancer |= was_load_balancer and self.is_searching(now_ms)
         for target in self._ranged.get(address, ()):
-            if from_load_balancer and self._is_searching(now_ms):
+            if from_load_balancer and self.is_searching(now_ms):
                 self._claimed.add(target.number)
             elif target.number in self.held and target not in self._timers:
                 if from_load_balancer or len(self._conflicts) >= CONFLICTS_MAX:
@@ -189,7 +193,7 @@ class AnnouncementScheduler:
                 for sibling in self._timers_of(target.number):
                     sibling.unanswered = False
                     sibling.suspect = since_ms is not None
-            if since_ms is None or (from_load_balancer and self._is_searching(now_ms)):
+            if since_ms is None or (from_load_balancer and self.is_searching(now_ms)):
                 continue  # A search means that there is no lease, so this load balancer yields to another one.
             timers.announce_ms = min(timers.announce_ms, max(now_ms, timers.announced_ms + DEFENCES_MS))
             if target not in self._conflicts:
@@ -214,7 +218,7 @@ class AnnouncementScheduler:
             if received_ms - self._yielding_ms.get(target, -inf) > YIELD_MS
         }
 
-    def search(self, now_ms: int) -> frozenset[int]:
+    def search(self, now_ms: int, is_cut_off: bool = False) -> frozenset[int]:
         """Probe for other holders for as long as this method keeps being called.
 
         Returns the numbers that another load balancer may hold: either it has claimed them since the last call, or no
@@ -235,7 +239,7 @@ class AnnouncementScheduler:
         for target in self._timers.keys() - probed.keys():  # A private link that has failed misses announcements.
             self._timers[target].needs_probe = True
         claimed, self._claimed = self._claimed, set()
-        self._searched_ms = now_ms
+        self._searched_ms, self._is_cut_off = now_ms, is_cut_off
         unknown = {target.number for target, timers in probed.items() if not timers.unanswered}
         return frozenset(claimed | (unknown - self.held.keys()))
 
@@ -250,7 +254,8 @@ class AnnouncementScheduler:
         # Each entry says whether the frame is routine, since when it is due, its target, and whether it is a probe.
         waiting: list[tuple[bool, float, AddressOnInterface, bool]] = []
         for target, timers in self._timers.items():
-            if timers.announce_ms <= now_ms:
+            is_repeat = timers.announcements and now_ms - self.held.get(target.number, now_ms) > QUIET_AFTER_MS
+            if timers.announce_ms <= now_ms and not (is_repeat and self.is_quiet(now_ms)):
                 waiting.append((timers.announcements > 0, timers.announce_ms, target, False))
             elif (probe_ms := self._probe_ms(target, timers, now_ms)) <= now_ms:
                 waiting.append((True, probe_ms, target, True))
@@ -283,7 +288,7 @@ class AnnouncementScheduler:
     def has_work(self, now_ms: int, within_ms: int) -> bool:
         """Return whether a frame may become due within this time. Routine probes can wait, and do not count."""
         is_due = any(timers.announce_ms <= now_ms + within_ms for timers in self._timers.values())
-        return is_due or bool(self._ranged or self._conflicts) or self._is_searching(now_ms)
+        return is_due or bool(self._ranged or self._conflicts) or self.is_searching(now_ms)
 
     def _ranged_of(self, number: int) -> list[AddressOnInterface]:
         return [target for targets in self._ranged.values() for target in targets if target.number == number]
@@ -291,8 +296,12 @@ class AnnouncementScheduler:
     def _timers_of(self, number: int) -> list[_Timers]:
         return [timers for target, timers in self._timers.items() if target.number == number]
 
-    def _is_searching(self, now_ms: int) -> bool:
+    def is_searching(self, now_ms: int) -> bool:
         return now_ms - self._searched_ms <= SEARCH_MS
+
+    def is_quiet(self, now_ms: int) -> bool:
+        """Return whether to send nothing that would draw clients from another holder at the moment of a repair."""
+        return self._is_cut_off and self.is_searching(now_ms)
 
     def _conflict_persists(self, target: AddressOnInterface, now_ms: int) -> bool:
         """Return whether a conflict goes on. It ends only after a long silence and an unanswered probe."""
@@ -306,19 +315,19 @@ class AnnouncementScheduler:
 
     def _probe_ms(self, target: AddressOnInterface, timers: _Timers, now_ms: int) -> float:
         """Return when the next probe for this address is due."""
-        if target.identifies_holder and self._is_searching(now_ms):
+        if target.identifies_holder and self.is_searching(now_ms):
             return timers.probed_ms + RETRY_MS
         if self._asks_for_holder(target, now_ms):
             return now_ms
         return timers.probed_ms + EVERY_MS if target.identifies_holder or target.number in self.held else inf
 
     def _asks_for_holder(self, target: AddressOnInterface, now_ms: int) -> bool:
-        return self._timers[target].needs_probe and target.number not in self.held and not self._is_searching(now_ms)
+        return self._timers[target].needs_probe and target.number not in self.held and not self.is_searching(now_ms)
 
     def _may_probe(self, target: AddressOnInterface, now_ms: int) -> bool:
         """Return whether the port has been quiet for long enough to send another probe."""
         quiet_ms = now_ms - self._probed_ms.get((target.port, ":" in target.address), -inf)
-        if self._is_searching(now_ms):
+        if self.is_searching(now_ms):
             return self._timers[target].suspect or quiet_ms >= SEARCH_PROBES_MS
         return quiet_ms >= PROBES_MS or self._asks_for_holder(target, now_ms)
 
@@ -327,6 +336,8 @@ class AnnouncementScheduler:
 
         Addresses of ranges get what the other frames leave. Frames that exceed the budget count too, so others wait.
         """
+        if in_round and urgency is Urgency.ROUTINE and self.is_quiet(now_ms):
+            return False
         if ":" in target.address:
             return True
         sent_ms, ranged_ms = self._sent_ms[target.port], self._ranged_ms[target.port]
@@ -349,7 +360,7 @@ class AnnouncementScheduler:
     def _probe(self, target: AddressOnInterface, now_ms: int) -> FrameKind:
         timers = self._timers[target]
         timers.probed_ms, timers.unanswered, timers.needs_probe = now_ms, True, False
-        if not (timers.suspect and self._is_searching(now_ms)):
+        if not (timers.suspect and self.is_searching(now_ms)):
             self._probed_ms[target.port, ":" in target.address] = now_ms
         return FrameKind.PROBE
 

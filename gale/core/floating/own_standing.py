@@ -18,7 +18,7 @@ class KnownReaches:
         self.by_name: Mapping[str, Reach] = {}
         self.silent_rounds = 0  # For so long, its public link has shown no sign of life, although it did before.
         self.is_public_link_down = False
-        self.reaches_public: bool | None = None  # A neighbour or a client was heard there in the last round of probes.
+        self.reaches_public: bool | None = None  # Its router, or else a neighbour, answered the last probe there.
         self.shares_no_public_link = False  # When peers were last heard in private, none was heard in public.
 
     def needs_server_contact(self, state: ClusterState) -> bool:

@@ -65,6 +65,23 @@ class Links:
     further: int = 0  # those on further interfaces. A machine that lacks their subnet takes them for ordinary ones.
 
 
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """A Claim says how a load balancer has served an address that it answers for (claims.py).
+
+    The default stands for a holder that has long been in contact with all others, so that its reports do not change.
+    """
+
+    number: int  # the position of the address in the configuration
+    age_ms: int = UNLIMITED  # for how long it has been answering without a break
+    idle_ms: int = 0  # how long ago it last served a client
+    is_cut_off: bool = False  # Its router, or else all of its neighbours, were silent just now.
+
+    @property
+    def has_served(self) -> bool:
+        return self.idle_ms <= self.age_ms
+
+
 class Witness(NamedTuple):
     """A Witness is a neighbour on the public network, with the kind of probe that it gets."""
 
@@ -92,13 +109,17 @@ class Reach:
     calls: tuple[int, ...] = ()
     on_interface: tuple[int, ...] = ()  # Another program has put the addresses at these positions on its interfaces.
     links: tuple[Links, ...] = ()  # for each address, in the same order
+    claims: tuple[Claim, ...] = ()  # Versions before 0.9.0 send none.
 
     def without_probes(self) -> "Reach":
         """Return the report without the results of probes, which every lost packet changes for some rounds."""
-        return replace(self, public=Span(), any_server=Span(), servers=Span(), peers=Span())
+        return replace(self, public=Span(), any_server=Span(), servers=Span(), peers=Span(), claims=())
 
     def links_of(self, number: int) -> Links | None:
         return self.links[number] if number < len(self.links) else None
+
+    def claim_of(self, number: int) -> Claim | None:
+        return next((claim for claim in self.claims if claim.number == number), None)
 
     def failure_of(self, number: int) -> Failure | None:
         return next((failure for failure in self.failures if failure.number == number), None)

@@ -150,6 +150,7 @@ class PublicNetwork:
         It is None if the probe did not run, for one of these reasons:
 
         - This machine has no lease for `source`, or it has no address of its own to send a ping from.
+        - This machine is cut off without a quorum. The probe could then take clients from another holder.
         - The ARP budget has no room. By default it has room for four probes a second. A ping needs it only while the
           neighbour's MAC address is unknown.
         - A request from outside the link's subnets got no reply. Many routers ignore those.
@@ -245,7 +246,6 @@ class PublicNetwork:
 
 
 def _require_lease(probe: _Probe) -> None:
-    if probe.source and not (
-        version(probe.source) == version(probe.neighbour) and probe.side.announcer.holds(probe.source)
-    ):
+    source, announcer = probe.source, probe.side.announcer
+    if source and (announcer.is_quiet or version(source) != version(probe.neighbour) or not announcer.holds(source)):
         raise _NotRunError

@@ -23,9 +23,12 @@ from gale.core.floating.address_state import (
     transition,
 )
 from gale.core.floating.assignment import CLAIMED, assignment
+from gale.core.floating.claims import is_beaten
 from gale.core.floating.own_standing import KnownReaches
 from gale.core.floating.pair import Partner
-from gale.core.floating.without_quorum import ASK_MS
+from gale.core.floating.reach import Claim
+from gale.core.floating.without_quorum import ASK_MS, AWAIT_MS
+from gale.core.state.cluster_state import Floating
 from gale.core.state.commands import Assign, Release
 from gale.errors import DataplaneError
 from gale.lb.controller import Controller
@@ -54,7 +57,7 @@ class AddressKeeper:
         self._consensus = controller.consensus
         self._reaches = reaches
         self._start_flush = start_flush
-        self._probed_ms = NEVER
+        self._probed_ms = self._alone_ms = NEVER
         self.all: list[LocalAddress] = []
         self.set_addresses(controller.me.shared.floating)
 
@@ -71,11 +74,36 @@ class AddressKeeper:
 
     def step(self, here: Situation, ineligible: str) -> None:
         """Take one step for each address. Raises DataplaneError."""
+        if not here.quorum:
+            self._alone_ms = here.now_ms
+        elif here.now_ms - self._alone_ms < AWAIT_MS and any(map(self._awaits_holder, self.all)):
+            here = here._replace(quorum=False)
         answered = self._search(here)
         for local in self.all:
-            local.logged = self._read_log(local)
+            local.logged = self._read_log(local)._replace(is_beaten=self._is_beaten(local, here))
             probe = None if answered is None else self._probe(local, here, local.number in answered, ineligible)
             self._change(local, transition(local.state, here, local.logged, probe), here.now_ms)
+
+    def claims(self, here: Situation) -> tuple[Claim, ...]:
+        return tuple(filter(None, (local.state.claim(local.number, here) for local in self.all)))
+
+    def _holder(self, local: LocalAddress) -> str:
+        return self._consensus.state.floating.get(local.address.name, Floating()).holder
+
+    def _awaits_holder(self, local: LocalAddress) -> bool:
+        """Return whether a stand-in lacks a report that the log's holder has sent since they lost contact."""
+        holder = self._holder(local)
+        if local.state.role is not Role.STANDING_IN or holder in ("", self._controller.address):
+            return False
+        reach = self._reaches.by_name.get(holder)
+        return reach is None or Claim(local.number) in reach.claims
+
+    def _is_beaten(self, local: LocalAddress, here: Situation) -> bool:
+        if not local.state.has_claim(here.now_ms) or not (own := local.state.claim(local.number, here)):
+            return False
+        reaches = ((name, reach) for name, reach in self._reaches.by_name.items() if name != self._controller.address)
+        others = {name: claim for name, reach in reaches if (claim := reach.claim_of(local.number))}
+        return is_beaten(own, others, self._holder(local))
 
     def extend_leases(self, now_ms: int) -> None:
         """Write extended leases to the data plane at once, so that they need no step. All other changes need one."""
@@ -154,7 +182,7 @@ class AddressKeeper:
                 self._controller.dataplane.find_holders()  # The probes then have a result when the quorum is gone.
         elif here.now_ms - self._probed_ms >= ASK_MS or here.partner is Partner.GONE:
             self._probed_ms = here.now_ms
-            return self._controller.dataplane.find_holders()
+            return self._controller.dataplane.find_holders(here.is_cut_off)
         return None
 
     def _probe(self, local: LocalAddress, here: Situation, is_answered: bool, ineligible: str) -> Probe:

@@ -17,6 +17,7 @@ from gale.core.floating.evidence.traffic import Traffic
 from gale.core.floating.link_check import ROUND_MS
 from gale.core.floating.reach import PROBE_ROUND_MS, Reach, Witness
 from gale.core.health.checks.tally import CheckTarget
+from gale.core.state.cluster_state import ClusterState
 from gale.dataplane.floating.beacon_socket import BeaconSocket
 from gale.dataplane.floating.public_network import PublicNetwork
 from gale.lb.checks.prober import Probe
@@ -56,6 +57,8 @@ class ReachMonitor(Feature):
         self._exchange = ReachExchange(controller, open_socket)
         self._partner = PartnerWatch(controller, self._exchange, self._probe_last_witness)
         floating.look_for_partner = self._partner.look
+        controller.in_force.peer_reaches = self._exchange.peers
+        self._connected = frozenset[str]()
         self._servers: dict[Side, list[CheckTarget]] = {}
         self._servers_view: object = None
         self._local_error = ""
@@ -77,6 +80,12 @@ class ReachMonitor(Feature):
     def idle_ms(self, now_ms: int) -> float:
         """Ask for no steps, because there is one each second, and the event loop runs the reports."""
         return math.inf
+
+    def step(self, state: ClusterState) -> None:
+        """Send the own claims at once to a load balancer that has just connected, because it may wait for them."""
+        before, self._connected = self._connected, self._controller.consensus.status().connected
+        if self._connected - before and (own := self._floating.reaches.by_name.get(self._controller.address)):
+            self._exchange.send_change(replace(own, claims=self._floating.claims()))
 
     async def _probe_round(self) -> None:
         own, network, state = self._own, self._network, self._state
@@ -177,7 +186,7 @@ class ReachMonitor(Feature):
             self._reports.request(until_multiple_s(ROUND_MS / 1_000, now_ms / 1_000))
         own, interface = self._own.report(state, self._floating.would_take_over, now_ms), self._interface()
         links, faults = self._network.links(state.shared.floating)
-        own = self._with_published(replace(own, links=links))
+        own = self._with_published(replace(own, links=links, claims=self._floating.claims()))
         self._exchange.send(own, interface if self._uses_public_link else "")
         by_name = self._exchange.peers()
         peers, witnesses = list(by_name.values()), self._own.witnesses

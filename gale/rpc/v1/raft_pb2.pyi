@@ -706,6 +706,32 @@ class Reach(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class Claim(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NUMBER_FIELD_NUMBER: _builtins.int
+        AGE_MS_FIELD_NUMBER: _builtins.int
+        IDLE_MS_FIELD_NUMBER: _builtins.int
+        IS_CUT_OFF_FIELD_NUMBER: _builtins.int
+        number: _builtins.int
+        age_ms: _builtins.int
+        idle_ms: _builtins.int
+        is_cut_off: _builtins.bool
+        def __init__(
+            self,
+            *,
+            number: _builtins.int = ...,
+            age_ms: _builtins.int = ...,
+            idle_ms: _builtins.int = ...,
+            is_cut_off: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "idle_ms", b"idle_ms", "is_cut_off", b"is_cut_off", "number", b"number"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     PUBLIC_FIELD_NUMBER: _builtins.int
     ANY_SERVER_FIELD_NUMBER: _builtins.int
     SERVERS_FIELD_NUMBER: _builtins.int
@@ -719,6 +745,7 @@ class Reach(_message.Message):
     CALLS_FIELD_NUMBER: _builtins.int
     ON_INTERFACE_FIELD_NUMBER: _builtins.int
     LINKS_FIELD_NUMBER: _builtins.int
+    CLAIMS_FIELD_NUMBER: _builtins.int
     witness: _builtins.str
     witness_is_router: _builtins.bool
     takes_over: _builtins.bool
@@ -740,6 +767,8 @@ class Reach(_message.Message):
     def on_interface(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reach.Links]: ...
+    @_builtins.property
+    def claims(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reach.Claim]: ...
     def __init__(
         self,
         *,
@@ -756,10 +785,11 @@ class Reach(_message.Message):
         calls: _abc.Iterable[_builtins.int] | None = ...,
         on_interface: _abc.Iterable[_builtins.int] | None = ...,
         links: _abc.Iterable[Global___Reach.Links] | None = ...,
+        claims: _abc.Iterable[Global___Reach.Claim] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["any_server", b"any_server", "peers", b"peers", "public", b"public", "servers", b"servers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_server", b"any_server", "calls", b"calls", "failures", b"failures", "links", b"links", "load_balancer", b"load_balancer", "on_interface", b"on_interface", "peers", b"peers", "program", b"program", "public", b"public", "servers", b"servers", "takes_over", b"takes_over", "witness", b"witness", "witness_is_router", b"witness_is_router"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_server", b"any_server", "calls", b"calls", "claims", b"claims", "failures", b"failures", "links", b"links", "load_balancer", b"load_balancer", "on_interface", b"on_interface", "peers", b"peers", "program", b"program", "public", b"public", "servers", b"servers", "takes_over", b"takes_over", "witness", b"witness", "witness_is_router", b"witness_is_router"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

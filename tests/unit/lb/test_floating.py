@@ -11,6 +11,7 @@ from gale.core.config.service import Service
 from gale.core.config.shared_config import FloatingAddress, SharedConfig
 from gale.core.floating.assignment import CLAIMED
 from gale.core.floating.confirmation import OVERDUE_MS, STOPS_UNCONFIRMED, Confirmation, Move
+from gale.core.floating.reach import Reach
 from gale.core.floating.standby_readiness import WAIT_MS
 from gale.core.floating.without_quorum import (
     ASK_MS,
@@ -208,11 +209,15 @@ async def test_a_stand_in_that_has_heard_nobody_gives_its_addresses_up_when_the_
     assert box.leases.supports_leader
 
 
-async def test_a_stand_in_asks_the_log_for_its_address() -> None:
+async def test_a_stand_in_asks_the_log_for_its_address_once_it_has_heard_the_holder() -> None:
     box = await Box().begin()
+    await box.consensus.propose(Assign(0, ONE.name, box.index(ONE), OTHER, 0, True, "it is new"))
     box.floating.reaches.reaches_public = True
-    await alone_for(box, SILENT_MS + 2 * ASK_MS)
-    box.consensus.quorum = True
+    await alone_for(box, 2 * SILENT_MS)
+    box.consensus.quorum, before = True, box.last()
+    await box.turn()
+    assert (answers(box), box.last()) == ({0, 1}, before)
+    box.floating.reaches.by_name = {OTHER: Reach(OTHER)}
     await box.turn()
     claim = box.last()
     assert isinstance(claim, Assign)
@@ -247,7 +252,9 @@ async def test_routed_addresses_are_not_taken_over_while_the_private_link_is_sil
     await alone_for(box, 3 * SILENT_MS)
     assert answers(box) == set()
     doubt.note_heartbeat("10.4.0.1", box.clock.now_ms)
-    await alone_for(box, 2 * ASK_MS)
+    await alone_for(box, SILENT_MS // 2 - ASK_MS)
+    assert answers(box) == set(), "the holders could not answer while the link was silent"
+    await alone_for(box, 3 * ASK_MS)
     assert answers(box) == {0, 1}
 
 

@@ -6,6 +6,7 @@ from gale.core.floating.evidence.address_check import AddressChecks
 from gale.core.floating.evidence.server_reach import ServerCount
 from gale.core.floating.evidence.witnesses import PublicWitnesses
 from gale.core.floating.reach import (
+    NEIGHBOUR,
     PROBE_ROUND_MS,
     ROUNDS,
     SERVES_CLIENTS,
@@ -24,7 +25,7 @@ class OwnReach:
 
     def __init__(self, me: str) -> None:
         self._me = me
-        self.reaches_public: bool | None = None  # This is None while there is no client, and no neighbour must answer.
+        self.reaches_public: bool | None = None  # This is None while nobody is known who must answer.
         self.witnesses = PublicWitnesses()
         self.addresses = AddressChecks()
         self._public, self._any_server, self._servers, self._peers = (Measurements() for _ in range(4))
@@ -47,12 +48,10 @@ class OwnReach:
         self._spared_rounds = ROUNDS - 1 if serves_clients or sends_answers else max(0, self._spared_rounds - 1)
         if not (serves_clients or has_contact):  # Answers may be lost on their way out, as the beacons are.
             self._spared_rounds = 0
-        if serves_clients or public:
-            self.reaches_public = True
-        elif not (self.witnesses.last_answering or any(witness.is_router for witness in answers)):
+        if not (self.witnesses.last_answering or any(witness.is_router for witness in answers)):
             self.reaches_public = None  # A neighbour that has only asked for an address may never answer probes.
-        elif public is not None:
-            self.reaches_public = False
+        elif public is not None:  # A neighbour does not make up for a router, because it may be cut off too.
+            self.reaches_public = public >= max(NEIGHBOUR, self.witnesses.expected)
         if serves_clients and not public:
             public, self.witnesses.silent_rounds = None, 0
         # Handshakes say nothing about servers, because gale itself completes those of spliced connections.

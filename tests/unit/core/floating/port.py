@@ -20,6 +20,7 @@ class Port:
     def __init__(self, count: int = 1, arp_per_second: int | None = ARP_PER_SECOND) -> None:
         self.now_ms, self.announcing = 0, AnnouncementScheduler(arp_per_second, 0)
         self.states = [AddressState()] * count
+        self.is_cut_off = False  # This is what the scheduler is told.
         self.targets = [
             AddressOnInterface(number, f"{network}.{number}", "eth0", "eth0", identifies_holder)
             for number in range(count)
@@ -31,8 +32,8 @@ class Port:
     def run(self, ms: int, quorum: bool = True, answered: Container[int] = (), by_other_machine: bool = False) -> None:
         for now_ms in range(self.now_ms, self.now_ms + ms, 20):
             if not quorum and now_ms % ASK_MS == 0:
-                found = self.announcing.search(now_ms)
-                here = Situation(now_ms, quorum=False, size=3, turn=0, reaches_public=None)
+                found = self.announcing.search(now_ms, self.is_cut_off)
+                here = Situation(now_ms, quorum=False, size=3, turn=0, is_cut_off=True)
                 self.states = [
                     transition(state, here, Logged(), Probe(number in found))
                     for number, state in enumerate(self.states)

@@ -89,8 +89,8 @@ def test_a_stand_in_answers_without_a_gap_until_it_has_a_lease():
 
 
 def test_a_machine_that_was_cut_off_yields_before_the_one_that_has_served():
-    served, cut_off = stand_in(), stand_in(reaches_public=False)
-    assert cut_off.run(probe=ANSWER, reaches_public=True) is Role.SEARCHING
+    served, cut_off = stand_in(), stand_in(is_cut_off=True)
+    assert cut_off.run(probe=ANSWER) is Role.SEARCHING
     assert served.run(times.CONTEST_MS, ANSWER) is Role.STANDING_IN
     contested = served.state
     assert served.run(times.SILENT_MS) is Role.STANDING_IN
@@ -112,7 +112,7 @@ def test_a_quorum_that_returns_only_for_a_moment_interrupts_nothing():
 
 @pytest.mark.parametrize(
     ("ms", "probe", "claims"),
-    [(1_000, ANSWER, True), (LONG_MS, ANSWER, False), (100, Probe(False, must_yield=True), False)],
+    [(times.CONTEST_MS + 500, ANSWER, True), (2 * LONG_MS, ANSWER, False), (100, Probe(False, must_yield=True), False)],
 )
 def test_a_stand_in_that_has_yielded_claims_only_soon_and_if_it_can_serve(ms, probe, claims):
     machine = stand_in()
@@ -121,19 +121,25 @@ def test_a_stand_in_that_has_yielded_claims_only_soon_and_if_it_can_serve(ms, pr
     assert (machine.run(quorum=True) is Role.CLAIMING, machine.answers) == (claims, False)
 
 
-@pytest.mark.parametrize("reaches_public", [False, None])
-@pytest.mark.parametrize(("repaired_ms", "claims"), [(1_000, False), (times.RECONNECT_MS, True)])
-def test_a_machine_that_was_cut_off_claims_only_after_it_has_served(reaches_public, repaired_ms, claims):
-    machine = stand_in(reaches_public=reaches_public)
-    machine.run(repaired_ms, reaches_public=True)
+@pytest.mark.parametrize(("client_ago_ms", "claims"), [(2 * LONG_MS, False), (1_000, True)])
+def test_a_machine_that_was_cut_off_claims_only_if_it_has_served_a_client_since(client_ago_ms, claims):
+    machine = stand_in(is_cut_off=True)
+    machine.run(client_ms=machine.here.now_ms - client_ago_ms)
     assert (machine.run(quorum=True) is Role.CLAIMING, machine.answers) == (claims, claims)
 
 
-def test_without_a_known_neighbour_a_server_shows_that_a_stand_in_is_connected():
-    machine = Machine(reaches_public=None)
-    machine.run(1_000, quorum=False)
-    machine.run(1_000, server_ms=machine.here.now_ms)
-    assert machine.run(quorum=True) is Role.CLAIMING
+@pytest.mark.parametrize(("facts", "role"), [({"quorum": True}, Role.STANDBY), ({"probe": ANSWER}, Role.SEARCHING)])
+def test_a_stand_in_with_the_worse_claim_gives_up_as_soon_as_the_other_one_can_take_its_clients(facts, role):
+    machine = stand_in(size=2)
+    machine.logged = Logged(is_beaten=True)
+    assert machine.run(LONG_MS) is Role.STANDING_IN
+    assert (machine.run(**facts), machine.answers, machine.supports_leader) == (role, False, True)
+
+
+def test_the_claim_of_a_holder_includes_its_time_with_a_lease():
+    holder, standby = stand_in(logged=ASSIGNED, size=2), stand_in(size=2)
+    ages_s = [round(machine.state.claim(0, machine.here).age_ms / 1_000) for machine in (holder, standby)]
+    assert ages_s == [10, 3]
 
 
 @pytest.mark.parametrize(("size", "all_claim", "defers"), [(3, True, True), (2, False, True), (2, True, False)])
@@ -145,9 +151,9 @@ def test_a_holder_that_was_replaced_leaves_time_for_a_claim(size, all_claim, def
     assert machine.run() is Role.LEASED
 
 
-@pytest.mark.parametrize("reaches_public", [True, False], ids=["router", "dead router"])
-def test_an_election_delays_no_new_holder(reaches_public):
-    machine = Machine(reaches_public=reaches_public)
+@pytest.mark.parametrize("is_cut_off", [False, True], ids=["router", "dead router"])
+def test_an_election_delays_no_new_holder(is_cut_off):
+    machine = Machine(is_cut_off=is_cut_off)
     machine.run(1_000, ANSWER, quorum=False)
     machine.logged = ASSIGNED
     assert machine.run(quorum=True) is Role.LEASED

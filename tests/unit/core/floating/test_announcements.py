@@ -6,6 +6,7 @@ from gale.core.floating.announcements import (
     ARP_PER_SECOND,
     CONFLICT_MS,
     DISCOVERY_MS,
+    QUIET_AFTER_MS,
     FrameKind,
 )
 from gale.core.floating.without_quorum import ASK_MS, SILENT_MS
@@ -84,6 +85,25 @@ def test_without_a_quorum_it_yields_only_to_load_balancers() -> None:
     port.announcing.record_claim(ADDRESS, OTHER, True, port.now_ms)
     port.run(ASK_MS, quorum=False)
     assert not port.taken
+
+
+def test_a_machine_that_is_cut_off_stops_announcing_until_that_has_ended() -> None:
+    port = Port()
+    port.is_cut_off = True
+    port.run(40_000, quorum=False)
+    assert port.announced()[-1] - port.announced()[0] <= QUIET_AFTER_MS
+    port.is_cut_off = False
+    port.run(1_000, quorum=False)
+    assert port.announced()[-1] >= 40_000
+
+
+def test_a_load_balancer_is_recognised_after_a_long_split() -> None:
+    port = Port()
+    port.run(400_000, quorum=False)
+    port.sent.clear()
+    port.announcing.record_claim(ADDRESS, OTHER, False, port.now_ms, was_load_balancer=True)
+    port.run(ASK_MS, quorum=False)
+    assert (port.taken, port.announced()) == (set(), [])
 
 
 def test_a_claim_is_answered_at_once_and_shown_for_a_while() -> None:
