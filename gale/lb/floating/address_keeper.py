@@ -148,15 +148,17 @@ class AddressKeeper:
             serve(local.number, new.until_ms)
         local.state = new
         if new.role is not old.role:
-            self._log_change(local.address.name, old.role, new.role)
+            self._log_change(local, old.role, new.role)
 
-    def _log_change(self, name: str, old: Role, new: Role) -> None:
+    def _log_change(self, local: LocalAddress, old: Role, new: Role) -> None:
+        name = local.address.name
         if new is Role.STANDING_IN:
             log.warning("no quorum: this load balancer answers for an address that nobody holds", address=name)
         elif new is Role.CLAIMING:
             log.info("the quorum is back: this load balancer asks to keep an address", address=name)
         elif old in (Role.STANDING_IN, Role.CLAIMING) and new not in (Role.LEASED, Role.LEFT_TO_KERNEL):
-            log.info("this load balancer no longer answers for an address", address=name)
+            why = {"reason": "another one has served its clients"} if local.logged.is_beaten else {}
+            log.info("this load balancer no longer answers for an address", address=name, **why)
         else:
             log.debug("the state of an address has changed", address=name, before=old.value, after=new.value)
 
