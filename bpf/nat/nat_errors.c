@@ -157,8 +157,8 @@ static __always_inline enum verdict error_to_client(struct __sk_buff *skb, struc
     if (version == 6)
         bpf_csum_update(skb, csum_fold(HOP_LIMIT_CHANGE));
     write_return_macs(&packet, &reply);
-    if (!DRY_RUN)
-        count_traffic(listener->service, reply.node, OUT, meta->length, false);
+    if (!DRY_RUN) /* It counts for no node, because a router's error must not make a dead node seem to send. */
+        count_traffic(listener->service, NODES, OUT, meta->length, false);
     return send_to_client(skb, &packet, &reply) ? ERROR_RETURNED : NO_ROOM;
 }
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 import structlog
 
 from gale.core.config.check import PROBE_REASON_PREFIX, Check
-from gale.core.health.checks.causes import shows_life
+from gale.core.health.checks.causes import is_busy
 from gale.core.status.node_counters import Timing
 from gale.net.probe import Result, probe
 
@@ -83,8 +83,8 @@ class Prober:
             self._failed = 0
         is_unchanged = (failure is None, drain) == (self.serving, self.drains) and self.reason != UNSEEN
         # The load balancers keep the connections of a full server, so they must learn when it fails in another way.
-        self._lifeless = self._lifeless + 1 if failure and not shows_life(failure) else 0
-        is_unchanged &= not (shows_life(self.reason) and self._lifeless >= self.fall)
+        self._lifeless = self._lifeless + 1 if failure and not is_busy(failure) else 0
+        is_unchanged &= not (is_busy(self.reason) and self._lifeless >= self.fall)
         if is_unchanged or self._needs_more_results():
             return
         self.serving = failure is None

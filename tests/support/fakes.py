@@ -265,6 +265,9 @@ class MemoryDataplane:
         yield
         return {name: (traffic.in_bytes, traffic.out_bytes) for name, traffic in self.counted.services.items()}
 
+    def packets_from(self, numbers: Iterable[int]) -> int:
+        return sum(self.counted.nodes[number].out_packets for number in self.counted.nodes.keys() & numbers)
+
     async def counters(self) -> Counters:
         return self.counted
 

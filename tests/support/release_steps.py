@@ -153,6 +153,7 @@ STEPS = {
         f"{_CHECKS} {_LAB} gale/lb/hostnames.py",
         apt=f"{_DATABASES} dnsmasq-base patroni python3-pysyncobj",
     ),
+    "labs-busy": _tests("e2e/test_busy_servers.py", _CHECKS, apt=f"{_NGINX} apache2-bin haproxy postfix"),
     "labs-connections": _tests(
         _files("e2e", "colocated_servers connection_log flow_resets proxy_protocol server_names spliced_flows"),
         f"bpf/ gale/dataplane/ gale/core/flows/ gale/lb/connection_log/ {_LAB}",

@@ -76,6 +76,7 @@ class Rig:
         self.loop.time = lambda: self.clock.now_ms / 1_000  # type: ignore[method-assign]
         self.consensus, self.dataplane = WatchedConsensus(ME), MemoryDataplane()
         self.answer: Callable[[str, Check], Result] = lambda *_: PASSING
+        self.resets_acks = set[str]()  # These addresses answer a stray ACK.
         self.asked, self.takes_s, self.flows_ended = Counter[str](), 0.0, False
         self.tasks: list[asyncio.Task[None]] = []
         self.members: tuple[str, ...] = (ME,)
@@ -88,6 +89,10 @@ class Rig:
         if (result := self.answer(address, check)) is SILENT:
             await asyncio.sleep(check.timeout_ms / 1_000 or timeout_s)
         return result
+
+    async def send_stray_ack(self, source: str, address: str, port: int, flags: int) -> None:
+        if address not in self.resets_acks:
+            raise TimeoutError("no answer")
 
     async def count_flows(self, _: str) -> dict[str, int | None]:
         return {ME: 0 if self.flows_ended else 1}
@@ -147,6 +152,7 @@ class Rig:
 def rig_fixture(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
     made = Rig()
     monkeypatch.setattr("gale.lb.checks.prober.probe", made.probe)
+    monkeypatch.setattr("gale.lb.checks.prober.ask_for_options", made.send_stray_ack)
     yield made
     made.stop()
     made.loop.close()

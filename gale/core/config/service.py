@@ -317,7 +317,7 @@ class Service:
     """A failed check can `"keep"` or `"reset"` the member's open connections. Each service on a node follows its own
     setting, even while the node is banned for failing too often. `gale-ctl node ban` always resets.
 
-    Default: they are reset, with [two exceptions](docs/HEALTH-CHECKS.md#open-connections). In `l2` and `l3`, a closed
+    Default: they are reset, with [three exceptions](docs/HEALTH-CHECKS.md#open-connections). In `l2` and `l3`, a closed
     port counts only if the check itself was refused too. If the last member falls silent and has no gale-node, it also
     gets new connections for one more `checks_timeout`.
     """

@@ -1,7 +1,7 @@
 """Decides which open connections outlive a failed check, by each service's `on_failure`.
 
 "keep" keeps them, and "reset" resets them. Without the key they are kept while a load balancer says that the member's
-port refuses new connections: a server that stops gracefully closes its port first, and then finishes its work.
+port takes no new connections although it is alive, because it is busy or stops gracefully (closed_ports.py).
 They are also kept for a while if the last member falls silent (health/checks/silent_members.py).
 """
 

@@ -84,7 +84,7 @@ _CAUSES = (
     (r"revision (\d+), of operator", r"an operator made revision \1"),
     (r"revision (\d+), of ([^:;]+)", r"revision \1 changed the entries of \2"),
     (r"(\S+ \S+ at \S+) gets a certificate", r"\1 got a certificate"),
-    (r"no load balancer says any more that its ports merely refuse new connections", "it no longer answers at all"),
+    (r"no load balancer says any more that its ports merely refuse new connections", "it is dead or answers wrongly"),
     (r"an operator ended its draining", "an operator undrained it"),
     (r"an operator bans", "an operator banned"),
     (r"an operator expels", "an operator expelled"),

@@ -12,7 +12,7 @@ from contextlib import suppress
 from gale.core.health.checks.data_paths import OwnSources
 from gale.core.health.checks.retirement import is_finishing_flows, may_leave, retiring_nodes
 from gale.core.health.checks.tally import CheckTally, CheckTarget, ProbeOutcome, Subject, usual_interval_s
-from gale.core.state.cluster_state import DOWN, ClusterState
+from gale.core.state.cluster_state import ClusterState
 from gale.errors import DataplaneError
 from gale.lb.checks.port_probes import ClosedPortProber
 from gale.lb.checks.prober import Probe
@@ -43,7 +43,6 @@ class NodeChecks(Feature):
         self._health = controller.health
         self._now_ms = controller.clock.monotonic_ms
         self._sources = sources
-        self._probe = probe
         self._schedule = CheckSchedule(self._health.tallies, self._interval_s, self._run_check)
         self._port_prober = ClosedPortProber(controller, probe)
         self._proposer = Proposer(controller.in_force, lambda *_: controller.wake())
@@ -88,13 +87,10 @@ class NodeChecks(Feature):
     async def _run_check(self, target: CheckTarget, tally: CheckTally, timeout_s: float) -> float | None:
         """Send a scheduled probe, and return the pause before the next one, or None if the target is gone by now."""
         health, started_ms = self._health, self._now_ms()
-        result = await self._probe(target, timeout_s)
+        result = await self._port_prober.check(target, timeout_s)
         took_ms = self._now_ms() - started_ms
         if result.problem:
             self._lb.hurry()
-        has_failed = result.problem and result.has_run and not result.drain
-        if has_failed and not target.is_data_path and target in health.tallies:
-            await self._port_prober.after_failed_check(target, result.problem, health.tallies[target].verdict == DOWN)
         if health.tallies.get(target) is not tally:
             return None
         outcome = ProbeOutcome(result.problem, result.drain, started_ms, result.has_run, result.was_answered, took_ms)

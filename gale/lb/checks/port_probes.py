@@ -1,4 +1,4 @@
-"""Probes the services' own ports after a check has failed, to tell a graceful stop from other failures.
+"""Probes the services' own ports when a check fails, to tell a graceful stop or a busy server from other failures.
 
 gale/core/health/checks/closed_ports.py chooses the ports, and keeps the results.
 """
@@ -6,12 +6,14 @@ gale/core/health/checks/closed_ports.py chooses the ports, and keeps the results
 import asyncio
 from collections.abc import Sequence
 
-from gale.core.health.checks.causes import cause_of
-from gale.core.health.checks.closed_ports import Endpoint
+from gale.core.health.checks.causes import ALIVE, cause_of, is_busy
+from gale.core.health.checks.closed_ports import Endpoint, life_probes
 from gale.core.health.checks.data_paths import tcp_check
 from gale.core.health.checks.tally import CheckTarget, usual_interval_s
+from gale.core.state.cluster_state import DOWN, Node
 from gale.lb.checks.prober import Probe
 from gale.lb.controller import Controller
+from gale.net.probe import Result
 
 TIMEOUT_S = 0.5  # A live machine refuses at once, and the report of a failure waits for these probes.
 AGENTS_PER_STEP = 25
@@ -27,14 +29,45 @@ class ClosedPortProber:
         self._agents = set[str]()  # the nodes with gale-node whose ports are being probed
         self._due = asyncio.Event()
 
-    async def after_failed_check(self, target: CheckTarget, problem: str, was_down: bool) -> None:
-        """Probe the ports of the subjects that depend on a check. Call it before the failed result is counted."""
-        closed_ports = self._closed_ports
-        subjects = dict.fromkeys(self._lb.health.plan.subjects.get(target, ())).keys()
-        with closed_ports.probing(subjects):
-            for subject in subjects:
-                causes, endpoints = closed_ports.probes_after_check(self._lb.state, subject, target, problem, was_down)
-                closed_ports.record_after_check(subject, target, causes | await self._causes_at(endpoints))
+    async def check(self, target: CheckTarget, timeout_s: float) -> Result:
+        """Run a check, and find the closed ports if it fails.
+
+        The search for signs of life runs within the check's own time, so that a dead machine fails no later for it.
+        """
+        health, closed_ports = self._lb.health, self._closed_ports
+        limit_s = target.check.timeout_ms / 1_000 or timeout_s
+        probes: list[asyncio.Future[Result]] = []
+        watched: list[tuple[Node, int]] = []
+
+        def watch() -> None:
+            for name, key in () if target.is_data_path else health.plan.subjects.get(target, ())[:1]:
+                if (node := self._lb.state.nodes.get(name)) and node.has_flows:
+                    watched.append((node, self._activity(node)))
+                    targets = life_probes(self._lb.state.shared, node, key)
+                    probes.extend(asyncio.ensure_future(self._probe(other, limit_s)) for other in targets)
+
+        timer = asyncio.get_running_loop().call_later(min(TIMEOUT_S, limit_s / 2), watch)
+        try:
+            result = await self._probe(target, timeout_s)
+        finally:
+            timer.cancel()
+            answers = [probe.result() for probe in probes if not probe.cancel()]
+        if result.problem and result.has_run and not (result.drain or target.is_data_path) and target in health.tallies:
+            is_alive = any(answer.has_run and not answer.problem for answer in answers)
+            is_alive |= any(self._activity(node) > before for node, before in watched)
+            problem = f"{ALIVE}: {result.problem}" if is_alive and is_busy(result.problem) else result.problem
+            was_down, found = health.tallies[target].verdict == DOWN, {}
+            for subject in dict.fromkeys(health.plan.subjects.get(target, ())):
+                causes, left = closed_ports.probes_after_check(self._lb.state, subject, target, problem, was_down)
+                found[subject] = causes | await self._causes_at(left)
+            for subject, causes in found.items():  # Ports that were recorded before the failure counts would expire.
+                closed_ports.record_after_check(subject, target, problem, causes)
+        return result
+
+    def _activity(self, node: Node) -> int:
+        """Return a number that rises with each packet that a node sends to a client, and with each heartbeat."""
+        heard_ms = None if node.info.agentless else self._lb.health.detector.heard_ms(node.info.id)
+        return self._lb.dataplane.inspection.packets_from(node.numbers) + (heard_ms or 0)
 
     def step(self) -> None:
         waiting = self._closed_ports.waiting_agents

@@ -1,11 +1,14 @@
 """Sends single probes to nodes, from the right source address and from a port that no service uses."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from gale.core.config.shared_config import SharedConfig
 from gale.core.health.checks.data_paths import OwnSources
 from gale.core.health.checks.tally import CheckTarget
+from gale.dataplane.packets import ACK
 from gale.lb.checks.direct_probe import DirectProbe
+from gale.lb.checks.syn_probe import ask_for_options
 from gale.lb.controller import Controller
 from gale.net.probe import Result, probe
 from gale.net.source_ports import HIGHEST, SourcePorts
@@ -48,6 +51,11 @@ class Prober:
         if self._lacks_lease(source):
             return Result(skipped=True)
         source_ports = self._source_ports_at(source)
+        if target.only_ack:
+            with suppress(OSError):
+                await ask_for_options(source_ports.address, target.address, target.check.tcp, ACK)
+                return Result()
+            return Result("no reset has come back")
         result = await probe(target.check, timeout_s, target.address, source_ports, target.proxy_version)
         return Result(skipped=True) if result.problem and self._lacks_lease(source) else result
 

@@ -21,15 +21,18 @@ _OFFERED = bytes(
 )
 
 
-async def ask_for_options(source: str, address: str, port: int, *, as_client: bool = False) -> TcpOptions | None:
+async def ask_for_options(
+    source: str, address: str, port: int, flags: int = packets.SYN, *, as_client: bool = False
+) -> TcpOptions | None:
     """Return a server's options, or None if it refuses the connection. Raises OSError, also if it does not answer.
 
-    With `as_client`, the SYN reaches a server on this machine through the hairpin, as those of clients do.
+    With `as_client`, the SYN reaches a server on this machine through the hairpin, as those of clients do. An ACK in
+    place of the SYN gets a reset from any live machine, whose sequence number is the one that was acknowledged.
     """
     if not source:
         raise OSError("this load balancer has no address of that IP version")
     sequence, is_ipv6 = secrets.randbits(31), ":" in address
-    syn = packets.segment((PORT, port), sequence, 0, packets.SYN, _OFFERED)
+    syn = packets.segment((PORT, port), sequence, 0 if flags == packets.SYN else sequence + 1, flags, _OFFERED)
     with closing(SegmentSocket(Server(address, source), uses_hairpin=as_client)) as sender:
         for timeout_s in TIMEOUTS_S:
             sender.send(syn)
@@ -38,7 +41,7 @@ async def ask_for_options(source: str, address: str, port: int, *, as_client: bo
                     while True:
                         packet = await asyncio.get_running_loop().sock_recv(sender.replies, 128)
                         reply = packet if is_ipv6 else packet[4 * (packet[0] & 15) :]  # IPv6 comes without its header.
-                        if reply[:4] + reply[8:12] == syn[2:4] + syn[:2] + (sequence + 1).to_bytes(4):
+                        if reply[:4] == syn[2:4] + syn[:2] and (sequence + 1).to_bytes(4) in (reply[4:8], reply[8:12]):
                             return options_in(reply)
                         await asyncio.sleep(0)  # The socket gets all TCP segments from this address.
     raise TimeoutError("no answer")

@@ -109,8 +109,8 @@ class Model:
         has_macvlans = any(len(set(macs) - {bytes(6)}) > 1 for macs in (world.public_macs, world.private_macs))
         return neighbours.answer(result[1], world.floating, public, own_mac, has_macvlans) or result
 
-    def _count(self, listener: Listener, node: int, packet: Packet, to_node: bool, opened: bool = False) -> None:
-        for name in (listener.service, f"node {node}"):
+    def _count(self, listener: Listener, node: int | None, packet: Packet, to_node: bool, opened: bool = False) -> None:
+        for name in (listener.service,) if node is None else (listener.service, f"node {node}"):
             counts = self.traffic.setdefault(name, [0] * 5)
             counts[0 if to_node else 2] += 1
             counts[1 if to_node else 3] += packet.length
@@ -591,7 +591,7 @@ class Model:
             self.flows.forget(flow)
             return "retry_awaited", frame
         listener = flow.listener
-        self._count(listener, flow.node, packet, False)
+        self._count(listener, None, packet, False)
         results = [
             build.error_translated(
                 frame,

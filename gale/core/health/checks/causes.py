@@ -9,9 +9,8 @@ from gale.core.config.check import PROBE_REASON_PREFIX
 
 REFUSED, NO_ANSWER, COMMAND_FAILED = "connection refused", "no answer", "command failed"
 UNEXPECTED = "unexpected answer"
-ALIVE = (
-    "alive, but not serving"  # A problem begins with this if the server has turned the check away, as when it is full.
-)
+ALIVE = "alive, but not serving"  # A problem begins with this if the server has turned a ready-made check away.
+_HUNG_UP = r"Connection reset by peer|the connection was closed|not an HTTP answer: ''$"  # A full nginx does this.
 _CAUSES = (
     (REFUSED, r"Connection refused|\[Errno 111\]"),
     (NO_ANSWER, r"no answer within|timed out|No route to host|unreachable"),
@@ -27,7 +26,12 @@ def is_from_probe(reason: str) -> bool:
 
 def shows_life(reason: str) -> bool:
     """Return whether the server has turned the check away. Words that are quoted from the server do not count."""
-    return ALIVE in re.split("[\"']|the answer is", reason, maxsplit=1)[0]
+    return bool(re.match(rf"""((?!the answer is)[^"'])*?({ALIVE}|{_HUNG_UP})""", reason))
+
+
+def is_busy(reason: str) -> bool:
+    """Return whether a server may merely be full, provided that its machine is known to be alive."""
+    return shows_life(reason) or cause_of(reason) == NO_ANSWER
 
 
 def cause_of(reason: str) -> str:

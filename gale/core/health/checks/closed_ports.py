@@ -2,8 +2,8 @@
 
 A server that stops gracefully closes its listening port first and then finishes its open connections
 (state/on_failure.py). So after a failed check, the load balancer probes the node's service ports. If a port refuses
-the connection, its flows go on. Otherwise they are reset. A server that turns a ready-made check away, for example
-because it is full, is alive as well, and its ports count as closed without a probe.
+the connection, its flows go on. Otherwise they are reset. The ports of a busy server count as closed without a probe.
+Such a server turns its check away, or leaves it unanswered while its machine shows signs of life.
 
 Most of this module keeps the list of closed ports in step with the Raft log. The log must know them before it learns of
 the failure, or the failure would reset those connections. A port that accepts connections again stays on the list until
@@ -14,11 +14,11 @@ check of the whole node, and AGENT is the check that gale-node runs.
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
+from gale.core.config.check import PING, Check
 from gale.core.config.shared_config import SharedConfig
-from gale.core.health.checks.causes import NO_ANSWER, REFUSED, cause_of, shows_life
+from gale.core.health.checks.causes import NO_ANSWER, REFUSED, cause_of, is_busy, shows_life
 from gale.core.health.checks.tally import CHECKS_IN_TIMEOUT, CheckTarget, Subject
 from gale.core.state.cluster_state import DOWN, ClusterState, Node
 from gale.core.state.commands import RefusingPorts
@@ -28,6 +28,7 @@ from gale.core.versions import ON_FAILURE_SINCE
 PORTS_MAX = 64  # At most this many ports are probed after one failed check.
 
 Endpoint = tuple[str, int]  # an address and a port
+Causes = Mapping[Endpoint, str]  # the results of port probes
 SubjectTest = Callable[[str, str], bool]  # It takes the name of a node and the key of a check.
 
 
@@ -51,35 +52,30 @@ def endpoints_to_probe(shared: SharedConfig, node: Node, key: str, refused: bool
     return list(endpoints)[:PORTS_MAX]
 
 
+def life_probes(shared: SharedConfig, node: Node, key: str) -> Iterator[CheckTarget]:
+    """Yield the probes for a silent server. With a full listen queue, it ignores SYNs but still resets a stray ACK."""
+    for address, port in endpoints_to_probe(shared, node, key, refused=True)[:1]:
+        syn = CheckTarget(address, Check(tcp=port))
+        yield from (syn, syn._replace(only_ack=True), CheckTarget(address, PING))
+
+
 class ClosedPorts:
     """ClosedPorts holds the closed ports that one load balancer has found. `me` is its Raft address.
 
     Results of port probes are passed in as causes (causes.py). The cause is empty where a port accepts the connection.
     """
 
-    def __init__(self, me: str) -> None:
-        self._me = me
+    def __init__(self, me: str, check_reasons: Mapping[Subject, str]) -> None:
+        self._me, self._check_reasons = me, check_reasons
         self.by_node: dict[str, dict[str, tuple[int, ...]]] = {}  # the ports, by node and by the key of a check
         self.changes = 0  # It rises with every change of `by_node`.
-        self.being_probed = Counter[Subject]()  # the subjects whose failed result waits for port probes
         self.waiting_agents: dict[str, str] | None = None
         """The reason of each gale-node whose failure waits for port probes. It is None while nothing sends probes."""
         self._unanswered = Counter[Subject]()  # consecutive rounds of port probes that speak against closed ports
+        self._busy: dict[Subject, set[tuple[str, str]]] = {}  # the subjects that were busy, with their `_replicas`
         self._adopted_from: object = None
 
     # After a failed check of this load balancer.
-
-    @contextmanager
-    def probing(self, subjects: Collection[Subject]) -> Iterator[None]:
-        """Keep the closed ports of these subjects from expiring while their failed result is not counted yet."""
-        self.being_probed.update(subjects)
-        try:
-            yield
-        finally:
-            for subject in subjects:
-                self.being_probed[subject] -= 1
-                if not self.being_probed[subject]:
-                    del self.being_probed[subject]
 
     def probes_after_check(
         self, state: ClusterState, subject: Subject, target: CheckTarget, problem: str, was_down: bool
@@ -87,34 +83,48 @@ class ClosedPorts:
         """Return the causes that the failed check has shown by itself, and the endpoints that are left to probe."""
         name, key = subject
         node = state.nodes.get(name)
-        cause = _cause(problem)
+        cause = REFUSED if shows_life(problem) else cause_of(problem)
         known = self.of(name, key)
-        may_be_stopping = cause != NO_ANSWER and not was_down
-        if node is None or not node.has_flows or not (known or may_be_stopping):
+        may_be_stopping = shows_life(problem) or (cause != NO_ANSWER and not was_down)
+        if node is None or not node.has_flows or not (known or may_be_stopping) or self._is_replaced(state, subject):
             return {}, []
         wanted = endpoints_to_probe(state.shared, node, key, cause == REFUSED)
+        if shows_life(problem):
+            self._busy.setdefault(subject, set()).update(self._replicas(state, node, key, target.check))
+            return dict.fromkeys(wanted, REFUSED), []
         if not may_be_stopping:  # One closed port is enough to find out whether the machine is still alive.
             closed = [(address, port) for address, port in wanted if port in known]
             wanted = closed[:1] or [(node.info.address, known[0])]
-        if shows_life(problem):
-            return dict.fromkeys(wanted, REFUSED), []
         checked = target.address, target.check.probed_port
         causes = {checked: cause} if checked in wanted and (target.check.is_bare or cause == REFUSED) else {}
         return causes, [endpoint for endpoint in wanted if endpoint not in causes]
 
-    def record_after_check(self, subject: Subject, target: CheckTarget, causes: Mapping[Endpoint, str]) -> None:
+    def record_after_check(self, subject: Subject, target: CheckTarget, problem: str, causes: Causes) -> None:
         """Record one round of port probes. A machine that stops responding altogether loses its closed ports.
 
-        So does a server that was full, and now fails its ready-made check in another way, as a demoted primary does.
+        A server that was busy loses them as soon as it answers its check wrongly, as a demoted primary does.
         """
         self.add_refused(*subject, causes)
         self._unanswered[subject] += 1
         seen = set(causes.values())
-        if REFUSED in seen or not (seen == {NO_ANSWER} or target.check.protocol):
+        is_demoted = subject in self._busy and not is_busy(problem)
+        if REFUSED in seen or not (seen == {NO_ANSWER} or target.check.protocol or is_demoted):
             del self._unanswered[subject]
-        elif self._unanswered[subject] >= (target.check.fall or CHECKS_IN_TIMEOUT):
+        elif is_demoted or self._unanswered[subject] >= (target.check.fall or CHECKS_IN_TIMEOUT):
             del self._unanswered[subject]
-            self._drop(*subject)
+            self.drop(*subject)
+
+    def _replicas(self, state: ClusterState, node: Node, key: str, check: Check) -> Iterator[tuple[str, str]]:
+        """Yield each service whose primary this node seems to be, with each node that may be promoted in its place."""
+        for service, number, port, _ in member_endpoints(state.shared, node, key):
+            if (check.role == "master" or check.probed_port != port) and state.slot_owners(service.name) == {number}:
+                for (name, _), reason in self._check_reasons.items():
+                    if name != node.info.id and not is_busy(reason) and cause_of(reason) != REFUSED:
+                        yield service.name, name
+
+    def _is_replaced(self, state: ClusterState, subject: Subject) -> bool:
+        replicas = ((service, state.nodes.get(name)) for service, name in self._busy.get(subject, ()))
+        return any(node and state.slot_owners(service).intersection(node.numbers) for service, node in replicas)
 
     # After a failed probe of gale-node.
 
@@ -123,9 +133,6 @@ class ClosedPorts:
         if self.waiting_agents is not None:
             self.waiting_agents[name] = reason
 
-    def is_waiting(self, name: str) -> bool:
-        return self.waiting_agents is not None and name in self.waiting_agents
-
     def stop_waiting(self, name: str) -> bool:
         """Release the failure of a gale-node, and return whether it was waiting."""
         return bool(self.waiting_agents and self.waiting_agents.pop(name, None))
@@ -133,19 +140,16 @@ class ClosedPorts:
     @staticmethod
     def probes_after_agent(state: ClusterState, name: str, reason: str) -> tuple[dict[Endpoint, str], list[Endpoint]]:
         """Return the causes that a failure with this reason has shown by itself, and the endpoints left to probe."""
-        node = state.nodes.get(name)
-        wanted = endpoints_to_probe(state.shared, node, AGENT, _cause(reason) == REFUSED) if node else []
-        return (dict.fromkeys(wanted, REFUSED), []) if shows_life(reason) else ({}, wanted)
-
-    def forget_agent_ports(self, name: str) -> None:
-        self._drop(name, AGENT)
+        node, busy = state.nodes.get(name), is_busy(reason)
+        wanted = endpoints_to_probe(state.shared, node, AGENT, busy or cause_of(reason) == REFUSED) if node else []
+        return (dict.fromkeys(wanted, REFUSED), []) if busy else ({}, wanted)
 
     # The list of closed ports.
 
     def of(self, name: str, key: str) -> tuple[int, ...]:
         return self.by_node.get(name, {}).get(key, ())
 
-    def add_refused(self, name: str, key: str, causes: Mapping[Endpoint, str]) -> None:
+    def add_refused(self, name: str, key: str, causes: Causes) -> None:
         self._add(name, key, (port for (_, port), cause in causes.items() if cause == REFUSED))
 
     def _add(self, name: str, key: str, ports: Iterable[int]) -> None:
@@ -155,7 +159,7 @@ class ClosedPorts:
             self.by_node.setdefault(name, {})[key] = merged
             self.changes += 1
 
-    def _drop(self, name: str, key: str) -> None:
+    def drop(self, name: str, key: str) -> None:
         if self.by_node.get(name, {}).pop(key, None):
             self.changes += 1
 
@@ -171,21 +175,26 @@ class ClosedPorts:
         for name in names:
             for key, ports in self._logged(state.nodes[name]).items():
                 self._add(name, key, ports)
+                self._busy.setdefault((name, key), set())  # The log does not say, and a demotion must not be missed.
         return names
 
     def expire(self, state: ClusterState, still_fails: SubjectTest, is_watched: SubjectTest) -> None:
-        """Forget the ports of nodes and members that are healthy again, have no flows, or are not watched.
+        """Forget the ports of nodes and members that are healthy again, have no flows, are replaced or not watched.
 
         `still_fails` says whether this load balancer sees the check fail. `is_watched` says whether it would notice if
         the machine died.
         """
-        for name, ports_by_key in list(self.by_node.items()):
+
+        def matters(name: str, key: str) -> bool:
             node = state.nodes.get(name)
+            return bool(node and node.has_flows and (still_fails(name, key) or _is_out(node, key)))
+
+        self._busy = {subject: replicas for subject, replicas in self._busy.items() if matters(*subject)}
+        for name, ports_by_key in list(self.by_node.items()):
             for key in list(ports_by_key):
-                matters = node and node.has_flows and (still_fails(name, key) or _is_out(node, key))
-                if not (matters and is_watched(name, key)):
-                    self._drop(name, key)
-            if not ports_by_key and not (node and self._logged(node)):
+                if not (matters(name, key) and is_watched(name, key)) or self._is_replaced(state, (name, key)):
+                    self.drop(name, key)
+            if not ports_by_key and not (name in state.nodes and self._logged(state.nodes[name])):
                 del self.by_node[name]
 
     def unreported(self, state: ClusterState) -> Iterator[RefusingPorts]:
@@ -201,7 +210,7 @@ class ClosedPorts:
 
     def delays_failure(self, state: ClusterState, name: str) -> bool:
         """Return whether a failure of this node must wait until the log knows its closed ports."""
-        if self.is_waiting(name):
+        if name in (self.waiting_agents or ()):
             return True
         ports_by_key, node = self.by_node.get(name), state.nodes.get(name)
         if not (ports_by_key and node and node.has_flows and self._log_accepts_ports(state)):
@@ -213,11 +222,6 @@ class ClosedPorts:
 
     def _logged(self, node: Node) -> dict[str, tuple[int, ...]]:
         return {entry.check: entry.ports for entry in node.refusing if entry.load_balancer == self._me}
-
-
-def _cause(problem: str) -> str:
-    """Return the cause of a failed check. A server that turns the check away counts as one that refuses it."""
-    return REFUSED if shows_life(problem) else cause_of(problem)
 
 
 def _is_out(node: Node, key: str) -> bool:

@@ -38,7 +38,7 @@ from gale.core.admin.admin_commands import supports_agentless_nodes
 from gale.core.conditions import Condition
 from gale.core.config.shared_config import HealthPolicy, SharedConfig
 from gale.core.health.checks.blocked_paths import BlockedPaths, stays_out
-from gale.core.health.checks.causes import REFUSED, cause_of, is_from_probe, shows_life
+from gale.core.health.checks.causes import REFUSED, cause_of, is_busy, is_from_probe
 from gale.core.health.checks.check_plan import CheckedNode, CheckPlan, CheckPlanner
 from gale.core.health.checks.closed_ports import ClosedPorts
 from gale.core.health.checks.data_paths import OwnSources
@@ -97,7 +97,6 @@ class HealthTracker:
         self.detector = FailureDetector(me)
         self.plan = CheckPlan()
         self.tallies = Tallies()
-        self.closed_ports = ClosedPorts(me)
         self.refusals = HeartbeatRefusals()
         self.outliers = Outliers()
         self.doubt = SelfDoubt()
@@ -106,6 +105,7 @@ class HealthTracker:
         self.second_checks: dict[str, str] = {}
         """The nodes that have both gale-node and a [[node]] check, with the address of their last heartbeat."""
         self.check_reasons: dict[Subject, str] = {}
+        self.closed_ports = ClosedPorts(me, self.check_reasons)
         self.report_is_urgent = False  # The caller resets it when it has asked for a report.
         self.awaited_nodes: Set[str] = frozenset()  # Clients wait for these silent nodes (silent_members.py).
         self._planner = CheckPlanner()
@@ -195,15 +195,15 @@ class HealthTracker:
             if serving and name not in self._second_check_passed:
                 return  # It counts as a heartbeat that did not arrive.
         newly_failed = probe_failed and not self.detector.says_not_serving(name)
-        was_full = shows_life(self.detector.reason(name))
+        was_full = is_busy(self.detector.reason(name))
         if not self.detector.record(info, serving, now_ms, reason):
             return
         if serving:
             self.closed_ports.stop_waiting(name)
         elif newly_failed and node and node.has_flows:
             self.closed_ports.wait_for_probes(name, reason)
-        elif was_full and not shows_life(reason) and cause_of(reason) != REFUSED:  # It is demoted now, or hangs.
-            self.closed_ports.forget_agent_ports(name)
+        elif was_full and not is_busy(reason) and cause_of(reason) != REFUSED:  # It may be demoted now.
+            self.closed_ports.drop(name, AGENT)
 
     def goodbye(self, state: ClusterState, info: NodeInfo) -> bool:
         """Note that a gale-node is stopping. Return False if the sender may not speak for this node."""
@@ -480,9 +480,7 @@ class HealthTracker:
         """Forget closed ports where the node is healthy again, or where no check would notice if its machine died."""
 
         def still_fails(name: str, key: str) -> bool:
-            if key == AGENT:
-                return name in self.detector.unhealthy
-            return (name, key) in self._failing or (name, key) in self.closed_ports.being_probed
+            return name in self.detector.unhealthy if key == AGENT else (name, key) in self._failing
 
         def is_watched(name: str, key: str) -> bool:
             if key == AGENT:

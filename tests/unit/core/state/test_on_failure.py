@@ -122,6 +122,7 @@ def test_connections_outlive_a_restart_of_the_server_and_of_gale_lb(rig: Rig, va
         (stopping, {"keep", "usual"}),
         (not_ready, {"keep"}),
         (dead, {"keep"}),
+        (lambda check: SILENT, {"keep", "usual"}),  # The machine still answers pings.
         (lambda check: REFUSED if check.http else PASSING, {"keep"}),  # Patroni has died, and PostgreSQL keeps running.
         (
             lambda check: PASSING if check.tcp == 3 else REFUSED,
@@ -136,9 +137,9 @@ def test_each_service_chooses_for_itself(rig: Rig, whole_node: bool, answer: Ans
     for port, (name, key) in enumerate(choices.items(), 1):
         text += f'[[service]]\nname = "{name}"\nport = {port}\n{key}{"" if whole_node else check}\n'
     rig.load(text, 2)
-    rig.answer = only_a(lambda check: PASSING if check.ping else answer(check))
+    rig.answer = only_a(lambda check: PASSING if check.ping and answer is not dead else answer(check))
     rig.wait(8)
-    assert rig.phases()[A] == ("failed" if whole_node else "routing")
+    assert rig.phases()[A] == ("failed" if whole_node or answer is dead else "routing")
     assert all(rig.serving(name) == {B} for name in choices)
     assert {name for name in choices if A in rig.open_flows(name)} == kept
     commit(rig, Ban(0, A))

@@ -1,0 +1,135 @@
+"""Tests that a server which is too busy for its checks keeps its connections for as long as its machine is alive."""
+
+from collections.abc import Callable
+
+import pytest
+
+from gale.core.config.check import Check
+from gale.core.health.checks.causes import shows_life
+from gale.core.state.cluster_state import NodeInfo
+from gale.lb.checks.heartbeats import HeartbeatReceiver
+from gale.net.probe import Result
+from gale.net.prober import Prober
+from gale.types import Counters, Traffic
+from tests.unit.check_rig import BOTH, LONG, PASSING, SILENT, UNAVAILABLE, WEB, A, B, Rig, web
+from tests.unit.check_rig import rig_fixture as rig_fixture
+
+HUNG_UP = Result("not an HTTP answer: ''")
+PAGE = web('check = { http = "/" }') + BOTH
+PATRONI = web(f'nodes = ["{A}", "{B}"], check = {{ http = "/primary", port = 8008 }}')
+
+
+def answer(rig: Rig, a: Result, b: Result = PASSING, pings: bool = True) -> None:
+    """Set the results of both servers' checks. Only a silent server's port is silent too."""
+
+    def result(address: str, check: Check) -> Result:
+        if check.ping:
+            return PASSING if pings else SILENT
+        return own if (own := {A: a, B: b}[address]) is SILENT or check.http else PASSING
+
+    rig.answer = result
+
+
+def until_s(rig: Rig, has_happened: Callable[[], bool]) -> float:
+    started_ms = rig.clock.now_ms
+    while not has_happened():
+        rig.wait(0.05)
+        assert rig.clock.now_ms < started_ms + 30_000
+    return (rig.clock.now_ms - started_ms) / 1_000
+
+
+@pytest.mark.parametrize("sign", ["ping", "reset", "traffic"])
+@pytest.mark.parametrize("site", [WEB + BOTH, pytest.param(PAGE, marks=LONG)], ids=["port", "page"])
+def test_a_full_server_keeps_its_connections_until_its_machine_dies(rig: Rig, site: str, sign: str) -> None:
+    rig.load(site, 2)
+    number = rig.lb.state.nodes[A].number
+    answer(rig, SILENT, pings=sign == "ping")
+    rig.resets_acks = {A} if sign == "reset" else set()
+    for packets in range(24):
+        rig.dataplane.counted = Counters(nodes={number: Traffic(out_packets=packets * (sign == "traffic"))})
+        rig.wait(0.5)
+    assert (rig.serving(), rig.open_flows(), rig.cut) == ({B}, {A, B}, False)
+    answer(rig, SILENT, pings=False)
+    rig.resets_acks = set()
+    assert until_s(rig, lambda: A not in rig.open_flows()) < 9
+
+
+@LONG
+@pytest.mark.parametrize("quorum", [True, False])
+def test_servers_that_are_all_full_outlast_the_wait_for_silent_members(rig: Rig, quorum: bool) -> None:
+    rig.load(WEB + BOTH, 2)
+    rig.consensus.quorum = quorum
+    answer(rig, SILENT, SILENT)
+    rig.wait(80)
+    answer(rig, SILENT)
+    rig.wait(15)
+    assert (rig.serving(), rig.open_flows(), rig.cut) == ({B}, {A, B}, False)
+
+
+@pytest.mark.parametrize(("keys", "limit_s"), [("", 5.1), (', interval = "2s", fall = 2', 8.1), (", fall = 1", 3.4)])
+def test_looking_for_signs_of_life_does_not_delay_the_reset_of_a_dead_machine(rig: Rig, keys: str, limit_s) -> None:
+    rig.load(web(f"check = {{ tcp = true{keys} }}") + BOTH, 4)
+    asked = rig.asked[A]
+    until_s(rig, lambda: rig.asked[A] > asked)
+    answer(rig, SILENT, pings=False)
+    assert until_s(rig, lambda: A not in rig.open_flows()) < limit_s
+
+
+@pytest.mark.parametrize("busy", [SILENT, HUNG_UP], ids=["silent", "hung up"])
+def test_a_busy_server_loses_its_connections_with_its_first_wrong_answer(rig: Rig, busy: Result) -> None:
+    rig.load(PAGE, 2)
+    answer(rig, busy)
+    rig.wait(8)
+    assert (rig.serving(), rig.cut) == ({B}, False)
+    answer(rig, UNAVAILABLE)
+    assert until_s(rig, lambda: A not in rig.open_flows()) < 2
+
+
+def test_on_failure_reset_also_applies_to_a_busy_server(rig: Rig) -> None:
+    rig.load(web('on_failure = "reset"') + BOTH, 2)
+    answer(rig, SILENT)
+    assert until_s(rig, lambda: A not in rig.open_flows()) < 5.1
+
+
+@LONG
+@pytest.mark.parametrize(("site", "keeps"), [(PATRONI, False), (PAGE, True)], ids=["promoted", "back in service"])
+def test_a_hung_primary_loses_its_connections_when_a_replica_is_promoted(rig: Rig, site: str, keeps: bool) -> None:
+    answer(rig, PASSING, UNAVAILABLE)
+    rig.load(site, 8)
+    answer(rig, SILENT, UNAVAILABLE)
+    rig.wait(70)
+    assert A in rig.open_flows()
+    answer(rig, SILENT)
+    until_s(rig, lambda: B in rig.serving())
+    for _ in range(20):
+        rig.wait(0.5)
+        assert (A in rig.open_flows()) == keeps
+
+
+@pytest.mark.parametrize("end", ["demoted", "dead"])
+def test_the_heartbeats_of_gale_node_show_that_its_machine_is_alive(rig: Rig, end: str) -> None:
+    agent = Prober(None, 1, 1)
+
+    def check_in(result: Result | None, seconds: int) -> None:
+        for _ in range(2 * seconds):
+            if result:
+                agent.record_result(result.problem or None)
+                HeartbeatReceiver(rig.lb).check(NodeInfo(A, A), agent.serving, agent.reason)
+            HeartbeatReceiver(rig.lb).check(NodeInfo(B, B), True, "")
+            rig.wait(0.5)
+
+    rig.load(WEB)
+    answer(rig, SILENT, pings=False)
+    check_in(PASSING, 3)
+    check_in(SILENT, 8)
+    assert (rig.serving(), rig.open_flows(), rig.cut) == ({B}, {A, B}, False)
+    check_in(*((UNAVAILABLE, 2) if end == "demoted" else (None, 6)))
+    assert rig.open_flows() == {B}
+
+
+def test_a_server_that_hangs_up_without_a_word_is_alive() -> None:
+    closed = "the connection was closed"
+    for problem in (HUNG_UP.problem, "Connection reset by peer", closed, f"unexpected answer in step 1: {closed}"):
+        assert shows_life(f"tcp 80: {problem}")
+        assert not shows_life(f'unexpected answer: "{problem}"')
+        assert not shows_life(f"the answer is 503 {problem}")
