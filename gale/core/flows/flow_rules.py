@@ -22,7 +22,7 @@ from typing import NamedTuple
 from gale.core.config.service import KEEP, STAY
 from gale.core.config.shared_config import Service
 from gale.core.forwarding.view import View, ipv6_table, service_of_table
-from gale.core.state.cluster_state import ClusterState, Node, Phase
+from gale.core.state.cluster_state import DOWN, ClusterState, Node, Phase
 
 COPY_AGE_MAX_S = 900
 """The copy of an active flow is never older than this, because the holder resends each flow within ten minutes."""
@@ -155,7 +155,7 @@ class FlowRules:
         """Decide whether a slot table's flows to a member must end, given that its node is still in the view."""
         service, node = service_of_table(table), self.nodes.get(number)
         if number in self.view.failed.get(service, ()):
-            return self._failure(node)
+            return self._failure(node, service, number)
         if ending := self._outranked(table).get(number):
             return ending
         configured = self.services.get(service)
@@ -170,7 +170,7 @@ class FlowRules:
             return EndCause(Reason.NODE_REMOVED, node.stop_reason)
         if self.owners(table) <= {number}:
             return None  # No other member serves, so the flow loses nothing by staying.
-        return None if member.state in ("routing", "draining") else self._failure(node)
+        return None if member.state in ("routing", "draining") else self._failure(node, service, number)
 
     def for_departure(self, name: str, address: str, address6: str) -> EndCause:
         """Explain why a number that stood for this node and these addresses does so no longer."""
@@ -246,12 +246,13 @@ class FlowRules:
     def _has_udp(self, service: str) -> bool:
         return service in self.services and "udp" in self.services[service].protocols
 
-    def _failure(self, node: Node | None) -> EndCause:
-        """Blame the node if it is out of service as a whole, and else its member."""
+    def _failure(self, node: Node | None, service: str = "", number: int = 0) -> EndCause:
+        """Blame the node if it is out of service as a whole, and else its member. Name this service's own check."""
         if node is None:
             return EndCause(Reason.MEMBER_FAILED)
-        if reason := _REASON_BY_PHASE.get(node.phase):
-            cause = self._causes.get((f"node {node.info.id}", node.phase), "")
-        else:
-            reason, cause = Reason.MEMBER_FAILED, self._causes.get((f"member {node.info.id}", "failed"), "")
+        reason = _REASON_BY_PHASE.get(node.phase, Reason.MEMBER_FAILED)
+        cause = "" if node.phase.forwards else self._causes.get((f"node {node.info.id}", node.phase), "")
+        for member in self.state.members_of(self.services[service], node) if service in self.services else ():
+            if member.number == number and (votes := node.results.get(member.key)) and votes.result == DOWN:
+                cause = f"its check for {service} says down: {votes.reason}".removesuffix(": ")
         return EndCause(Reason.NO_QUORUM if self.is_private else reason, cause)

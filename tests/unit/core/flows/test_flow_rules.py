@@ -51,6 +51,16 @@ def test_udp_leaves_a_failed_member_whatever_the_service_says(on_failure: str, t
     assert not rules(log).newly_failed(rules(log))
 
 
+def test_the_cause_names_the_check_of_the_flows_own_service() -> None:
+    log = serving()
+    assert not log.set({**DNS, "name": "ntp", "port": 123, "check": {"http": "/ntp"}})
+    for path, result in (("/ntp", "up"), ("/dns", "down"), ("/ntp", "down")):
+        log.report("one", path, result)
+    for service in ("dns", "ntp"):
+        ending = rules(log).for_member(service, log.state.nodes["one"].number, "tcp")
+        assert ending == (Reason.MEMBER_FAILED, f"its check for {service} says down")
+
+
 def test_udp_leaves_a_failed_node_that_keeps_its_connections() -> None:
     log = serving(on_failure="keep")
     for address in (A, B, C):
