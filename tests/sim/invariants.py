@@ -246,8 +246,9 @@ class InvariantChecker:
         for service, table in state.tables.items():
             if table.numbers - state.weights(service).keys() or bool(table.numbers) != bool(state.weights(service)):
                 raise Violation(f"the slots of {service} were not rebalanced")
-        if view.nodes.keys() != forwarding:
-            raise Violation(f"the view has nodes {sorted(view.nodes)}, {sorted(forwarding)} route or drain")
+        in_use = forwarding.union(*(node.numbers for node in state.nodes.values() if node.keeps_flows))
+        if view.nodes.keys() != in_use:
+            raise Violation(f"the view has nodes {sorted(view.nodes)}, {sorted(in_use)} route, drain or keep flows")
 
     def _spoke(self, machine: Machine, term: int) -> None:
         self.spoken[machine.address] = max(self.spoken[machine.address], term)

@@ -87,7 +87,7 @@ class NodeChecks(Feature):
     async def _run_check(self, target: CheckTarget, tally: CheckTally, timeout_s: float) -> float | None:
         """Send a scheduled probe, and return the pause before the next one, or None if the target is gone by now."""
         health, started_ms = self._health, self._now_ms()
-        result = await self._port_prober.check(target, timeout_s)
+        result = await self._port_prober.check(target, tally, timeout_s)
         took_ms = self._now_ms() - started_ms
         if result.problem:
             self._lb.hurry()

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from gale.core.health.checks.causes import ALIVE, cause_of, is_busy
 from gale.core.health.checks.closed_ports import Endpoint, life_probes
 from gale.core.health.checks.data_paths import tcp_check
-from gale.core.health.checks.tally import CheckTarget, usual_interval_s
+from gale.core.health.checks.tally import CheckTally, CheckTarget, usual_interval_s
 from gale.core.state.cluster_state import DOWN, Node
 from gale.lb.checks.prober import Probe
 from gale.lb.controller import Controller
@@ -29,40 +29,47 @@ class ClosedPortProber:
         self._agents = set[str]()  # the nodes with gale-node whose ports are being probed
         self._due = asyncio.Event()
 
-    async def check(self, target: CheckTarget, timeout_s: float) -> Result:
+    async def check(self, target: CheckTarget, tally: CheckTally, timeout_s: float) -> Result:
         """Run a check, and find the closed ports if it fails.
 
         The search for signs of life runs within the check's own time, so that a dead machine fails no later for it.
+        After a first timeout, its result waits until the next check is overdue, so one lost probe stays out of the log.
         """
-        health, closed_ports = self._lb.health, self._closed_ports
         limit_s = target.check.timeout_ms / 1_000 or timeout_s
         probes: list[asyncio.Future[Result]] = []
         watched: list[tuple[Node, int]] = []
 
-        def watch() -> None:
-            for name, key in () if target.is_data_path else health.plan.subjects.get(target, ())[:1]:
+        async def watch() -> None:
+            await asyncio.sleep(min(TIMEOUT_S, limit_s / 2))
+            if tally.failed == 1 and tally.was_alive:
+                await self._find_closed_ports(target, ALIVE, was_down=False)
+            for name, key in () if target.is_data_path else self._lb.health.plan.subjects.get(target, ())[:1]:
                 if (node := self._lb.state.nodes.get(name)) and node.has_flows:
                     watched.append((node, self._activity(node)))
                     targets = life_probes(self._lb.state.shared, node, key)
                     probes.extend(asyncio.ensure_future(self._probe(other, limit_s)) for other in targets)
 
-        timer = asyncio.get_running_loop().call_later(min(TIMEOUT_S, limit_s / 2), watch)
+        watching = asyncio.create_task(watch())
         try:
             result = await self._probe(target, timeout_s)
         finally:
-            timer.cancel()
+            watching.cancel()
             answers = [probe.result() for probe in probes if not probe.cancel()]
-        if result.problem and result.has_run and not (result.drain or target.is_data_path) and target in health.tallies:
-            is_alive = any(answer.has_run and not answer.problem for answer in answers)
-            is_alive |= any(self._activity(node) > before for node, before in watched)
-            problem = f"{ALIVE}: {result.problem}" if is_alive and is_busy(result.problem) else result.problem
-            was_down, found = health.tallies[target].verdict == DOWN, {}
-            for subject in dict.fromkeys(health.plan.subjects.get(target, ())):
-                causes, left = closed_ports.probes_after_check(self._lb.state, subject, target, problem, was_down)
-                found[subject] = causes | await self._causes_at(left)
-            for subject, causes in found.items():  # Ports that were recorded before the failure counts would expire.
-                closed_ports.record_after_check(subject, target, problem, causes)
+        if result.problem and result.has_run and not (result.drain or target.is_data_path):
+            has_answered = any(answer.has_run and not answer.problem for answer in answers)
+            has_sent = any(self._activity(node) > before for node, before in watched)
+            tally.was_alive = (has_answered or has_sent) and is_busy(result.problem)
+            counts_now = tally.was_alive and (tally.failing or tally.fall == 1)
+            await self._find_closed_ports(target, ALIVE if counts_now else result.problem, tally.verdict == DOWN)
         return result
+
+    async def _find_closed_ports(self, target: CheckTarget, problem: str, was_down: bool) -> None:
+        found = {}
+        for subject in dict.fromkeys(self._lb.health.plan.subjects.get(target, ())):
+            causes, left = self._closed_ports.probes_after_check(self._lb.state, subject, target, problem, was_down)
+            found[subject] = causes | await self._causes_at(left)
+        for subject, causes in found.items():  # Ports that were recorded before the failure counts would expire.
+            self._closed_ports.record_after_check(subject, target, problem, causes)
 
     def _activity(self, node: Node) -> int:
         """Return a number that rises with each packet that a node sends to a client, and with each heartbeat."""

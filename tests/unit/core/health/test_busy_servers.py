@@ -75,6 +75,15 @@ def test_looking_for_signs_of_life_does_not_delay_the_reset_of_a_dead_machine(ri
     assert until_s(rig, lambda: A not in rig.open_flows()) < limit_s
 
 
+@pytest.mark.parametrize("keys", ["", ', interval = "2s", fall = 2', ", fall = 1"])
+def test_one_lost_probe_stays_out_of_the_log_unless_it_fails_the_server(rig: Rig, keys: str) -> None:
+    rig.load(web(f'check = {{ http = "/"{keys} }}') + BOTH, 4)
+    before, lost = rig.lb.state, {A: SILENT}
+    rig.answer = lambda address, check: lost.pop(address, PASSING) if check.http else PASSING
+    rig.wait(7)
+    assert (lost, rig.cut, rig.lb.state is before) == ({}, False, "fall = 1" not in keys)
+
+
 @pytest.mark.parametrize("busy", [SILENT, HUNG_UP], ids=["silent", "hung up"])
 def test_a_busy_server_loses_its_connections_with_its_first_wrong_answer(rig: Rig, busy: Result) -> None:
     rig.load(PAGE, 2)
