@@ -13,7 +13,7 @@ class Step(NamedTuple):
 
 MAINTENANCE = "wake download reboot reboot"
 """The address moves away and back, while connections are idle that have been used since they were replicated."""
-SHORT_DAY = (MAINTENANCE, "deployment", "reload", "server_snapshot", "stalled_disks")
+SHORT_DAY = (MAINTENANCE, "deployment", "reload", "server_snapshot", "stalled_disks", "standby_group_with_client")
 WITHOUT_RESTARTS = (
     *("deployment", "reload", "stalled_disks", "busy_neighbour", "dead_switch_port"),
     *("server_snapshot", "holder_snapshot", "standby_snapshot", "pair_snapshot"),
