@@ -76,7 +76,7 @@ static __always_inline void pin_connection(const struct stray_key *key, const st
 static __always_inline void refresh_pinned(struct stray *pinned, const struct packet *packet, __u32 now) {
     if (packet->tcp_flags & (TCP_FIN | TCP_RST))
         pinned->ended = 1;
-    if (now - pinned->seen >= (pinned->ended ? 1 : PINNED_REFRESH_INTERVAL))
+    if (raw_age(pinned->seen, now) >= (pinned->ended ? 1 : PINNED_REFRESH_INTERVAL))
         pinned->seen = now;
 }
 
@@ -97,7 +97,7 @@ static __always_inline struct node *node_in_moved_slot(const struct packet *pack
     if (listener->protocol != IPPROTO_TCP || !move)
         return owner;
 
-    bool learning = now - move->began < LEARNING;
+    bool learning = ticks_since(move->began, now) < LEARNING;
     bool is_segment =
         packet->protocol == IPPROTO_TCP && packet->fragment != NON_FIRST_FRAGMENT && (void *)(tcp + 1) <= packet->end;
     struct stray_key key = {

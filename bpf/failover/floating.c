@@ -24,7 +24,7 @@
 #if WITH_FLOATING
 
 #define LEASE_GRACE (2 * SECOND)
-#define AWAIT_PERIOD (2 * SECOND)
+#define AWAIT_PERIOD ((__s64)(2 * SECOND))
 #define FRESH_LEASE (SECOND / 5) /* A lease that is renewed on time always has this much left. */
 #define UNKNOWN_MAC 1            /* In `holders`, this is a holder that has only been heard on a further interface. */
 
@@ -304,7 +304,7 @@ static __always_inline enum verdict unmatched_reply_verdict(const union address 
     if (!lease || now >= lease->until)
         return NOT_HELD;
     /* Health checks come from low ports. So do a few clients, but their open flows receive no SYN/ACK. */
-    return now - lease->since < AWAIT_PERIOD && !may_be_health_check ? FLOW_AWAITED : NOT_A_REPLY;
+    return (__s64)(now - lease->since) < AWAIT_PERIOD && !may_be_health_check ? FLOW_AWAITED : NOT_A_REPLY;
 }
 
 /*
@@ -356,8 +356,9 @@ static __always_inline bool has_tcp_holder_elsewhere(const struct listener *list
 /* Return true if a floating address has arrived here within this many jiffies. */
 static __always_inline bool has_arrived_within(__u32 number, __u64 jiffies) {
     const struct lease *lease = lease_of(number);
+    __u64 since = lease ? lease->since : 0; /* It is read before the clock, so it cannot be ahead. */
 
-    return lease && (bpf_ktime_get_ns() - lease->since) / (SECOND / 1000) * JIFFIES_PER_S < jiffies * 1000;
+    return lease && (bpf_ktime_get_ns() - since) / (SECOND / 1000) * JIFFIES_PER_S < jiffies * 1000;
 }
 
 /* Return true for a SNAT address whose UDP flows other load balancers may have opened. */
@@ -431,7 +432,7 @@ static __always_inline enum verdict admit_floating(struct packet *packet, __u8 n
         bool segment = packet->protocol == IPPROTO_TCP && packet->fragment != NON_FIRST_FRAGMENT;
         bool mid_flow = segment && !(packet->tcp_flags & (TCP_SYN | TCP_RST));
 
-        return mid_flow && now - lease->since < AWAIT_PERIOD ? FLOW_AWAITED : OPENED;
+        return mid_flow && (__s64)(now - lease->since) < AWAIT_PERIOD ? FLOW_AWAITED : OPENED;
     }
     if (*holder <= UNKNOWN_MAC || load_balancer_at(from))
         return NOT_HELD;

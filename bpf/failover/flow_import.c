@@ -120,7 +120,7 @@ long refresh_if_known(struct import *import) {
 
     __u32 timestamp = timestamp_of_copy(import);
 
-    if ((__s32)word_age(word, timestamp) < 0)
+    if ((__s32)raw_age(word, timestamp) < 0)
         timestamp = word;
     /* The holder's own numbers are newer, unless it has had no packet of the flow yet. */
     if (copy->protocol == IPPROTO_TCP &&

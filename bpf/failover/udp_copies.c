@@ -8,7 +8,7 @@
 /* Return true for a UDP copy that must no longer forward anything. Older versions confirm their flows too rarely. */
 static __always_inline bool is_expired_copy(const struct return_path *path, __u64 word, __u32 now) {
     __u32 age = word_age(word, now), borrowed = GLOBALS->others_borrowed;
-    bool may_be_reused = !(word & ESTABLISHED) && age >= ANSWER_WAIT && borrowed && now - borrowed <= age;
+    bool may_be_reused = !(word & ESTABLISHED) && age >= ANSWER_WAIT && was_within(borrowed, now, age + 1);
 
     if (!listener_at(path->listener)->floating || GLOBALS->cluster.has_older_versions)
         return false;

@@ -65,7 +65,7 @@ long add_to_counter(struct counted_packet *counted) {
     __u32 before = *next, after = (counted->is_tcp && counted->size ? counted->sequence : before) + counted->size;
 
     /* The second condition keeps this from writing to a counter while another connection takes it. */
-    if ((before ^ after) >= COUNTER_SPAN || now - counter->seen >= COUNTER_IDLE / 2)
+    if ((before ^ after) >= COUNTER_SPAN || raw_age(counter->seen, now) >= COUNTER_IDLE / 2)
         return false;
     if (!counted->is_tcp)
         __sync_fetch_and_add(next, counted->size);

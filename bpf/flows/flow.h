@@ -119,8 +119,30 @@ static __always_inline __u8 word_generation(__u64 word) {
     return word >> WORD_GENERATION;
 }
 
+/*
+ * Return the jiffies since a time. Another CPU or gale-lb may store a later time after a packet has read the clock, so
+ * the result is 0 for a time that is up to CLOCK_LEAD ahead. Any other time is in the past, even if it is weeks ago.
+ */
+#define CLOCK_LEAD (1U << 16) /* This is a minute or more. */
+static __always_inline __u32 ticks_since(__u32 time, __u32 now) {
+    __u64 ticks = now - time, is_ahead = (ticks + CLOCK_LEAD) >> 32;
+
+    asm("" : "+r"(is_ahead)); /* LLVM would turn the mask into a branch, which unrolled loops cannot afford. */
+    return ticks & (is_ahead - 1);
+}
+
+/* Return true if a time is less than `period` jiffies ago. The time 0 stands for never. */
+static __always_inline bool was_within(__u32 time, __u32 now, __u32 period) {
+    return time && now - time + CLOCK_LEAD < period + CLOCK_LEAD;
+}
+
 /* Return how long ago the entry was last updated, in jiffies. */
 static __always_inline __u32 word_age(__u64 word, __u32 now) {
+    return ticks_since(word, now);
+}
+
+/* This quicker word_age() takes a time that is ahead for very old. Use it only where that just costs a slower path. */
+static __always_inline __u32 raw_age(__u64 word, __u32 now) {
     return now - (__u32)word;
 }
 
@@ -269,7 +291,7 @@ static __always_inline __u64 add_to_word(__u64 *word, __u64 seen, __u64 flags, _
                                          const bool records_fins) {
     const __u64 cleared = records_fins ? 0 : PATH_CHECKED;
 
-    if ((seen & (flags | cleared)) == flags && word_age(seen, now) < refresh_interval)
+    if ((seen & (flags | cleared)) == flags && raw_age(seen, now) < refresh_interval)
         return seen;
     flags = unknown_to_verifier(flags);
     for (int attempt = 0; attempt < CAS_ATTEMPTS; attempt++) {

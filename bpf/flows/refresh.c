@@ -55,7 +55,7 @@ static __always_inline __u32 age_of_link(const struct packet *packet, const unio
     __u64 known = *entry, fingerprint = link_fingerprint(packet, now);
 
     if (likely(known >> 32 == fingerprint))
-        return now - (__u32)known;
+        return ticks_since(known, now);
     *entry = fingerprint << 32 | now;
     return 0;
 }
@@ -75,7 +75,7 @@ long refresh_flow_only(struct call call) {
 
     __u32 index = args->plain.index;
     struct flow *flow = flows.lookup(&index);
-    __u32 now = bpf_jiffies64(), age = word_age(args->word, now);
+    __u32 now = bpf_jiffies64(), age = raw_age(args->word, now);
     struct packet packet;
 
     if (!flow || !may_skip_path(listener_at(flow->listener), age) || !load_plain_frame(&packet, call.ctx, &args->plain))
@@ -126,7 +126,7 @@ static __always_inline bool refresh_both(struct xdp_md *ctx, const struct refres
         return false;
     if (may_be_load_balancer(mac_number(packet.eth->h_source)))
         return false; /* The return route may then be in the frame's trailer. */
-    if (word_age(path->word, now) >= JIFFIES_PER_S)
+    if (raw_age(path->word, now) >= JIFFIES_PER_S)
         set_timestamp(&path->word, now);
     if (follows_frames(path, now))
         store_return_route(path, &packet, packet.eth->h_source);

@@ -54,11 +54,9 @@ static __always_inline void touch_container_port(struct container_port *entry, _
         __sync_val_compare_and_swap(&entry->word, word, tag | closed | now);
 }
 
-/* Return how long an entry has been unused. Another CPU may have just written a later time than this one has read. */
+/* Return how long an entry has been unused. */
 static __always_inline __u32 container_idle_time(__u64 word) {
-    __u32 idle = word_age(word, bpf_jiffies64());
-
-    return !word ? ~0U : idle > -(__u32)JIFFIES_PER_S ? 0 : idle;
+    return word ? word_age(word, bpf_jiffies64()) : ~0U;
 }
 
 /* These are the arguments of has_own_flow_at(). */

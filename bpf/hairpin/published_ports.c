@@ -99,7 +99,7 @@ static __always_inline bool tests_again(const struct packet_meta *meta) {
     __u64 key = hash_mix(flow_hash(&meta->destination, meta->destination_port, NO_LISTENER));
     __u32 now = bpf_jiffies64(), *tested = hairpin_notes.lookup(&key);
 
-    if (tested && now - *tested < RETEST_UDP_AFTER)
+    if (tested && ticks_since(*tested, now) < RETEST_UDP_AFTER)
         return false;
     hairpin_notes.update(&key, &now);
     return true;

@@ -71,7 +71,7 @@ enum verdict recall_ports(struct packet_meta *meta) {
     struct fragment_key key = fragment_key(meta);
     struct fragment *ports = fragments.lookup(&key);
 
-    if (!ports || (__u32)bpf_jiffies64() - ports->seen > FRAGMENT_LIFETIME)
+    if (!ports || ticks_since(ports->seen, bpf_jiffies64()) > FRAGMENT_LIFETIME)
         return LATER_FRAGMENT;
     meta->source_port = ports->source_port;
     meta->destination_port = ports->destination_port;

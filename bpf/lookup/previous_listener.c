@@ -33,7 +33,7 @@ static __always_inline __u16 dsr_connection_listener(const struct directory *dir
     const struct listener *listener = &directory->listeners[current & (LISTENERS - 1)];
     const struct tcphdr *tcp = packet->transport;
     __u32 now = bpf_jiffies64();
-    bool learning = now - changed_at(directory, current) < LEARNING;
+    bool learning = ticks_since(changed_at(directory, current), now) < LEARNING;
     struct stray entry = {.seen = now};
     struct stray_key key = {
         .client = *client,

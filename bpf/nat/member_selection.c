@@ -26,11 +26,11 @@ static __always_inline struct member member_of(__u16 number, const struct node *
     return (struct member){number, target_port_of(node, listener), node->birth, version};
 }
 
-/* Return true if the member is ejected. The comparison tolerates a timestamp up to one second in the future. */
+/* Return true if the member is ejected. */
 static __always_inline bool is_ejected(struct member member, __u32 now) {
     const struct outlier *outlier = outliers.lookup(&member);
 
-    return outlier && outlier->ejected && now + JIFFIES_PER_S - outlier->since < JIFFIES_PER_S + EJECTION_TIME;
+    return outlier && outlier->ejected && ticks_since(outlier->since, now) < EJECTION_TIME;
 }
 
 /* Return a member's connection count, or NULL if its service does not use least_connections. */
@@ -160,7 +160,7 @@ static __always_inline void load_attempts(struct selection *selection) {
     __u64 flow = selection->flow;
     const struct attempts *previous_attempts = attempts.lookup(&flow);
 
-    if (previous_attempts && selection->now - previous_attempts->last < RETRY_MEMORY)
+    if (previous_attempts && ticks_since(previous_attempts->last, selection->now) < RETRY_MEMORY)
         selection->attempts = *previous_attempts;
 }
 
@@ -206,7 +206,7 @@ long select_member(struct packet_meta *meta) {
     __u32 *suspect = suspect_since(selection->drawn);
     const struct node *owner = node_at(selection->drawn);
 
-    if (!DRY_RUN && *suspect && selection->now + JIFFIES_PER_S - *suspect > JIFFIES_PER_S + RETRY_MEMORY)
+    if (!DRY_RUN && *suspect && ticks_since(*suspect, selection->now) > RETRY_MEMORY)
         *suspect = 0;
     if (*suspect || listener->options & BALANCING_OPTIONS)
         load_attempts(selection);

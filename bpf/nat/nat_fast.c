@@ -402,8 +402,7 @@ static __always_inline enum step examine_flow(struct xdp_md *ctx, struct packet 
 
     if (unlikely(!node || !fits(packet, node, version)))
         return GO_ON;
-    if (word_age(match.word, bpf_jiffies64()) >= JIFFIES_PER_S &&
-        !refresh_fast(ctx, packet, index, match.word, version))
+    if (raw_age(match.word, bpf_jiffies64()) >= JIFFIES_PER_S && !refresh_fast(ctx, packet, index, match.word, version))
         return open_or_track(packet, listener, index, true);
     copy_flow_to_meta(&packet->meta, &match);
     if (uses_proxy_protocol(listener) && !(match.word & COOKIES_EXPIRED) && may_replay_cookie(packet, node->address))
@@ -483,7 +482,7 @@ static __always_inline enum step nat_fast(struct xdp_md *ctx, struct packet *pac
 #endif
     asm("" : "+r"(word)); /* LLVM would keep two copies of it on the stack. */
     match.word = word;
-    if (unlikely(word_age(word, bpf_jiffies64()) >= JIFFIES_PER_S) &&
+    if (unlikely(raw_age(word, bpf_jiffies64()) >= JIFFIES_PER_S) &&
         !refresh_fast(ctx, packet, packet->index, word, version))
         return open_or_track(packet, listener, packet->index, true);
 

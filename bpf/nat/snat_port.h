@@ -37,7 +37,7 @@ static __always_inline __u32 *busy_client(const union address *client);
 
 /* Return true if such a time, or one of struct port_demand, still applies. */
 static __always_inline bool is_recent(__u32 time, __u32 now) {
-    return time && now - time + 1 < DEMAND_MEMORY; /* Another CPU may have seen the next tick. */
+    return was_within(time, now, DEMAND_MEMORY);
 }
 
 /* Return the nth port from PORT_LOW that is not avoided. This has no branch, because it is used in an unrolled loop. */

@@ -81,8 +81,8 @@ static __always_inline __u32 network_index(const union address *client) {
  * changed. Two CPUs may lose each other's change, which does not matter for a ranking.
  */
 static __always_inline __u32 change_debt(__u32 network, const int change) {
-    __u32 *stored = GLOBAL_ARRAY(__u32, hello_debts, network);
-    __u32 period = bpf_jiffies64() / DEBT_HALF_LIFE & 0xffff, old = *stored, halvings = (period - (old >> 16)) & 0xffff;
+    __u32 *stored = GLOBAL_ARRAY(__u32, hello_debts, network), old = *stored; /* The clock has to be read later. */
+    __u32 period = bpf_jiffies64() / DEBT_HALF_LIFE & 0xffff, halvings = (period - (old >> 16)) & 0xffff;
     __u32 debt = halvings < 16 ? (old & DEBT_MAX) >> halvings : 0;
 
     if (change && debt + change <= DEBT_MAX) {

@@ -245,5 +245,6 @@ long may_be_proved_later(struct packet_meta *meta) {
 
     bool is_bare = !work->segment.size && !(meta->tcp_flags & TCP_FIN);
 
-    return ++seen->count < UNPROVED_REPEATS || now - seen->since < (is_bare ? BARE_ACK_PATIENCE : UNPROVED_PATIENCE);
+    return ++seen->count < UNPROVED_REPEATS ||
+           ticks_since(seen->since, now) < (is_bare ? BARE_ACK_PATIENCE : UNPROVED_PATIENCE);
 }

@@ -128,7 +128,7 @@ static __always_inline enum step take_node_turn(struct opening *opening, enum st
 static __always_inline enum step sort_bare_reset(struct opening *opening) {
     __u8 later = LATER_SEGMENTS(opening);
 
-    if (!later || (__u32)bpf_jiffies64() - opening->first_call > CONNECT_TIMEOUT)
+    if (!later || ticks_since(opening->first_call, bpf_jiffies64()) > CONNECT_TIMEOUT)
         return RESET_CLIENT;
     LATER_SEGMENTS(opening) = later - 1;
     return take_node_turn(opening, REPLAY_HELLO);

@@ -68,10 +68,10 @@ long count_syn(struct syn_question *question) {
     __u64 now = bpf_jiffies64();
 
     if (DRY_RUN)
-        return question->must_answer ||
-               (now - flood->decayed < DECAY_SHARE / 2 * DECAY_PERIOD && flood->half_open > (__s32)flood->limit);
+        return question->must_answer || (was_within(flood->decayed, now, DECAY_SHARE / 2 * DECAY_PERIOD) &&
+                                         flood->half_open > (__s32)flood->limit);
     decay_flood(flood, now);
-    if ((__u32)now - flood->tick >= UNANSWERED_PERIOD) {
+    if (!was_within(flood->tick, now, UNANSWERED_PERIOD)) {
         flood->tick = now;
         flood->unanswered = 0;
     }
@@ -104,9 +104,7 @@ static __always_inline bool is_flooded(const struct listener *listener) {
 
 /* Return true if a cookie of this listener may still be valid. At other times nobody gets the chance to guess one. */
 static __always_inline bool accepts_cookies(const struct listener *listener) {
-    __u32 last = flood_of(listener)->last_cookie;
-
-    return last && (__u32)bpf_jiffies64() + 1 - last < COOKIES_ACCEPTED;
+    return was_within(flood_of(listener)->last_cookie, bpf_jiffies64(), COOKIES_ACCEPTED);
 }
 
 /*

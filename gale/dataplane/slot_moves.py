@@ -28,6 +28,7 @@ then.
 _OWNER_BYTES = 2
 JIFFIES_MODULUS = 1 << 32
 """Timestamps are jiffies modulo this number."""
+LEAD = 1 << 16  # A timestamp may be ahead of `now` by this many jiffies, like CLOCK_LEAD in bpf/flows/flow.h.
 _zeroes = cache(bytes)
 
 
@@ -177,8 +178,8 @@ def with_learning_restarted(table: FlaggedSlotTable, moved_since: int, now: int)
 
 
 def age(moment: int, now: int) -> int:
-    """Return the jiffies between two timestamps, also if the clock has wrapped in between."""
-    return (now - moment) % JIFFIES_MODULUS
+    """Return the jiffies between two timestamps, also across a wrap. A moment just after `now` has the age 0."""
+    return ticks if (ticks := (now - moment) % JIFFIES_MODULUS) < JIFFIES_MODULUS - LEAD else 0
 
 
 def _move(moves: bytes | bytearray, slot: int) -> tuple[int, int, int]:

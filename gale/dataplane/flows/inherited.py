@@ -41,8 +41,9 @@ from gale.dataplane.flows.entry_state import FLAGS_SHIFT, VERSION_SHIFT, WORD, f
 from gale.dataplane.flows.live_tables import GRACE_NS, FlowTables
 from gale.dataplane.flows.probe_numbers import numbers_of
 from gale.dataplane.flows.segment_socket import SegmentSocket, Server
-from gale.dataplane.flows.table import LEAD, STAMP, TableSlice, lifetime, table_slices
+from gale.dataplane.flows.table import STAMP, TableSlice, lifetime, table_slices
 from gale.dataplane.packets import ACK, PROTOCOL_TCP, SYN, segment
+from gale.dataplane.slot_moves import age
 from gale.linux.bpf import jiffies
 from gale.runner import Job, WaitingSteps
 
@@ -176,7 +177,7 @@ class _Round:
         """Return a slice's new value of `InheritedFlows._watched`, and the indexes of its flows that are in doubt."""
         if not part.used:
             return None, []
-        words, listeners, limits, now = part.words, part.column("listener"), self._limits, jiffies.now() + LEAD
+        words, listeners, limits, now = part.words, part.column("listener"), self._limits, jiffies.now()
         watched, in_doubt, is_any_watched, least_left = array("Q", bytes(WORD * len(words))), [], False, math.inf
         sources, firsts = part.column("source") if self._is_routed else bytes(len(words)), firsts or watched
         for index in part.used:
@@ -186,7 +187,7 @@ class _Round:
             adopts, probed_after, over_after = limits(
                 listeners[index], sources[index], word >> FLAGS_SHIFT & 0x3FF, was_watched, not changes & STAMP
             )
-            idle = ((now - word) & STAMP) - LEAD
+            idle = age(word, now)
             if idle < over_after:
                 if adopts or was_watched:
                     watched[index], is_any_watched = word if adopts else first, True
@@ -233,7 +234,7 @@ class _Round:
     def _probes(self, paths: Mapping[int, Any]) -> tuple[list[bytes], list[tuple[Server, bytes]]]:
         """Build the frames for the clients and the segments for the nodes of these return paths, by their indexes."""
         frames, segments = list[bytes](), list[tuple[Server, bytes]]()
-        now, per_s = jiffies.now() + LEAD, jiffies.per_second()
+        now, per_s = jiffies.now(), jiffies.per_second()
         now_s, flag, since_s = time.monotonic(), flags(), self._since_s
         for path, (of_client, of_node) in zip(
             paths.values(), numbers_of(paths, self._tables.program.maps), strict=True
@@ -244,7 +245,7 @@ class _Round:
             is_proven = (
                 not bits & flag["unproven"]
                 and of_client.sends
-                and now_s - (((now - path.word) & STAMP) - LEAD) / per_s > held_since_s  # It was active here.
+                and now_s - age(path.word, now) / per_s > held_since_s  # It was active here.
             )
             # A half-open copy is so young that it still has the numbers of its handshake.
             if is_proven or (of_client.sends and not bits & (flag["established"] | flag["claimed"])):

@@ -17,6 +17,7 @@ from gale.dataplane.flows.table import is_port_reusable
 from gale.dataplane.programs.builds import REHASH_ENTRIES, REHASH_FLAG
 from gale.dataplane.programs.program import FLOW_WAYS, Program, Secrets, load_source
 from gale.dataplane.settings import PROTOCOLS
+from gale.dataplane.slot_moves import age
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.c_types import fields
@@ -34,7 +35,6 @@ _SET_OFFSETS = {"flows": tuple(range(FLOW_WAYS)), "returns": (0,)}
 
 _INDEX_PROGRAMS = {"flows": "gale_flow_indexes", "returns": "gale_return_indexes"}
 _FINGERPRINTS_PROGRAM = "gale_fingerprints"
-_STAMP = 0xFFFFFFFF
 _SLICE_ENTRIES = 1 << 15
 """This many entries are copied at once. No other thread runs in the meantime."""
 
@@ -174,7 +174,7 @@ class TableMigration:
             else:
                 not_copied.add(key)
         # The most valuable flows go first, and among equals the most recently active ones.
-        entries.sort(key=lambda item: (_priority(item[1].word), now - item[1].word & _STAMP))
+        entries.sort(key=lambda item: (_priority(item[1].word), age(item[1].word, now)))
         for (old_index, entry), first in zip(entries, self._first_indexes(entries), strict=True):
             if self._insert(old_index, entry, first):
                 copied.add(_key(entry))

@@ -27,6 +27,7 @@ from gale.dataplane.flows.entry_state import (
 )
 from gale.dataplane.listeners import Directory, ListenerEntry, idle_jiffies
 from gale.dataplane.settings import PROTOCOLS
+from gale.dataplane.slot_moves import age
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.struct_array import StructArray
@@ -37,7 +38,6 @@ _INDEXES = tuple(range(_SLICE_ENTRIES))
 _FLAGS_BYTE = (1 << FLAGS_SHIFT).to_bytes(WORD, sys.byteorder).index(1)  # This byte of a word has its first flags.
 _ADDRESS = 16  # bytes
 STAMP = 0xFFFFFFFF
-LEAD = 1 << 16  # A timestamp may be ahead of `now` by this many jiffies, which is a minute or more.
 _ALL_FLAGS = range(0x400)
 PORT_REUSE_S = 120
 """This is the longer one of the two PORT_REUSE_DELAY times in bpf/flows/flow_timeout.h."""
@@ -160,7 +160,7 @@ def matching_flows(part: TableSlice, wanted: FlowFilter, now: int) -> list[tuple
     for index in indexes:
         word = part.words[index]
         state, timeout = _states(timeouts_s.get(listeners[index], 0))[protocols[index]][flags_of(word)]
-        if _idle_jiffies(word, now) >= timeout:
+        if age(word, now) >= timeout:
             state = "ended"
         if choice.state in ("", state):
             flows.append((index, state))
@@ -184,7 +184,7 @@ def forget(tables: Iterable[BpfMap], listeners: Collection[int]) -> Iterator[int
 def state_of(word: int, protocol: int, now: int, idle_timeout_s: int) -> str:
     """Return the state of a flow, by the state word of its return path and its listener's `idle_timeout`."""
     state, timeout = _states(idle_timeout_s)[protocol][flags_of(word)]
-    return "ended" if _idle_jiffies(word, now) >= timeout else state
+    return "ended" if age(word, now) >= timeout else state
 
 
 def lifetime(bits: int, protocol: int, idle_timeout_s: int) -> int:
@@ -210,19 +210,13 @@ def describe_flow(entry: Any, state: str, listener: ListenerEntry, service: str,
 
 def idle_seconds(word: int, now: int) -> float:
     """Return the seconds since a flow's last packet. `word` is its state word, or just the time of that packet."""
-    return _idle_jiffies(word, now) / jiffies.per_second()
-
-
-def _idle_jiffies(word: int, now: int) -> int:
-    """Return the jiffies since the last packet, which may have arrived a little after `now` was read."""
-    ticks = (now - word) & STAMP
-    return 0 if ticks > STAMP - LEAD else ticks
+    return age(word, now) / jiffies.per_second()
 
 
 def is_port_reusable(word: int, protocol: int, now: int, idle_timeout_s: int) -> bool:
     """Tell whether a flow has ended so long ago that another one may have its port."""
     _, timeout = _states(idle_timeout_s)[protocol][flags_of(word)]
-    return _idle_jiffies(word, now) >= max(timeout, PORT_REUSE_S * jiffies.per_second())
+    return age(word, now) >= max(timeout, PORT_REUSE_S * jiffies.per_second())
 
 
 @cache
