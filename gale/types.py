@@ -117,6 +117,7 @@ class LocalStatus:
     # For each service and cause that is reported, this is the share of the recent flows that it has cost.
     lost: Mapping[tuple[str, str], float] = field(default_factory=dict)
     evicted: Mapping[str, int] = field(default_factory=dict)  # This counts the evicted flows of each service.
+    reused: Mapping[str, int] = field(default_factory=dict)  # This counts its unexpired UDP flows that lost their port.
     scarce: tuple[tuple[str, str], ...] = ()  # These are running out: ("table", "") or ("ports", a service).
     flooded: tuple[str, ...] = ()  # These services are under a SYN flood, which gale answers with cookies.
     # Outlier detection has ejected these ports, each given as a node's number and a port, for these reasons.

@@ -6,9 +6,10 @@
  *
  * 1. At a floating address, each load balancer opens UDP flows from its own share of the ports. Only when that is
  *    crowded does it borrow from the other shares, and its stream then says so.
- * 2. Some ports are kept in reserve. If its predecessor may have borrowed, a new holder uses the common reserve for
- *    ANSWER_WAIT, because answers may still arrive at any other port, and its stream says so. If the address moves
- *    again that soon, the next holder uses its own reserve, a smaller one within its share that is never borrowed.
+ * 2. Some ports are kept in reserve: a common one, and an own one within each share, which is never borrowed. If its
+ *    predecessor may have borrowed, a new holder uses both for ANSWER_WAIT, because answers may still arrive at any
+ *    other port, and its stream says so. If the address moves again that soon, the next holder uses only its own.
+ *    After version 0.8.0, whose common reserve is larger, it uses just the small reserve, which is port 8 of each 64.
  *    A reserve is left earlier only if it is full of flows that are established or unanswered (port_search.c).
  * 3. An entry is a copy unless its address has been held here since its last datagram. A copy forwards nothing once it
  *    has been idle for its lifetime. An established flow gets that from the holder (udp_tracking.c), so a copy does not
@@ -37,11 +38,9 @@ static __always_inline bool is_in_own_share(__be16 port) {
     return (__u16)(bpf_ntohs(port) - GLOBALS->cluster.udp_ports.first) < GLOBALS->cluster.udp_ports.count;
 }
 
-enum reserve { NO_RESERVE, COMMON_RESERVE, OWN_RESERVE };
-
-/* Of each 64 ports, the multiples of 16 are in the common reserve, and the one at this offset is in an own reserve. */
-#define OWN_RESERVE_OFFSET 8
-#define RESERVED_PORTS (0x0001000100010001ULL | 1 << OWN_RESERVE_OFFSET)
+/* Of each 64 ports, 0 and 32 are in the common reserve, and 8, 16 and 48 in an own one. */
+enum reserve { NO_RESERVE, COMMON_RESERVE, OWN_RESERVE, SMALL_RESERVE };
+#define RESERVED_PORTS 0x0001000100010101ULL
 
 /* Return true if a flow's port is in either reserve. */
 static __always_inline bool is_in_reserve(const struct return_path *path) {
@@ -56,7 +55,8 @@ static __always_inline __be16 port_in_range(__u32 random, struct port_range rang
     if (!reserve)
         return bpf_htons(port + (RESERVED_PORTS >> port % 64 & GLOBALS->cluster.may_borrow));
 
-    __u64 step = reserve == OWN_RESERVE ? 64 : 16, offset = reserve == OWN_RESERVE ? OWN_RESERVE_OFFSET : 0;
+    bool is_small = reserve == SMALL_RESERVE || (reserve == OWN_RESERVE && (__u16)random < 65536 / 3);
+    __u64 step = is_small ? 64 : 32, offset = is_small ? 8 : reserve == OWN_RESERVE ? 16 : 0;
 
     port -= (port - offset) & (step - 1);
     return bpf_htons(port + is_less(port, range.first) * step);

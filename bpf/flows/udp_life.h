@@ -5,7 +5,8 @@
  *
  * A flow begins as a short one. It is not replicated, and it counts its open questions: each datagram of the client is
  * a question, and each of the node an answer. It stays until it expires, unless its node has no free port left. Its
- * port may then go to another client, soon if every question has its answer, and later otherwise (port_hold).
+ * port may then go to another client, soon if every question has its answer, and later otherwise (port_hold). But if
+ * the node sends later than that in one flow of eight, the port is kept for such a datagram, and new flows are refused.
  *
  * A flow that lasts becomes ESTABLISHED. It is then replicated, and keeps its port for its whole lifetime. A client
  * that happens to reuse its own port looks like a lasting flow with long pauses. That mistake is harmless while ports
@@ -19,6 +20,7 @@
 #define ANSWER_WAIT TICKS(7)   /* A flow with an open question keeps its port this long. Resolvers wait five seconds. */
 #define FINISHED_WAIT TICKS(2) /* A flow without one keeps its port this long, because the exchange may go on. */
 #define RESERVE_WAIT TICKS(0.1) /* This replaces FINISHED_WAIT in the few ports of a reserve (port_shares.h). */
+#define OFTEN_LATE 8192         /* A node whose `late` in struct port_demand is this high often sends late datagrams. */
 
 /* In `returns`, a short flow has this state in two bits that only TCP needs. */
 enum questions { ONE_OPEN, TWO_OPEN, UNCOUNTED, NONE_OPEN };
@@ -66,6 +68,23 @@ static __always_inline __u32 port_hold(__u64 word, bool is_in_reserve) {
 /* Return true if a listener is taken for DNS, whose flows are over once they are finished. */
 static __always_inline bool is_dns(const struct listener *listener) {
     return listener->port == bpf_htons(53) && !listener->idle_timeout;
+}
+
+/* Return true if any short flow of a listener may yet turn out to last, so that the reuse of its port is a risk. */
+static __always_inline bool may_have_lasting_flows(const struct listener *listener) {
+    return listener->protocol == IPPROTO_UDP && !is_dns(listener);
+}
+
+/* Note a node's datagram if it is so late that its short flow might have lost its port by now. */
+static __always_inline void note_late_datagram(const struct return_path *path, __u64 word, __u32 now) {
+    if (word & ESTABLISHED || word_age(word, now) < ANSWER_WAIT || !is_recent(demand_at(path)->crowded, now))
+        return;
+
+    struct port_demand *demand = demand_at(path);
+    __u32 hold = word_age(word, now) + JIFFIES_PER_S, earlier = demand->hold - demand->hold / 1024, late = demand->late;
+
+    demand->late = late < 60000 ? late + 8 : late; /* The limit bridges a pause of about one use of every port. */
+    demand->hold = hold > earlier ? hold : earlier;
 }
 
 /*

@@ -6,9 +6,11 @@
 
 /* Add a datagram to a short flow. `before` is the state word that the datagram has found. */
 static __always_inline void count_datagram(struct return_path *path, __u64 before, const bool is_answer) {
-    __u32 now = bpf_jiffies64(), age = word_age(before, now);
+    __u32 now = bpf_jiffies64(), age = raw_age(before, now); /* The word was read before the clock. */
     __u64 seen = read_word(&path->word), set = 0, clear = QUESTIONS;
 
+    if (is_answer && age >= JIFFIES_PER_S)
+        note_late_datagram(path, before, now);
     if (is_answer && !(before & ANSWERED)) { /* The first answer is not further activity, however late it is. */
         set = ANSWERED | now;
         clear |= WORD_TIMESTAMP;
@@ -98,6 +100,8 @@ long confirm_udp_flow(struct client_packet *packet) {
 
     if (!(word & ESTABLISHED))
         return 0;
+    if (packet->is_indirect)
+        note_late_datagram(path, packet->word, now);
     if (word & SHORT_FLOW_STATE)
         clear_flags(&path->word, word, SHORT_FLOW_STATE);
     update_flow(path, ESTABLISHED | WITH_FLOATING * EXPORT_DUE | now, WORD_TIMESTAMP, false);

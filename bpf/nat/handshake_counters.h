@@ -23,6 +23,7 @@ struct handshake_counts {
     __u32 evicted; /* This counts the flows that were still in use when they lost their entry to a full table. */
     /* The ratio of these two estimates how much of `returns` is unavailable (count_port_search). */
     __u32 entries_probed, entries_taken;
+    __u64 reused; /* This counts the unexpired UDP flows, outside DNS, whose port went to another client. */
 };
 
 /* This is the key of a member's counters. `kind` is the index of its service's counters. */

@@ -45,11 +45,8 @@ long choose_reserve(struct new_flow *new_flow) {
     if (!uses_port_share(listener) || !GLOBALS->cluster.may_borrow || !is_recent(GLOBALS->others_borrowed, now) ||
         !has_arrived_within(number, ANSWER_WAIT))
         return NO_RESERVE;
-
-    __u32 used = *GLOBAL_ARRAY(__u32, others_used_reserve, number);
-
-    if (used && now - used + 1 < ANSWER_WAIT) /* gale-lb may have seen the next tick. */
-        return OWN_RESERVE;
+    if (was_within(*GLOBAL_ARRAY(__u32, others_used_reserve, number), now, ANSWER_WAIT))
+        return was_within(GLOBALS->older_used_reserve, now, ANSWER_WAIT) ? SMALL_RESERVE : OWN_RESERVE;
     set_demand(GLOBAL_ARRAY(__u32, used_reserve, number), now);
     return COMMON_RESERVE;
 #else
@@ -76,13 +73,16 @@ long rank_of_port(struct new_flow *new_flow) {
         prefetch_sequences(return_index_of(new_flow));
 
     __u64 word = new_flow->tried_word = read_word(&path->word);
-    __u32 now = new_flow->now = bpf_jiffies64(); /* A time before the word's would make its flow seem very old. */
+    __u32 now = new_flow->now;
     __u64 rank = unknown_to_verifier(rank_of_path(path, &new_flow->path, word, now));
 
     if (has_same_port(path, &new_flow->path)) {
         new_flow->ports_of_client += address_equal(&path->client, &new_flow->path.client);
         if (new_flow->reserve && (word & (ANSWERED | ESTABLISHED)) == ANSWERED)
             set_demand(&demand_at(path)->answering, now);
+        if (rank >> 32 == HALF_OPEN && demand_at(path)->late >= OFTEN_LATE &&
+            word_age(word, now) < demand_at(path)->hold && may_have_lasting_flows(listener_at(new_flow->path.listener)))
+            return 0;
     } else if (rank >> 32 == HALF_OPEN && is_spare(path, word, now) &&
                !is_recent(demand_at(&new_flow->path)->exhausted, now)) {
         return rank + RANK(RECENTLY_EXPIRED - HALF_OPEN); /* Otherwise, such flows would block other nodes' ports. */
@@ -106,6 +106,7 @@ long try_port(struct call call) {
 
     new_flow->collisions += is_collision;
     new_flow->search.probed++;
+    new_flow->search.port_in_use += rank < RANK(RECENTLY_EXPIRED) && !is_collision;
     if (rank < RANK(HALF_OPEN))
         ++*(is_collision ? &new_flow->search.entry_taken : &new_flow->search.port_taken);
     if (rank <= (is_collision ? new_flow->other_rank : new_flow->rank) || is_port_of_socket(call.ctx, new_flow))
@@ -133,11 +134,11 @@ static __always_inline bool may_hurry(const struct new_flow *new_flow, const str
         return false;
     if (is_udp && new_flow->rank >= RANK(RECENTLY_EXPIRED) && is_dns(listener_at(new_flow->path.listener)))
         return true;
-    if (new_flow->reserve || demand->failures < HURRIED_AFTER || now - demand->failed >= JIFFIES_PER_S)
+    if (new_flow->reserve || demand->failures < HURRIED_AFTER || !was_within(demand->failed, now, JIFFIES_PER_S))
         return false;
     if (new_flow->rank >= RANK(RECENTLY_EXPIRED))
         return true;
-    if (now - demand->exhausted >= JIFFIES_PER_S)
+    if (!was_within(demand->exhausted, now, JIFFIES_PER_S))
         return false;
     if (demand->is_table_full && new_flow->other_rank >= RANK(HALF_OPEN))
         return true;
@@ -167,6 +168,7 @@ long choose_next_port(struct new_flow *new_flow) {
 
     struct return_path *wanted = &new_flow->path;
     struct port_demand *demand = demand_at(wanted);
+    __u32 reserve = new_flow->reserve == COMMON_RESERVE && new_flow->probes & 1 ? OWN_RESERVE : new_flow->reserve;
 
     /* With floating addresses, all load balancers try the same ports, so a repeated SYN usually keeps its port. */
     if (!new_flow->probes)
@@ -189,18 +191,17 @@ long choose_next_port(struct new_flow *new_flow) {
     new_flow->random = next_random(new_flow->random);
     if (!uses_port_share(listener_at(wanted->listener)))
         wanted->source_port = random_port(new_flow->random, new_flow->avoided);
-    else if (!GLOBALS->cluster.may_borrow || new_flow->reserve == OWN_RESERVE || prefers_own_share(new_flow, demand))
-        wanted->source_port = port_in_range(new_flow->random, GLOBALS->cluster.udp_ports, new_flow->reserve);
+    else if (!GLOBALS->cluster.may_borrow || reserve >= OWN_RESERVE || prefers_own_share(new_flow, demand))
+        wanted->source_port = port_in_range(new_flow->random, GLOBALS->cluster.udp_ports, reserve);
     else
-        wanted->source_port =
-            port_in_range(new_flow->random, (struct port_range){PORT_LOW, PORTS - PORT_LOW}, new_flow->reserve);
+        wanted->source_port = port_in_range(new_flow->random, (struct port_range){PORT_LOW, PORTS - PORT_LOW}, reserve);
     return true;
 }
 
 /* Record a complete search that has found no free port. */
 static __always_inline void note_failure(struct port_demand *demand, const struct new_flow *new_flow,
                                          bool is_table_full) {
-    __u32 continues = is_less(new_flow->now - demand->failed, JIFFIES_PER_S);
+    __u32 continues = is_less(ticks_since(demand->failed, new_flow->now), JIFFIES_PER_S);
 
     demand->failures = continues * demand->failures + 1;
     demand->refusals = continues * demand->refusals + (new_flow->rank < RANK(HALF_OPEN));
@@ -216,7 +217,7 @@ static __always_inline void note_failure(struct port_demand *demand, const struc
  */
 static __always_inline bool answers_nobody(const struct new_flow *new_flow, const struct port_demand *demand) {
     return !is_recent(demand->answering, new_flow->now) &&
-           (new_flow->reserve == COMMON_RESERVE || new_flow->now - (__u32)GLOBALS->address_arrived >= JIFFIES_PER_S);
+           (new_flow->reserve == COMMON_RESERVE || arrival_age(new_flow->now) >= JIFFIES_PER_S);
 }
 
 /* Finish a search that has gone beyond its first choice. If it has found no free port, lock the best candidate. */
@@ -232,6 +233,8 @@ enum step finish_search(struct new_flow *new_flow) {
         set_demand(&GLOBALS->borrowed, new_flow->now);
     if (new_flow->rank)
         set_demand(&demand->refusals, demand->refusals / 2);
+    if (!DRY_RUN && new_flow->rank && demand->late)
+        demand->late--;
     if (new_flow->rank >= RANK(REUSABLE)) {
         set_demand(&demand->failures, demand->failures / 2);
         return GO_ON;

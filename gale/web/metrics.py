@@ -117,6 +117,11 @@ EVICTED = Family(
     "Flows that were still in use when a full flow table evicted them.",
     ("service",),
 )
+REUSED = Family(
+    "gale_service_ports_reused_total",
+    "Source ports that went to another client before their UDP flow had expired. DNS on port 53 is not counted.",
+    ("service",),
+)
 SCARCE = Family(
     "gale_capacity_low",
     "1 while the flow table (table) or a member's source ports (ports) are nearly used up, and otherwise absent.",
@@ -226,6 +231,7 @@ def _own_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
     yield UNANSWERED, [(labels, 1) for labels in sorted(local.unanswered.items())]
     yield LOST, sorted(local.lost.items())
     yield EVICTED, [((service.name,), local.evicted.get(service.name, 0)) for service in state.shared.services]
+    yield REUSED, [((service.name,), local.reused.get(service.name, 0)) for service in state.shared.services]
     yield SCARCE, [(labels, 1) for labels in local.scarce]
     yield FLOODED, [((service,), 1) for service in local.flooded]
     yield GENERATION, one(local.generation)

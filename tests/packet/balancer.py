@@ -92,7 +92,7 @@ int verified_private(struct __sk_buff *skb) {
 """
 """This program runs the private side as if a NIC had verified the packet's transport checksum."""
 
-PORT_TIMES = "busy_clients", "borrowed", "others_borrowed", "used_reserve", "others_used_reserve"
+PORT_TIMES = "busy_clients", "borrowed", "others_borrowed", "used_reserve", "others_used_reserve", "older_used_reserve"
 """These fields of `globals` hold times."""
 STAMP = 0xFFFFFFFF
 SYN, SYN_ACK = 0x02, 0x12

@@ -4,10 +4,12 @@ from dataclasses import replace
 
 import pytest
 
+from gale.core.flows.occupancy import PORTS_LIMIT
+from gale.dataplane.counters import HandshakeCounters
 from tests.packet.balancer import SLOTS
 from tests.packet.floating import TCP4
 from tests.packet.flood import Flood
-from tests.packet.packets import NODE_A, NODE_B
+from tests.packet.packets import NODE_A, NODE_B, WEB
 from tests.packet.workloads import DNS, UDP4, Site, StoppedBalancer, Workload, client_at
 
 pytestmark = pytest.mark.thorough("hundreds of thousands of frames")
@@ -69,9 +71,60 @@ def test_no_answer_reaches_another_client_if_the_address_soon_moves_again(pair, 
     assert (site.outcomes["misdelivered"], site.outcomes["refused"]) == (0, refused)
 
 
+@pytest.mark.parametrize(
+    ("size", "gap_s"), [(3, 4), *(pytest.param(*case, marks=pytest.mark.release) for case in ((2, 4), (2, 8), (3, 8)))]
+)
+def test_a_load_loses_only_what_is_in_flight_if_the_address_soon_moves_again(pair, size: int, gap_s: int) -> None:
+    carry(Site(pair, size), QUESTIONS, 22, (gap_s, 8))
+
+
+@pytest.mark.parametrize(("has_older_version", "offsets"), [(False, {8, 16, 48}), (True, {8})])
+def test_the_next_holder_avoids_the_reserve_of_its_predecessor(
+    pair, has_older_version: bool, offsets: set[int]
+) -> None:
+    site, clients = Site(pair, 2), [client_at(number, 2_000) for number in range(2_600)]
+    site.has_older_version, ports = has_older_version, []
+    Flood(site.holder).send(UDP4, "", range(50_000))
+    for turn in (clients[:2_500], clients[2_500:]):  # The first successor needs enough ports to borrow.
+        site.fail_over()
+        ports.append({int.from_bytes(port or b"") for port in site.converse(turn)})
+    assert {port % 64 for port in ports[1]} == offsets
+    assert max(ports[1]) < min(port for port in ports[0] if port % 32), "each has its own reserve in its own share"
+
+
 @pytest.mark.release
-def test_a_moderate_load_loses_only_what_is_in_flight_if_the_address_soon_moves_back(pair) -> None:
-    carry(Site(pair, 2), replace(QUESTIONS, rate=1_000), 25, (4, 8))
+@pytest.mark.parametrize(("size", "pushed"), [(1, 1), (2, 1), (2, 1 / 20)])
+def test_new_flows_are_refused_only_if_their_server_often_sends_late(pair, size: int, pushed: float) -> None:
+    site = Site(pair, size)
+    site.run(Workload(3_000, addresses=100_000, pushed=pushed), 40)
+    assert bool(site.outcomes["refused"]) == (pushed == 1)
+    assert pushed < 1 or site.outcomes.keys() == {"delivered", "refused"}, site.outcomes
+
+
+def test_lasting_flows_keep_their_ports_when_there_are_too_many(pair) -> None:
+    site, clients = Site(pair, 2), [client_at(number, 2_000) for number in range(62_000)]
+    ports = site.converse(clients[:50_000])
+    site.wait(12)
+    assert [site.holder.answer(port) for port in ports[:5_000]] == clients[:5_000]
+    assert site.converse(clients[50_000:]).count(None) > 2_000
+    assert [site.holder.answer(port) for port in ports] == clients[:50_000]
+
+
+@pytest.mark.parametrize("port", [WEB, DNS])
+def test_outside_dns_unexpired_ports_count_as_taken_and_each_reuse_is_counted(pair, port: int) -> None:
+    site, clients = Site(pair, 1), [client_at(number, 2_000) for number in range(67_000)]
+    counters = HandshakeCounters(site.holder.program.maps, lambda: site.holder.maps.directory)
+    counters.take("web")
+    ports = site.converse(clients[:52_000], port)
+    site.wait(10)
+    counters.take_members()
+    ports += site.converse(clients[52_000:52_500], port)
+    (member,) = counters.take_members()["web", "UDP over IPv4"].values()
+    assert (member["ports_taken"] > PORTS_LIMIT * member["ports_probed"]) == (port != DNS)
+    ports += site.converse(clients[52_500:], port)
+    reused = len(ports) - len(set(ports))
+    assert reused > 2_000
+    assert counters.take("web")["UDP over IPv4"]["reused"] == (0 if port == DNS else reused)
 
 
 @pytest.mark.release("millions of frames")

@@ -25,7 +25,7 @@ NOW, GUARD = 0x7FFF_0000, 1 << 30
 """Both clocks of the programs stand at NOW. Every timestamp keeps the bit GUARD while it is moved back."""
 CLOCK_CALLS = {struct.pack("=B3xI", 0x85, helper) for helper in (5, 118)}  # bpf_ktime_get_ns, bpf_jiffies64
 CLIENT_PORTS = range(32_768, 61_000)
-SLOW_S = 4
+SLOW_S, PUSH_S = 4, 12
 Client = tuple[bytes, bytes]  # Its address and port are in network byte order.
 
 
@@ -94,6 +94,7 @@ class Workload:
     round_trips: int = 1
     slow: float = 0
     unanswered: float = 0
+    pushed: float = 0  # In this share of the flows, the server sends again after PUSH_S.
 
 
 class Site:
@@ -110,7 +111,7 @@ class Site:
             balancer.table("holders").clear()
             balancer.sharing.set_cluster(udp_port_share(name, "abcdefg"[:size]), False, may_borrow=True)
         self.holder.hold_since_boot()
-        self.outcomes, self.replicated = Counter[str](), 0
+        self.outcomes, self.replicated, self.has_older_version = Counter[str](), 0, False
         self._random = random.Random(random.getrandbits(32))
         self._now_ms = self._replicated_ms = 0
         self._moved_ms = -1_000_000
@@ -119,7 +120,8 @@ class Site:
     def run(self, workload: Workload, seconds: int) -> None:
         end_ms = self._now_ms + 1_000 * seconds
         while self._now_ms < end_ms:
-            step_ms = 100 if self._now_ms - self._moved_ms < 8_000 else 500  # The reserve has a shorter timer.
+            # The reserve has a shorter timer, and late datagrams have to mix with the new flows.
+            step_ms = 100 if self._now_ms - self._moved_ms < 8_000 or workload.pushed else 500
             for _ in range(workload.rate * step_ms // 1_000):
                 self._request(workload)
             self.wait(step_ms / 1_000)
@@ -157,7 +159,7 @@ class Site:
         with patch.object(jiffies, "now", lambda: NOW):
             if self.holder.sharing.borrows_ports():
                 self.standby.sharing.note_borrowing()
-            self.standby.sharing.note_used_reserves(self.holder.sharing.used_reserves())
+            self.standby.sharing.note_used_reserves(self.holder.sharing.used_reserves(), self.has_older_version)
 
     def _request(self, workload: Workload) -> None:
         client = client_at(self._random.randrange(workload.addresses), self._random.choice(CLIENT_PORTS))
@@ -168,6 +170,8 @@ class Site:
                     self._answer(client, port)
                 elif chance < workload.slow:
                     self._slow[self._now_ms + 1_000 * SLOW_S].append((client, port))
+                if port and chance < workload.pushed:
+                    self._slow[self._now_ms + 1_000 * PUSH_S].append((client, port))
 
     def _answer(self, client: Client, port: bytes | None) -> None:
         outcomes = {client: "delivered", None: "lost"}

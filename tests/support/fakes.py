@@ -110,6 +110,7 @@ class MemorySharing:
         self.known = frozenset(self.LISTENERS.values())
         self.borrows = self.others_borrow = False
         self.reserves = self.others_reserves = tuple[str, ...]()
+        self.others_may_be_older = False
         self.renewals: list[tuple[set[str], float]] = []
         self._unsent: set[int] = set()
         self._received_s: dict[int, float] = {}
@@ -142,8 +143,9 @@ class MemorySharing:
     def used_reserves(self) -> tuple[str, ...]:
         return self.reserves
 
-    def note_used_reserves(self, addresses: Collection[str]) -> None:
+    def note_used_reserves(self, addresses: Collection[str], may_be_older: bool) -> None:
         self.others_reserves += tuple(addresses)
+        self.others_may_be_older = may_be_older
 
     def renew_udp_flows(self, addresses: Collection[str], gap_s: float) -> int:
         self.renewals.append((set(addresses), gap_s))

@@ -1,7 +1,8 @@
 """Decides whether a member's source ports or the flow table are about to run out.
 
 The evidence is the share of random probes that found a port or an entry unavailable (count_port_search in
-bpf/nat/handshake_counters.c). A count of flows would mislead, because many can give up their ports at once.
+bpf/nat/handshake_counters.c). A count of flows would mislead, because many can give up their ports at once. Outside
+DNS, the port of every unexpired UDP flow counts as unavailable, because that flow may turn out to be a lasting one.
 """
 
 from dataclasses import dataclass
@@ -32,3 +33,11 @@ class Occupancy:
         deviation = sqrt(expected * (1 - self.limit))
         least = 0.9 * expected if self.is_high else expected + 3 * deviation
         self.is_high = self._probed >= PROBES_MIN and self._taken > least
+
+
+def describe_port_shortage(service: str, members: str, reused_ms: int | None, now_ms: int) -> str:
+    """Return a service's warning, or "". `members` have few ports, and `reused_ms` is the time of the last reuse."""
+    if reused_ms is not None and now_ms - reused_ms < 1_000 * REMEMBERED_S:
+        where = members and f" at {members}"
+        return f"{service} reuses source ports of unexpired UDP flows{where}, so datagrams can reach the wrong client"
+    return members and f"{service} has few source ports left for {members}"

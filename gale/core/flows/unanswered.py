@@ -38,7 +38,7 @@ A UDP service on any other port is expected to reply only after it has been seen
 
 MORE_PORTS = (
     "add servers, add other addresses or ports of a server as members,"
-    " or set a shorter idle_timeout if most flows are established but idle"
+    " or set a shorter idle_timeout if most flows are idle"
 )
 MORE_ROOM = "raise forwarding.flows, and restart gale-lb"
 SHORTAGES = {

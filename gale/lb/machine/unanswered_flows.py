@@ -11,7 +11,7 @@ from typing import Protocol
 from gale.contracts import Clock
 from gale.core.conditions import Condition, Severity
 from gale.core.config.shared_config import Service
-from gale.core.flows.occupancy import PORTS_LIMIT, TABLE_LIMIT, Occupancy
+from gale.core.flows.occupancy import PORTS_LIMIT, TABLE_LIMIT, Occupancy, describe_port_shortage
 from gale.core.flows.unanswered import (
     MORE_PORTS,
     MORE_ROOM,
@@ -61,7 +61,8 @@ class UnansweredFlowsMonitor(Feature):
         self._histories: dict[str, dict[str, HandshakeHistory]] = {}
         self._outages: dict[str, str] = {}
         self._lost: dict[tuple[str, str], float] = {}
-        self._evicted = Counter[str]()
+        self._evicted, self._reused = Counter[str](), Counter[str]()
+        self._reused_ms: dict[str, int] = {}  # Each of these services last reused an unexpired port at this time.
         self._table = Occupancy(TABLE_LIMIT)
         self._ports: dict[tuple[str, str, int], Occupancy] = {}  # by service, kind and node number
         self._scarce: tuple[tuple[str, str], ...] = ()
@@ -71,9 +72,8 @@ class UnansweredFlowsMonitor(Feature):
         return bool(self._outages)
 
     def status(self, status: LocalStatus) -> LocalStatus:
-        return replace(
-            status, unanswered=self._outages, lost=self._lost, evicted=dict(self._evicted), scarce=self._scarce
-        )
+        status = replace(status, evicted=dict(self._evicted), reused=dict(self._reused))
+        return replace(status, unanswered=self._outages, lost=self._lost, scarce=self._scarce)
 
     def _round(self) -> Steps[None]:
         """Examine each service once, forget the services that are gone, and report the findings."""
@@ -95,10 +95,12 @@ class UnansweredFlowsMonitor(Feature):
                     history.add(service, second, members.get((name, kind), {}), self._state.slot_owners(name))
                     totals.update(second if service.mode == "l4" else {})
                     self._evicted[name] += second.get("evicted", 0)
+                    self._reused[name] += second.get("reused", 0)
+                    self._reused_ms |= {name: self._clock.monotonic_ms()} if second.get("reused") else {}
             yield
         if active or self._outages or self._lost:
             yield from self._report_losses(active)
-        if active or self._ports or self._table.left_s:
+        if active or self._scarce or self._ports or self._table.left_s:
             self._table.add(totals["entries_probed"] / 16, totals["entries_taken"] / 16, totals["begun"] > 0)
             self._report_capacity(services, members or {})
 
@@ -143,8 +145,9 @@ class UnansweredFlowsMonitor(Feature):
                 crowded.setdefault(name, set()).add(node)
         lines = {("table", ""): f"the flow table is nearly full: {MORE_ROOM}"} if self._table.is_high else {}
         for service in services:
-            if names := self._names(service, crowded.get(service.name, ())):
-                lines["ports", service.name] = f"{service.name} has few source ports left for {names}: {MORE_PORTS}"
+            name, names = service.name, self._names(service, crowded.get(service.name, ()))
+            if text := describe_port_shortage(name, names, self._reused_ms.get(name), self._clock.monotonic_ms()):
+                lines["ports", name] = f"{text}: {MORE_PORTS}"
         self._scarce = tuple(lines)
         self._report(SCARCE, list(lines.values()), "services")
 

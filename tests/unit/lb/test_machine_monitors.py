@@ -9,6 +9,7 @@ from structlog.testing import capture_logs
 
 from gale.core.conditions import not_ready_reasons, problems_by_code, warning_texts
 from gale.core.config.shared_config import Service, SharedConfig
+from gale.core.flows.occupancy import REMEMBERED_S
 from gale.core.flows.unanswered import KEPT_S
 from gale.core.state.cluster_state import ClusterState, Reference
 from gale.core.state.commands import Announce
@@ -17,6 +18,7 @@ from gale.dataplane.settings import DataplaneSettings
 from gale.lb.controller import Controller
 from gale.lb.machine import monitor
 from gale.lb.machine.unanswered_flows import UnansweredFlowsMonitor
+from gale.types import ConsensusStatus, LocalStatus
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 
 ME = "10.0.0.1:9090"
@@ -45,6 +47,22 @@ def test_a_service_without_replies_is_a_problem_until_a_flow_is_answered() -> No
     assert not not_ready_reasons(feature.conditions())
     counts.update(answered=1, confirmed=1)
     assert run_for(1) == {}
+
+
+def test_a_single_reused_port_is_a_warning_for_some_minutes() -> None:
+    state = ClusterState(reference=Reference(SharedConfig(services=(Service("vpn", 80, 80),)), enforced=False))
+    clock, seconds = ManualClock(), [{"UDP over IPv4": {"begun": 900, "answered": 900, "reused": 1}}]
+    source = SimpleNamespace(take=lambda service: seconds.pop() if seconds else {}, take_members=dict)
+    feature, warnings = UnansweredFlowsMonitor(lambda: source, clock), []
+    for _ in range(REMEMBERED_S + 5):
+        clock.now_ms += 1_000
+        feature.advance(state)
+        warnings += warning_texts(feature.conditions())
+    assert len(warnings) == REMEMBERED_S
+    assert warnings[0].startswith("vpn reuses source ports of unexpired UDP flows, so datagrams can reach the wrong")
+    assert feature.status(LocalStatus(ME, "", "", 0, ConsensusStatus(ME, 1, True, 1, frozenset()), {}, {})).reused == {
+        "vpn": 1
+    }
 
 
 def test_a_filling_table_is_a_warning_and_then_one_problem_that_is_logged_once() -> None:
