@@ -69,7 +69,7 @@ struct neighbour_event {
  *
  * Routers also probe for addresses and answer for them, so a load balancer is recognised by PEER_MARK. But replies have
  * no space for the mark, and version 0.3.0 does not send it. So a message in the form of an announcement counts too,
- * unless the address is held here with a quorum.
+ * unless the address is held here and no other holder is suspected.
  */
 long learn_neighbour(struct neighbour_event *event) {
     const struct floating *floating = event ? floating_at(&event->claim.address) : NULL;

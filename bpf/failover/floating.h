@@ -117,7 +117,7 @@ static __always_inline bool is_arp(const struct arp *arp) {
 /*
  * Turn an ARP request into its reply, which goes to the requester's hardware address. A request from a load balancer
  * gets a broadcast announcement instead, which saves the other load balancers their own probes. With `only_to_asker`,
- * that frame is not broadcast. A machine without a quorum must not draw the neighbours away from a better holder.
+ * that frame is not broadcast. A machine that was cut off must not draw the neighbours away from a better holder.
  */
 static __always_inline void write_arp_reply(struct ethhdr *eth, struct arp *arp, __u64 own, bool only_to_asker) {
     __be32 requested = arp->target;

@@ -83,6 +83,7 @@ class Situation(NamedTuple):
     all_claim: bool = True  # No load balancer runs a version whose stand-ins may fail to claim.
     partner: Partner = Partner.PRESENT
     is_cut_off: bool = False  # Within the last RECONNECT_MS, most clients seemed unable to reach this machine.
+    misses_peer: bool = False  # Within that time, it has lacked contact with some load balancer.
     client_ms: float = NEVER  # when it last served a real client
     server_ms: int = NEVER  # when a server was last heard
     stalled: bool = False  # The log waits for slow disks, so leases go on but cannot be moved.

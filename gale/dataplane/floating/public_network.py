@@ -150,7 +150,7 @@ class PublicNetwork:
         It is None if the probe did not run, for one of these reasons:
 
         - This machine has no lease for `source`, or it has no address of its own to send a ping from.
-        - This machine is cut off without a quorum. The probe could then take clients from another holder.
+        - This machine is cut off from a peer too. The probe could then take clients from that one.
         - The ARP budget has no room. By default it has room for four probes a second. A ping needs it only while the
           neighbour's MAC address is unknown.
         - A request from outside the link's subnets got no reply. Many routers ignore those.

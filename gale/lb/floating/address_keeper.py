@@ -58,6 +58,7 @@ class AddressKeeper:
         self._reaches = reaches
         self._start_flush = start_flush
         self._probed_ms = self._alone_ms = NEVER
+        self.is_searching = False  # It probes for other holders although there is a quorum.
         self.all: list[LocalAddress] = []
         self.set_addresses(controller.me.shared.floating)
 
@@ -180,8 +181,12 @@ class AddressKeeper:
         """Return the addresses that other machines answer for, or None if this step needs no probe."""
         if here.quorum or not here.may_take:
             self._probed_ms = NEVER
-            if here.quorum and here.partner is not Partner.PRESENT:
-                self._controller.dataplane.find_holders()  # The probes then have a result when the quorum is gone.
+            # The probes of a pair then have a result when the quorum is gone. A search also keeps a majority that is
+            # cut off from drawing the clients of the machine that it misses.
+            is_apart = here.is_cut_off and here.misses_peer and bool(self.names(Role.LEASED))
+            self.is_searching = here.quorum and (is_apart or here.partner is not Partner.PRESENT)
+            if self.is_searching:
+                self._controller.dataplane.find_holders(is_apart)
         elif here.now_ms - self._probed_ms >= ASK_MS or here.partner is Partner.GONE:
             self._probed_ms = here.now_ms
             return self._controller.dataplane.find_holders(here.is_cut_off)

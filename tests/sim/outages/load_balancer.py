@@ -152,7 +152,8 @@ class PublicSide:
     def askers(self) -> Sequence[str]:
         site = self._lb.site
         neighbours = ROUTER, *(site.servers.addresses if site.setup.one_network else ())
-        return [neighbour for neighbour in neighbours if site.neighbour_entries.get(neighbour) is self._lb]
+        asked = [neighbour for neighbour in neighbours if site.neighbour_entries.get(neighbour) is self._lb]
+        return asked + [LOCAL_CLIENT] * (site.has_local_client and site.paths.together(self._lb.role, LOCAL_CLIENT))
 
     def load_balancers(self) -> Sequence[str]:
         return []

@@ -196,7 +196,7 @@ async def test_half_of_a_split_pair_that_has_served_no_client_discards_its_verdi
     await lb.alone()
     await lb.elapse(4_000, "bcd")
     lb.consensus.quorum, lb.consensus.connected = True, frozenset({ME, OTHER})
-    await lb.elapse(200, "bcd")
+    await lb.elapse(500, "bcd")
     assert (lb.in_use, lb.phase("a"), lb.controller.in_force.private) == ("abcd", Phase.ROUTING, None)
 
 
