@@ -5,7 +5,8 @@
   connections may stall for twice that time, because TCP backs off.
 - No client reaches the backup, because the primary never fails. A guest may while it is cut off with the backup.
 - The clients outside a group that is cut off notice nothing, and the address stays. If the group has the holder, this
-  applies from the repair on. A guest in the group loses no more than with the peers.
+  applies from the repair on. A guest in the group loses no more connections than with the peers, and is served again
+  after the repair. It may wait until then, because a standby that hears no known neighbour takes no address.
 - Without an event, no request fails, the address stays, and the status has no problem.
 - The status has a problem once an outage has lasted ten seconds, and says "NOT SERVING" only when clients notice.
 - In a day with at least four long quiet stretches, gale-lb's memory, descriptors, flows and log stay level.
@@ -142,6 +143,8 @@ def noticed(records: Records, period: Period, partition: Partition) -> Iterator[
         if kind.startswith(GUEST):
             if any(one.reached_backup and one.start_s > partition.end_s + REUNION_S for one in requests):
                 yield f"{kind}: requests still reached the backup long after the repair"
+            if (outage_s := longest_outage_s(requests)) > partition.end_s + REUNION_S - partition.start_s:
+                yield f"{kind}: the outage lasted {outage_s:.1f} s, which is longer than the partition"
             continue
         judged = repaired if kind == "DNS" else calm  # The load balancer in the group is also a DNS server.
         if errors := [one.error for one in requests if one.error and judged.has(one.start_s)]:
@@ -150,7 +153,7 @@ def noticed(records: Records, period: Period, partition: Partition) -> Iterator[
 
 def judge_period(records: Records, period: Period) -> Iterator[str]:
     for kind, (gale, peers) in cells(records, period).items():
-        if (period.title.partition(". ")[2], kind) in KNOWN_OUTAGES:
+        if (period.title.partition(". ")[2], kind) in KNOWN_OUTAGES or kind.startswith(GUEST):
             gale = Cell(gale.broken)
         yield from (f"{kind}: {text}" for text in compare(kind, gale, peers, is_quiet=period.is_quiet))
     statuses = [status for status in records.statuses if period.has(status.at_s)]

@@ -156,7 +156,7 @@ def _without_quorum(
     state: AddressState, here: Situation, logged: Logged, probe: Probe | None
 ) -> tuple[Role, AddressState]:
     now_ms = here.now_ms
-    stands_in = state.role is Role.STANDING_IN or (state.role is Role.CLAIMING and state.until_ms > now_ms)
+    stands_in = state.role in (Role.STANDING_IN, Role.CLAIMING) and not _has_lapsed(state, here)
     is_barred = probe and (
         probe.is_answered or probe.must_yield or (probe.needs_server and here.server_ms < state.silent_ms)
     )
@@ -167,6 +167,12 @@ def _without_quorum(
     if logged.lease_ms > now_ms and state.was_just_leased(now_ms):
         return Role.SEARCHING, state.with_lease(logged.assignment, logged.lease_ms)
     return Role.SEARCHING, state
+
+
+def _has_lapsed(state: AddressState, here: Situation) -> bool:
+    """Return whether a stand-in has stopped answering, and must search again because it may have missed a repair."""
+    is_doubtful = state.role is Role.CLAIMING or (state.role is Role.STANDING_IN and here.is_cut_off)
+    return is_doubtful and state.until_ms <= here.now_ms
 
 
 def _wait_ms(state: AddressState, here: Situation, probe: Probe) -> int:
@@ -196,7 +202,7 @@ def _note_evidence(state: AddressState, here: Situation, probe: Probe | None) ->
     now_ms = here.now_ms
     if state.role not in (Role.SEARCHING, Role.STANDING_IN, Role.CLAIMING):
         state = state._replace(lost_ms=now_ms, silent_ms=now_ms, heard_ms=NEVER)
-    elif state.role is Role.CLAIMING and state.until_ms <= now_ms:
+    elif _has_lapsed(state, here):
         state = state._replace(silent_ms=now_ms)
     if probe and probe.is_answered:
         return state._replace(silent_ms=now_ms, heard_ms=now_ms)

@@ -29,8 +29,11 @@ PROBES_MS, SEARCH_PROBES_MS = 2_000, 1_000
 """These are the pauses between two probes on one port: normally, and during a search for holders."""
 RETRY_MS = 200
 """During a search, an unanswered probe is repeated after this time."""
-SEARCH_MS, NEW_SEARCH_MS = 300, 2_000
-"""A search pauses if `search` is not called for the first time, and starts from scratch after the second."""
+SEARCH_MS, NEW_SEARCH_MS = 700, 2_000
+"""A search pauses if `search` is not called for the first time, and starts from scratch after the second.
+
+The first outlasts UNLEASED_MS, so that a stand-in whose steps pause does not begin to announce its address.
+"""
 DEFENCES_MS = 250
 """This is the shortest pause between two defences, because the other machine may defend the address too."""
 HANDOVER_GRACE_MS = 1_000

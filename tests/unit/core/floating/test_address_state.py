@@ -136,6 +136,14 @@ def test_a_stand_in_with_the_worse_claim_gives_up_as_soon_as_the_other_one_can_t
     assert (machine.run(**facts), machine.answers, machine.supports_leader) == (role, False, True)
 
 
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_a_stand_in_that_was_cut_off_searches_again_after_a_pause(is_cut_off):
+    """It pauses while it copies the log of a partner that has worked alone."""
+    machine = stand_in(is_cut_off=is_cut_off)
+    machine.here = machine.here._replace(now_ms=machine.here.now_ms + 1_200)
+    assert (machine.run(1_000) is Role.SEARCHING, machine.answers) == (is_cut_off, not is_cut_off)
+
+
 def test_the_claim_of_a_holder_includes_its_time_with_a_lease():
     holder, standby = stand_in(logged=ASSIGNED, size=2), stand_in(size=2)
     ages_s = [round(machine.state.claim(0, machine.here).age_ms / 1_000) for machine in (holder, standby)]

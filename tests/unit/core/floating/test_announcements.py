@@ -9,7 +9,7 @@ from gale.core.floating.announcements import (
     QUIET_AFTER_MS,
     FrameKind,
 )
-from gale.core.floating.without_quorum import ASK_MS, SILENT_MS
+from gale.core.floating.without_quorum import ASK_MS, SILENT_MS, UNLEASED_MS
 from tests.unit.core.floating.port import ADDRESS, OTHER, Port
 
 
@@ -92,6 +92,7 @@ def test_a_machine_that_is_cut_off_stops_announcing_until_that_has_ended() -> No
     port.is_cut_off = True
     port.run(40_000, quorum=False)
     assert port.announced()[-1] - port.announced()[0] <= QUIET_AFTER_MS
+    assert port.announcing.is_quiet(port.now_ms + UNLEASED_MS), "its steps may pause until the kernel stops answering"
     port.is_cut_off = False
     port.run(1_000, quorum=False)
     assert port.announced()[-1] >= 40_000
