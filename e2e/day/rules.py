@@ -24,7 +24,7 @@ from e2e.day.records import GALE, GUEST, LOCAL, PEERS, Partition, Period, Record
 REQUEST_INTERVAL_S = 0.2
 MARGIN_S = 1.0
 STATUS_LAG_S = 10.0  # With default checks, the status can be this far behind the clients.
-REUNION_S = 3.0  # A guest may reach its half's backup for this long after a repair.
+REUNION_S = 3.0  # A guest may wait, or reach its half's backup, for this long after a repair.
 LONG_STRETCH_S = 60.0
 LOG_LINES_PER_MINUTE = 2
 GROWTH = {"megabytes": 10, "descriptors": 10, "flows": 100}
@@ -143,8 +143,8 @@ def noticed(records: Records, period: Period, partition: Partition) -> Iterator[
         if kind.startswith(GUEST):
             if any(one.reached_backup and one.start_s > partition.end_s + REUNION_S for one in requests):
                 yield f"{kind}: requests still reached the backup long after the repair"
-            if (outage_s := longest_outage_s(requests)) > partition.end_s + REUNION_S - partition.start_s:
-                yield f"{kind}: the outage lasted {outage_s:.1f} s, which is longer than the partition"
+            if any(end_s > max(start_s, partition.end_s) + REUNION_S for start_s, end_s in outages(requests)):
+                yield f"{kind}: an outage lasted beyond the repair"
             continue
         judged = repaired if kind == "DNS" else calm  # The load balancer in the group is also a DNS server.
         if errors := [one.error for one in requests if one.error and judged.has(one.start_s)]:

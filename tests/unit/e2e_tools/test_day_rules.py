@@ -97,6 +97,8 @@ def test_nothing_may_happen_without_an_event(seen: dict[str, list], is_quiet: bo
         (Request(GALE, "DNS", "", 13, 13, "timed out"), ["standby", "holder"]),
         (Request(GALE, "guest keep", "", 13, 13, reached_backup=True), []),
         (Request(GALE, "guest keep", "", 16, 16, reached_backup=True), ["standby", "holder"]),
+        (Request(GALE, "guest keep", "", 1, 13), []),
+        (Request(GALE, "guest keep", "", 1, 16), ["standby", "holder"]),
         (Move(GALE, 5, "lb-1"), ["standby"]),
         (Move(GALE, 13, "lb-1"), ["standby", "holder"]),
         (Status("lb-1", 5, "not_served", ["web has no member"]), []),
