@@ -6,8 +6,8 @@ Operators' commands never reach it.
 
 When the quorum is back, the copy stays in force until the log agrees with it, so that no outdated verdict returns. The
 halves of a split cluster may have judged differently. The one that keeps the floating address (floating/claims.py) then
-reports its verdicts (health/verdict_reports.py), because the clients are there, and the other one discards its own. If
-neither half has served a client, both do.
+reports its verdicts (health/verdict_reports.py), because the clients are there, and the other one discards its own.
+Without clients, it reports no choice of a backup, and only the failures that outlast the partition.
 """
 
 from collections.abc import Iterable, Iterator, Set
@@ -27,8 +27,6 @@ Automatic = c.Report | c.ReportMembers | c.Resolve | c.LiftBans | c.SlowStart | 
 
 CLAIM_MS = 10_000  # It is clear by then who keeps a floating address.
 CLAIM_GAP_MS = 2_000  # A stand-in whose claim is slow to be committed may stop answering for this long.
-GREETING_MS = 300  # A load balancer that has just started shows that in the log within this time.
-LOST = "lost"  # An event with this outcome distinguishes a loss of the quorum from a slow disk.
 RECHECK_TIMEOUTS = 2  # Within so many times `checks_timeout`, checks and heartbeats notice that a partition has ended.
 
 
@@ -106,13 +104,8 @@ def handover(
     a real client by these verdicts.
     """
     is_superseded = _has_continued_without(me, before, committed)
-    # A peer that has run all the time may be using servers that the partition hid from here.
-    was_split = any(_epoch(before, peer) == _epoch(committed, peer) for peer in connected - {me})
-    events = (event for event in private.transitions if event.sequence > before.last_event)
-    if was_split and not (had_clients or is_superseded) and any(event.after == LOST for event in events):
-        return Handover.WAIT if quorum_for_ms < GREETING_MS else Handover.DISCARD
     if committed.floating and not committed.shared.routed:
-        if leased == committed.floating.keys():
+        if leased == committed.floating.keys() and (had_clients or is_superseded):
             return Handover.REPORT
         if not leased:
             holders = {floating.to or floating.holder for floating in committed.floating.values()}
@@ -121,6 +114,8 @@ def handover(
             return Handover.WAIT if may_get_address and quorum_for_ms < CLAIM_MS else Handover.DISCARD
     if is_superseded:
         return Handover.DISCARD
+    # If a peer has run all the time, the partition may have hidden servers from here, so they are checked again first.
+    was_split = any(_epoch(before, peer) == _epoch(committed, peer) for peer in connected - {me})
     is_early = quorum_for_ms < RECHECK_TIMEOUTS * committed.shared.health.checks_timeout_ms
     return Handover.WAIT if was_split and is_early and any(removed_privately(private, committed)) else Handover.REPORT
 

@@ -20,7 +20,6 @@ from gale.core.floating.reach import Reach
 from gale.core.floating.without_quorum import ASK_MS
 from gale.core.health.verdict_reports import QUORUM, as_votes, verdict_report
 from gale.core.private_state import (
-    LOST,
     RECHECK_TIMEOUTS,
     Automatic,
     Handover,
@@ -217,7 +216,7 @@ class StateInForce(Feature):
         me, committed, self._stage = self._me, self._consensus.state, Stage.ALONE
         missing = ", ".join(sorted(set(committed.members) - self._consensus.status().connected)) or "a leader"
         how = "has started without" if self._quorum_ms is None else "cannot reach"
-        await self._record(QUORUM, "present", LOST, f"{me} {how} {missing}, and judges the servers alone")
+        await self._record(QUORUM, "present", "lost", f"{me} {how} {missing}, and judges the servers alone")
 
     async def _follow(self) -> None:
         """Include new commits, and record the floating addresses that were taken over."""
@@ -264,7 +263,7 @@ class StateInForce(Feature):
         self._sent.clear()
         self._saving.request()
         if before is Stage.ALONE:
-            await self._record(QUORUM, LOST, "present", f"{self._me} follows the cluster's decisions again")
+            await self._record(QUORUM, "lost", "present", f"{self._me} follows the cluster's decisions again")
         elif self.private and self.private.last_event > self.base.last_event:
             await self._record(QUORUM, "stalled", "present", f"{self._me} judged the servers alone meanwhile")
 

@@ -38,7 +38,7 @@ class ServedClients:
 
     @property
     def last_ms(self) -> float:
-        """Return the latest time after which a client is known to have been served."""
+        """Return a lower bound for when it last served a client."""
         return min(self._grew_ms.values())
 
 

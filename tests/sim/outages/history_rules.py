@@ -141,7 +141,7 @@ class HistoryReferee:
             elif moment.paths is not before.paths and not keeper and moment.at_s > fault_s + MOVE_S:
                 recent = _during(self._moments, before.at_s - MOVE_S, before.at_s)
                 is_alone = before.forwarder and all(other.answering.keys() <= {other.forwarder} for other in recent)
-                if is_alone and all(other.paths.usable_servers(before.forwarder) for other in recent):
+                if is_alone and all(m.gets_replies and m.paths.usable_servers(before.forwarder) for m in recent):
                     keeper = before.forwarder
             if keeper and moment.forwarder != keeper:
                 yield moment.at_s, f"the address goes from the {keeper} to {moment.forwarder or 'nobody'}"

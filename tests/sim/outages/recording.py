@@ -40,6 +40,7 @@ class Moment(NamedTuple):
     with_quorum: frozenset[str]
     primaries: frozenset[str]  # the running databases that claim to be the primary
     has_servers: bool  # Some server works.
+    gets_replies: bool  # Some server sends its replies to the forwarder.
 
 
 class Recorder:
@@ -75,6 +76,7 @@ class Recorder:
             with_quorum=self._with_quorum,
             primaries=frozenset(site.servers.primaries - site.servers.off),
             has_servers=any(service != BANS and server not in site.servers.off for service, server in single.used),
+            gets_replies=any(site.neighbour_entries.get(server) is forwarder for server in site.servers.addresses),
         )
         before = self.moments[-1] if self.moments else None
         if not before or (before.forwarder, list(before.answering)) != (moment.forwarder, list(answering)):

@@ -18,8 +18,6 @@ INFOS = {info.id: info for info in (*NODES, NodeInfo("e", "10.1.0.5", reports_to
 class Survivor(Box):
     """A Survivor is one load balancer of a cluster with the nodes a to d. The others' votes never change."""
 
-    has_clients = True
-
     async def start(self, members=(ME, OTHER, THIRD), version=gale.__version__, directory=None) -> "Survivor":
         self.me = Announce(0, ME, "", gale.__version__, SHARED, False, False, members)
         self.file = directory and VerdictFile(directory)
@@ -49,8 +47,7 @@ class Survivor(Box):
             for position, (name, info) in enumerate(INFOS.items()):
                 if name in sending and (self.clock.now_ms + 200 * position) % EVERY_MS < 50:
                     self.gate.check(info, name not in not_serving)
-            if self.has_clients:
-                self.dataplane.counted = Counters(verdicts=dict.fromkeys(("forwarded", "returned"), self.clock.now_ms))
+            self.dataplane.counted = Counters(verdicts=dict.fromkeys(("forwarded", "returned"), self.clock.now_ms))
             await self.steps(1)
             if saving := self.controller.in_force._saving._task:
                 await asyncio.wait([saving])
@@ -188,16 +185,6 @@ async def test_half_of_a_split_pair_takes_no_server_from_the_other_half_and_obey
         await lb.elapse(50)
         assert lb.phase("a") is Phase.ROUTING
     assert (lb.in_use, lb.controller.in_force.private) == ("abc", None)
-
-
-async def test_half_of_a_split_pair_that_has_served_no_client_discards_its_verdicts():
-    lb = await Survivor().start(members=(ME, OTHER))
-    lb.has_clients = False
-    await lb.alone()
-    await lb.elapse(4_000, "bcd")
-    lb.consensus.quorum, lb.consensus.connected = True, frozenset({ME, OTHER})
-    await lb.elapse(500, "bcd")
-    assert (lb.in_use, lb.phase("a"), lb.controller.in_force.private) == ("abcd", Phase.ROUTING, None)
 
 
 async def test_an_older_partner_gets_only_ordinary_votes_and_time_to_agree():
