@@ -404,4 +404,5 @@ def traffic_of(verdict: str, frame: bytes) -> list[tuple[int, ...]]:
     size = total if version == 4 else total + HEADER[6]
     flags = frame[at + HEADER[version] + 13 :][:1]
     begins = verdict == "opened" or (verdict in ("bridged", "tunnelled") and bool(flags) and flags[0] & SYN_ACK == SYN)
-    return [(1, size, 0, 0, int(begins)) if verdict in IN else (0, 0, 1, size, 0)] * 2
+    counted = (1, size, 0, 0, int(begins)) if verdict in IN else (0, 0, 1, size, 0)
+    return [counted] if verdict == "error_returned" else [counted, counted]  # An error may not be the node's own.
