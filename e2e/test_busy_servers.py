@@ -117,6 +117,7 @@ def test_full_servers_keep_their_sessions_until_they_die(lab: Lab, tmp_path: Pat
         for name, (machine, _, _) in SERVERS.items():
             address = str(lab.topology.instance(machine).private)
             for _ in range(20):
+                sessions["haproxy", 7100].sendall(b"A")
                 other = stack.enter_context(open_socket(lab, BACKUP, address))
                 other.settimeout(0.1)
                 with suppress(OSError):

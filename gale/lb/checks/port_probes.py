@@ -5,6 +5,7 @@ gale/core/health/checks/closed_ports.py chooses the ports, and keeps the results
 
 import asyncio
 from collections.abc import Sequence
+from math import inf
 
 from gale.core.health.checks.causes import ALIVE, cause_of, is_busy
 from gale.core.health.checks.closed_ports import Endpoint, life_probes
@@ -37,17 +38,18 @@ class ClosedPortProber:
         """
         limit_s = target.check.timeout_ms / 1_000 or timeout_s
         probes: list[asyncio.Future[Result]] = []
-        watched: list[tuple[Node, int]] = []
+        watched: list[Node] = []
 
         async def watch() -> None:
             await asyncio.sleep(min(TIMEOUT_S, limit_s / 2))
-            if tally.failed == 1 and tally.was_alive:
-                await self._find_closed_ports(target, ALIVE, was_down=False)
             for name, key in () if target.is_data_path else self._lb.health.plan.subjects.get(target, ())[:1]:
                 if (node := self._lb.state.nodes.get(name)) and node.has_flows:
-                    watched.append((node, self._activity(node)))
+                    watched.append(node)
+                    tally.activity = min(tally.activity, activity := self._activity(node))
                     targets = life_probes(self._lb.state.shared, node, key)
                     probes.extend(asyncio.ensure_future(self._probe(other, limit_s)) for other in targets)
+                    if tally.failed == 1 and (tally.was_alive or activity > tally.activity):
+                        await self._find_closed_ports(target, ALIVE, was_down=False)
 
         watching = asyncio.create_task(watch())
         try:
@@ -55,9 +57,10 @@ class ClosedPortProber:
         finally:
             watching.cancel()
             answers = [probe.result() for probe in probes if not probe.cancel()]
+        before, tally.activity = tally.activity, self._activity(watched[0]) if watched and result.problem else inf
         if result.problem and result.has_run and not (result.drain or target.is_data_path):
             has_answered = any(answer.has_run and not answer.problem for answer in answers)
-            has_sent = any(self._activity(node) > before for node, before in watched)
+            has_sent = before < tally.activity < inf
             tally.was_alive = (has_answered or has_sent) and is_busy(result.problem)
             counts_now = tally.was_alive and (tally.failing or tally.fall == 1)
             await self._find_closed_ports(target, ALIVE if counts_now else result.problem, tally.verdict == DOWN)

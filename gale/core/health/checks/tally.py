@@ -73,6 +73,7 @@ class CheckTally:
     failed: int = 0  # consecutive bad results
     was_down: bool = False  # Only then does a `rise` above `checks_before_routing` apply.
     was_alive: bool = False  # The machine showed signs of life during the last check that failed.
+    activity: float = inf  # While checks time out, this is the node's count of packets at the end of the last one.
     has_passed: bool = False  # There has been a good result.
     reason: str = ""  # the problem of the last result that was not good; it stays until the verdict is UP again
     early: tuple[float, ...] = EARLY_PAUSES_S  # the early pauses that are left

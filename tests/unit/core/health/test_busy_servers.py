@@ -1,6 +1,7 @@
 """Tests that a server which is too busy for its checks keeps its connections for as long as its machine is alive."""
 
 from collections.abc import Callable
+from itertools import count
 
 import pytest
 
@@ -52,6 +53,20 @@ def test_a_full_server_keeps_its_connections_until_its_machine_dies(rig: Rig, si
     answer(rig, SILENT, pings=False)
     rig.resets_acks = set()
     assert until_s(rig, lambda: A not in rig.open_flows()) < 9
+
+
+def test_a_packet_counts_even_if_it_comes_before_the_check_is_overdue(rig: Rig) -> None:
+    rig.load(PAGE, 2)
+    number, packets = rig.lb.state.nodes[A].number, count(1)
+
+    def send_one_packet_with_each_check(address: str, check: Check) -> Result:
+        if address == A and check.http:
+            rig.dataplane.counted = Counters(nodes={number: Traffic(out_packets=next(packets))})
+        return SILENT if address == A else PASSING
+
+    rig.answer = send_one_packet_with_each_check
+    rig.wait(12)
+    assert (rig.serving(), rig.open_flows(), rig.cut) == ({B}, {A, B}, False)
 
 
 @LONG
