@@ -69,7 +69,7 @@ struct neighbour_event {
  *
  * Routers also probe for addresses and answer for them, so a load balancer is recognised by PEER_MARK. But replies have
  * no space for the mark, and version 0.3.0 does not send it. So a message in the form of an announcement counts too,
- * unless the address is held here and no other holder is suspected.
+ * unless the address is held here.
  */
 long learn_neighbour(struct neighbour_event *event) {
     const struct floating *floating = event ? floating_at(&event->claim.address) : NULL;
@@ -89,8 +89,7 @@ long learn_neighbour(struct neighbour_event *event) {
     bool open_ended = lease->until >= UNTIL_REPLACED, not_held = open_ended || now >= lease->until;
     __u8 one = 1;
 
-    if ((event->marked || (event->announces && (not_held || GLOBALS->is_searching))) &&
-        (!peer_until || *peer_until < until)) {
+    if ((event->marked || (event->announces && not_held)) && (!peer_until || *peer_until < until)) {
         *GLOBAL_ARRAY(__u8, mac_hints, mac) = 1;
         load_balancers.update(&mac, &until);
     }

@@ -133,16 +133,10 @@ def test_solicitations_are_answered(balancer: Floating) -> None:
 def test_without_a_quorum_only_the_probing_load_balancer_gets_the_reply(balancer: Floating, address: str) -> None:
     """A broadcast would draw all neighbours to this machine, although the other one may have the better claim."""
     (request,), is_searching = probe(mac(OTHER_MAC), address), balancer.table("globals").field("is_searching")
-    announcement = announcements(mac(OTHER_MAC), address)[-1]
     to_all = balancer.public(request).packet
-    balancer.table("load_balancers").clear()
-    balancer.public(announcement)
-    assert (to_all[0] & 1, list(balancer.table("load_balancers").items())) == (1, [])
     is_searching[0] = 1
     try:
-        balancer.public(announcement)
-        assert len(list(balancer.table("load_balancers").items())) == 1, "it is recognised after a reboot"
-        assert balancer.public(request).packet == mac(OTHER_MAC) + to_all[6:]
+        assert (to_all[0] & 1, balancer.public(request).packet) == (1, mac(OTHER_MAC) + to_all[6:])
     finally:
         is_searching[0] = 0
 

@@ -177,7 +177,8 @@ class AnnouncementScheduler:
 
         `was_load_balancer` says that the machine was known as a load balancer before it fell silent.
         """
-        from_load_balancer |= was_load_balancer and self.is_searching(now_ms)
+        # A machine that has booted while it was cut off does not know the holder's MAC address yet.
+        from_load_balancer |= self.is_quiet(now_ms) or (was_load_balancer and self.is_searching(now_ms))
         for target in self._ranged.get(address, ()):
             if from_load_balancer and self.is_searching(now_ms):
                 self._claimed.add(target.number)

@@ -98,11 +98,13 @@ def test_a_machine_that_is_cut_off_stops_announcing_until_that_has_ended() -> No
     assert port.announced()[-1] >= 40_000
 
 
-def test_a_load_balancer_is_recognised_after_a_long_split() -> None:
+@pytest.mark.parametrize("has_rebooted", [False, True])
+def test_a_load_balancer_is_recognised_after_a_long_split(has_rebooted: bool) -> None:
     port = Port()
+    port.is_cut_off = has_rebooted
     port.run(400_000, quorum=False)
     port.sent.clear()
-    port.announcing.record_claim(ADDRESS, OTHER, False, port.now_ms, was_load_balancer=True)
+    port.announcing.record_claim(ADDRESS, OTHER, False, port.now_ms, was_load_balancer=not has_rebooted)
     port.run(ASK_MS, quorum=False)
     assert (port.taken, port.announced()) == (set(), [])
 
