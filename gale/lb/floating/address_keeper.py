@@ -93,8 +93,8 @@ class AddressKeeper:
 
     def _awaits_holder(self, local: LocalAddress) -> bool:
         """Return whether a stand-in lacks a report that the log's holder has sent since they lost contact."""
-        holder = self._holder(local)
-        if local.state.role is not Role.STANDING_IN or holder in ("", self._controller.address):
+        holder = self._holder(local)  # The log may name another one only after the claim has begun.
+        if local.state.role not in (Role.STANDING_IN, Role.CLAIMING) or holder in ("", self._controller.address):
             return False
         reach = self._reaches.by_name.get(holder)
         return reach is None or Claim(local.number) in reach.claims
