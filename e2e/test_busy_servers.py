@@ -37,7 +37,7 @@ PORT, BACKUP = 7000, "node-4"
 ONLY_SYN = "ct state established accept", f"tcp dport {PORT} tcp flags syn / syn,ack accept"
 SERVERS = {  # Each server has a machine, a check, and the packets that its firewall accepts.
     "nginx": ("node-0", 'check = { http = "/" }', ONLY_SYN),  # It hangs up on further clients.
-    "apache": ("node-1", "", (f"tcp dport {PORT} accept",)),  # Its kernel resets a stray ACK.
+    "apache": ("node-1", "", (f"tcp dport {PORT} accept",)),  # Its kernel resets an unsolicited ACK.
     "postfix": ("node-2", 'check = { protocol = "smtp" }', (*ONLY_SYN, "icmp type echo-request accept")),
     "haproxy": ("node-3", "check = { tcp = true }", ONLY_SYN),  # Only its sessions show that it is alive.
 }

@@ -120,7 +120,7 @@ def handover(
     return Handover.WAIT if was_split and is_early and any(removed_privately(private, committed)) else Handover.REPORT
 
 
-def lasting(private: ClusterState, before: ClusterState, had_clients: bool) -> ClusterState:
+def without_unused_choices(private: ClusterState, before: ClusterState, had_clients: bool) -> ClusterState:
     """Return what may be stored or reported of a private state. Clients stay only on a backup that they have used."""
     return private if had_clients else replace(private, choices=before.choices)
 

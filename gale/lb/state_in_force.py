@@ -25,9 +25,9 @@ from gale.core.private_state import (
     Handover,
     apply_alone,
     handover,
-    lasting,
     outlasting_restart,
     private_copy,
+    without_unused_choices,
 )
 from gale.core.replication.next_proposal import timed_proposal
 from gale.core.state.cluster_state import ClusterState
@@ -173,7 +173,8 @@ class StateInForce(Feature):
         self._changed()
 
     async def _save(self) -> None:
-        private, base = self.private and lasting(self.private, self.base, self._had_clients), self.base
+        base = self.base
+        private = self.private and without_unused_choices(self.private, base, self._had_clients)
         if self._file:
             report = await run_steps(verdict_report(private, base, base, self._me)) if private else None
             await self._file.write(report, base)
@@ -291,7 +292,7 @@ class StateInForce(Feature):
             if decision is Handover.WAIT:
                 return []
             if decision is Handover.REPORT and len(self._sent) < PARTS_MAX:
-                private = lasting(private, self._before, self._had_clients)
+                private = without_unused_choices(private, self._before, self._had_clients)
                 report = await run_steps(verdict_report(private, self.base, committed, self._me))
                 is_older = committed.why_unsupported(VERDICTS_SINCE)
                 wanted = [timed_proposal(committed, report.time_ms), *as_votes(report)] if is_older else entries(report)

@@ -76,7 +76,7 @@ class Rig:
         self.loop.time = lambda: self.clock.now_ms / 1_000  # type: ignore[method-assign]
         self.consensus, self.dataplane = WatchedConsensus(ME), MemoryDataplane()
         self.answer: Callable[[str, Check], Result] = lambda *_: PASSING
-        self.resets_acks = set[str]()  # These addresses answer a stray ACK.
+        self.resets_acks = set[str]()  # These addresses answer an unsolicited ACK.
         self.asked, self.takes_s, self.flows_ended = Counter[str](), 0.0, False
         self.tasks: list[asyncio.Task[None]] = []
         self.members: tuple[str, ...] = (ME,)
@@ -90,7 +90,7 @@ class Rig:
             await asyncio.sleep(check.timeout_ms / 1_000 or timeout_s)
         return result
 
-    async def send_stray_ack(self, source: str, address: str, port: int, flags: int) -> None:
+    async def send_unsolicited_ack(self, source: str, address: str, port: int, flags: int) -> None:
         if address not in self.resets_acks:
             raise TimeoutError("no answer")
 
@@ -152,7 +152,7 @@ class Rig:
 def rig_fixture(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
     made = Rig()
     monkeypatch.setattr("gale.lb.checks.prober.probe", made.probe)
-    monkeypatch.setattr("gale.lb.checks.prober.ask_for_options", made.send_stray_ack)
+    monkeypatch.setattr("gale.lb.checks.prober.ask_for_options", made.send_unsolicited_ack)
     yield made
     made.stop()
     made.loop.close()

@@ -97,7 +97,7 @@ class AddressKeeper:
         if local.state.role not in (Role.STANDING_IN, Role.CLAIMING) or holder in ("", self._controller.address):
             return False
         reach = self._reaches.by_name.get(holder)
-        return reach is None or Claim(local.number) in reach.claims
+        return reach is None or Claim(local.number) in reach.claims  # A claim without details predates the split.
 
     def _is_beaten(self, local: LocalAddress, here: Situation) -> bool:
         if not local.state.has_claim(here.now_ms) or not (own := local.state.claim(local.number, here)):
@@ -158,7 +158,7 @@ class AddressKeeper:
         elif new is Role.CLAIMING:
             log.info("the quorum is back: this load balancer asks to keep an address", address=name)
         elif old in (Role.STANDING_IN, Role.CLAIMING) and new not in (Role.LEASED, Role.LEFT_TO_KERNEL):
-            why = {"reason": "another one has served its clients"} if local.logged.is_beaten else {}
+            why = {"reason": "another one has the better claim"} if local.logged.is_beaten else {}
             log.info("this load balancer no longer answers for an address", address=name, **why)
         else:
             log.debug("the state of an address has changed", address=name, before=old.value, after=new.value)
@@ -181,8 +181,8 @@ class AddressKeeper:
         """Return the addresses that other machines answer for, or None if this step needs no probe."""
         if here.quorum or not here.may_take:
             self._probed_ms = NEVER
-            # The probes of a pair then have a result when the quorum is gone. A search also keeps a majority that is
-            # cut off from drawing the clients of the machine that it misses.
+            # There are two reasons to search despite a quorum. A pair that is losing contact needs the result as soon
+            # as the quorum is gone. And a holder that is cut off must hold back its announcements, as a search does.
             is_apart = here.is_cut_off and here.misses_peer and bool(self.names(Role.LEASED))
             self.is_searching = here.quorum and (is_apart or here.partner is not Partner.PRESENT)
             if self.is_searching:

@@ -53,7 +53,7 @@ def endpoints_to_probe(shared: SharedConfig, node: Node, key: str, refused: bool
 
 
 def life_probes(shared: SharedConfig, node: Node, key: str) -> Iterator[CheckTarget]:
-    """Yield the probes for a silent server. With a full listen queue, it ignores SYNs but still resets a stray ACK."""
+    """Yield the probes for a silent server. A full listen queue drops SYNs, but an unsolicited ACK gets a reset."""
     for address, port in endpoints_to_probe(shared, node, key, refused=True)[:1]:
         syn = CheckTarget(address, Check(tcp=port))
         yield from (syn, syn._replace(only_ack=True), CheckTarget(address, PING))

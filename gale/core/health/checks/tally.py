@@ -36,7 +36,7 @@ class CheckTarget(NamedTuple):
     mode: str = "l4"
     service_address: str = ""  # in l2 and l3, the address that the node is asked to accept a connection for
     proxy_version: int = 0  # The server expects a PROXY header of this version, or none if it is 0.
-    only_ack: bool = False  # The probe is a stray ACK, which passes if a reset comes back (closed_ports.py).
+    only_ack: bool = False  # The probe is an unsolicited ACK, which passes if a reset comes back (closed_ports.py).
 
     @property
     def is_data_path(self) -> bool:

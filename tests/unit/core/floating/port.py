@@ -20,7 +20,7 @@ class Port:
     def __init__(self, count: int = 1, arp_per_second: int | None = ARP_PER_SECOND) -> None:
         self.now_ms, self.announcing = 0, AnnouncementScheduler(arp_per_second, 0)
         self.states = [AddressState()] * count
-        self.is_cut_off = False  # This is what the scheduler is told.
+        self.is_cut_off = False  # This is passed to each search.
         self.targets = [
             AddressOnInterface(number, f"{network}.{number}", "eth0", "eth0", identifies_holder)
             for number in range(count)
