@@ -24,7 +24,7 @@ static __always_inline enum verdict forward_l2(struct xdp_md *ctx, struct packet
                                                const int version) {
     const struct hop *hop = hop_to(node, l2_hop_version(node));
 
-    if (unlikely(!prepare_redirect(packet, hop)))
+    if (unlikely(!prepare_egress(packet, hop)))
         return NO_NEIGHBOUR;
     if (unlikely(!hop->on_link))
         return NOT_ON_LINK;
@@ -41,7 +41,7 @@ static __always_inline enum verdict encapsulate(struct xdp_md *ctx, struct packe
     const __u32 header = outer == 4 ? sizeof(struct iphdr) : sizeof(struct ipv6hdr);
     __u32 inner_length = packet->length;
 
-    if (unlikely(!prepare_redirect(packet, hop)))
+    if (unlikely(!prepare_egress(packet, hop)))
         return NO_NEIGHBOUR;
     if (unlikely(inner_length + header > hop->mtu) &&
         !may_fragment(packet, 2 * packet->node + (outer == 6), header, version))

@@ -190,13 +190,13 @@ enum verdict public_neighbour(struct call call) {
 #define COUNTED_IN_TC (1ULL << NO_SERVICE | 1ULL << UNRELATED_ERROR | 1ULL << LATER_FRAGMENT)
 
 /* Count the verdict, and return its XDP action. */
-static __always_inline int finish_xdp(struct xdp_md *ctx, enum verdict verdict, __u64 tc_handover) {
+static __always_inline int finish_xdp(struct xdp_md *ctx, enum verdict verdict, __u64 egress) {
     if (!(COUNTED_IN_TC >> verdict & 1 && UPLINK->shared && ctx->ingress_ifindex == PUBLIC_IFINDEX))
         count(verdict);
+    if (REPLIED >> verdict & 1 || verdict == TO_HOLDER)
+        return XDP_TX;
     if (likely(REDIRECTED >> verdict & 1))
-        return likely(!tc_handover) ? XDP_REDIRECT : leave_to_tc(ctx, tc_handover);
-    if (REPLIED >> verdict & 1)
-        return links.redirect_map(PUBLIC_LINK, XDP_DROP);
+        return egress_action(ctx, egress);
     return PASSED >> verdict & 1 ? XDP_PASS : XDP_DROP;
 }
 
@@ -205,17 +205,17 @@ _Static_assert(STAYED < __builtin_ctzll(~REDIRECTED) && FORWARDED < STAYED && TU
                "the verdicts of forwarded packets must come first");
 
 /* Return the XDP action for a verdict of the fast path or of its next step, or NO_ACTION. */
-static __always_inline long finish_fast(struct xdp_md *ctx, enum verdict verdict, __u64 tc_handover) {
+static __always_inline long finish_fast(struct xdp_md *ctx, enum verdict verdict, __u64 egress) {
     if (unlikely(verdict > STAYED))
         return verdict == NO_SERVICE || verdict == NO_PORT || verdict == NO_ROOM ? finish_xdp(ctx, verdict, 0)
                                                                                  : NO_ACTION;
     count(verdict);
-    return likely(!tc_handover) ? XDP_REDIRECT : XDP_PASS;
+    return XDP_REDIRECT - egress;
 }
 
 /*
  * The fast path returns either an action or the arguments of its next step, in one register. The step is stored in the
- * last byte, `args.tc_handover`, so the number is then larger than any action.
+ * last byte, `args.egress`, so the number is then larger than any action.
  */
 union fast_result {
     __u64 action;
@@ -225,7 +225,7 @@ union fast_result {
 /* Return the union fast_result for a step of the fast path. */
 static __always_inline long fast_result_of(struct xdp_md *ctx, const struct packet *packet, enum step step) {
     if (likely(is_last_step(step)))
-        return finish_fast(ctx, verdict_of(step), packet->tc_handover);
+        return finish_fast(ctx, verdict_of(step), packet->egress);
     return (union fast_result){.args = {packet->index, packet->listener, packet->tags, packet->version, step}}.action;
 }
 
@@ -287,11 +287,11 @@ static __always_inline long public_fast(struct xdp_md *ctx) {
 
 /* Run the step that the fast path has asked for, and return an XDP action or NO_ACTION. */
 static __always_inline long run_fast_step(struct xdp_md *ctx, struct plain_args *args) {
-    enum step step = args->tc_handover;
+    enum step step = args->egress;
     bool is4 = args->version == 4;
     enum verdict verdict;
 
-    args->tc_handover = 0;
+    args->egress = 0;
     if (step == EXAMINE_FLOW)
         step = is4 ? CALL_ON(examine_flow4, ctx, args) : CALL_ON(examine_flow6, ctx, args);
     if (is_last_step(step))
@@ -308,7 +308,7 @@ static __always_inline long run_fast_step(struct xdp_md *ctx, struct plain_args 
         verdict = CALL_ON(open_after_collision, ctx, args);
     else
         verdict = verdict_of(step);
-    return finish_fast(ctx, unknown_to_verifier(verdict), args->tc_handover);
+    return finish_fast(ctx, unknown_to_verifier(verdict), args->egress);
 }
 
 /* Run the full path, and return an XDP action. */
@@ -329,11 +329,13 @@ long public_full(struct xdp_md *ctx) {
         return XDP_PASS;
     }
 
-    int action = finish_xdp(ctx, verdict, meta->tc_handover);
+    int action = finish_xdp(ctx, verdict, meta->egress);
 
-    if (likely(ctx->ingress_ifindex != HAIRPIN->far) || action != XDP_REDIRECT)
+    if (action < XDP_TX)
         return action;
-    return leave_hairpin(ctx, verdict, meta->node);
+    if (unlikely(ctx->ingress_ifindex == HAIRPIN->far))
+        return leave_hairpin(ctx, verdict, meta->node);
+    return action == XDP_TX ? reply_action(ctx) : action;
 }
 
 /* This is the XDP program of the public interface. */

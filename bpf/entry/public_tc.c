@@ -8,11 +8,10 @@
  * Whatever XDP does with a frame, TC carries it out:
  *
  *     public interface -> near end -> far end, XDP -> marked for a node -> handover.c -> node
- *                                                  -> redirected to PUBLIC_LINK -> near end -> out of the interface
+ *                                                  -> sent back by XDP_TX -> near end -> out of the interface
  *                                                  -> passed -> into the public interface again, and on to the kernel
  *
- * For that, gale-lb makes every hop HANDED_OVER, and writes the far end into `links` in place of the public interface
- * (gale/dataplane/host/public_hook.py).
+ * For that, gale-lb makes every hop HANDED_OVER (gale/dataplane/host/public_hook.py).
  */
 #ifndef WITH_EXPLAIN
 

@@ -412,7 +412,7 @@ static __always_inline enum verdict send_to_holder(struct packet *packet, __u64 
     decrement_ttl(packet, version);
     write_mac(packet->eth->h_dest, holder);
     write_mac(packet->eth->h_source, UPLINK->mac);
-    return links.redirect_map(PUBLIC_LINK, 0) == XDP_REDIRECT ? TO_HOLDER : NOT_HELD;
+    return TO_HOLDER;
 }
 
 /*

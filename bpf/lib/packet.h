@@ -71,11 +71,8 @@ struct packet {
 
         /* The steps of the packet path record their decisions in the following fields. */
         __u16 mtu; /* With the verdict TOO_BIG, this is the size that would fit. */
-        /*
-         * If this is not 0, XDP leaves the frame to TC (handover.c). The bits above HANDOVER_BITS hold the mark of
-         * ip_fragmentation.c.
-         */
-        __u64 tc_handover;
+        /* This is an enum egress. The bits above EGRESS_BITS hold the mark of ip_fragmentation.c. */
+        __u64 egress;
         __u16 listener;
         __u16 node; /* This is the number of the node that gets the packet. */
         __be16 nat_port; /* In l4, this is the SNAT port. */
@@ -103,6 +100,10 @@ struct packet {
 static __always_inline bool is_error_packet(const struct packet_meta *meta) {
     return meta->quoted_offset;
 }
+
+/* This says how a frame for a node leaves XDP. Subtracting it from XDP_REDIRECT gives the XDP action. */
+enum egress { BY_REDIRECT, BY_XDP_TX = XDP_REDIRECT - XDP_TX, BY_TC = XDP_REDIRECT - XDP_PASS };
+#define EGRESS_BITS 2
 
 /* Return a MAC address as a number: its first four bytes as they lie in memory, shifted up, and then its last two. */
 static __always_inline __u64 mac_number(const void *mac) {

@@ -425,7 +425,7 @@ static __always_inline bool load_packet(struct packet *packet, const struct pack
  */
 static __always_inline enum verdict finish_send(enum verdict verdict, const struct packet *packet,
                                                 struct packet_meta *meta) {
-    meta->tc_handover = packet->tc_handover;
+    meta->egress = packet->egress;
     meta->mtu = packet->mtu;
     return verdict;
 }

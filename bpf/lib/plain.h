@@ -8,7 +8,7 @@ struct plain_args {
     __u32 index; /* This is the flow's index in `flows`, or the first one that a new flow tries. */
     __u16 listener;
     __u8 tags : 2, version : 6;
-    __u8 tc_handover; /* The function returns packet.tc_handover here. */
+    __u8 egress; /* The function returns packet.egress here. */
 };
 
 /* Start a packet with the link layer of a frame that the fast path has parsed. */
@@ -83,6 +83,6 @@ static __always_inline bool load_usual_packet(struct packet *packet, struct xdp_
 /* Report to the fast path whether TC has to send the frame, and return the verdict. */
 static __always_inline enum verdict finish_plain_send(enum verdict verdict, const struct packet *packet,
                                                       struct plain_args *args) {
-    args->tc_handover = packet->tc_handover;
+    args->egress = packet->egress;
     return verdict;
 }

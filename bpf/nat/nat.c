@@ -12,7 +12,7 @@
  */
 static __always_inline enum verdict send_to_node(struct xdp_md *ctx, struct packet *packet, const struct hop *hop,
                                                  enum verdict verdict) {
-    if (!prepare_redirect(packet, hop))
+    if (!prepare_egress(packet, hop))
         return NO_NEIGHBOUR;
     return set_next_hop(ctx, packet, hop->macs, hop->vlan) ? verdict : MALFORMED;
 }

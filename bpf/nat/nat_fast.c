@@ -422,7 +422,7 @@ static __always_inline enum step examine_plain(struct xdp_md *ctx, struct plain_
     enum step step = examine_flow(ctx, &packet, args->index, version);
 
     args->index = packet.index;
-    args->tc_handover = packet.tc_handover;
+    args->egress = packet.egress;
     return step;
 }
 

@@ -192,6 +192,10 @@ class Maps:
         self._maps["link_indexes"].update(index, value)
         self._links[index] = value
 
+    def send_replies_through_tc(self, through_tc: bool) -> None:
+        """Choose between TC and XDP_TX for the frames that gale sends back, such as ARP replies and SYN cookies."""
+        self._maps["globals"].field("replies_through_tc").cast("Q")[0] = through_tc
+
     def set_node(self, number: int, address: str, address6: str, hop4: Hop, hop6: Hop, port: int = 0) -> None:
         """Write a node's entry. A hop without a link tells the packet path that the node exists but cannot be reached
         yet.

@@ -72,7 +72,7 @@ SETTINGS = DataplaneSettings(
     flows=FLOWS,
 )
 
-XDP_ACTIONS = {Action.DROP: 1, Action.KEEP: 1, Action.PASS: 2, Action.REDIRECT: 4, Action.REPLY: 4}
+XDP_ACTIONS = {Action.DROP: 1, Action.KEEP: 1, Action.PASS: 2, Action.REDIRECT: 4, Action.REPLY: 3}
 TC_ACTIONS = {Action.DROP: 2, Action.KEEP: 2, Action.PASS: 0xFFFFFFFF, Action.REDIRECT: 7, Action.REPLY: 7}
 ACTIONS = {verdict.name: verdict.action for verdict in verdicts()}
 NAMES = tuple(ACTIONS)
@@ -263,7 +263,7 @@ class Balancer:
         moved = {name: count - before[name] for name, count in self.counters().items() if count != before[name]}
         assert list(moved.values()) == [1], f"counters moved: {moved}"
         (verdict,) = moved
-        assert run.returned == actions[ACTIONS[verdict]]
+        assert run.returned == actions[Action.REPLY if verdict == "to_holder" else ACTIONS[verdict]]
         counted = {
             who: tuple(now - then for now, then in zip(after, traffic_before[who], strict=True))
             for who, after in self.traffic().items()

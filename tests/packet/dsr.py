@@ -117,7 +117,7 @@ ONLY_BY_6 = replace(a_node(18), hop4=NO_HOP)
 LOW_MTU_NODE = a_node(19, mtu=LOW_MTU)
 NODES = (NODE, OTHER, TAGGED, BEHIND_A_ROUTER, UNKNOWN, UNPLUGGED, ONLY_4, ONLY_BY_6, LOW_MTU_NODE)
 
-XDP_ACTIONS = {Action.DROP: 1, Action.KEEP: 1, Action.PASS: 2, Action.REDIRECT: 4, Action.REPLY: 4}
+XDP_ACTIONS = {Action.DROP: 1, Action.KEEP: 1, Action.PASS: 2, Action.REDIRECT: 4, Action.REPLY: 3}
 ACTIONS = {verdict.name: verdict.action for verdict in verdicts()}
 NAMES = tuple(ACTIONS)
 

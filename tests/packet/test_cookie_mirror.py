@@ -26,7 +26,7 @@ from tests.support.timeouts import WAIT_S
 
 pytestmark = needs.NAMESPACES
 
-XDP_PASS, XDP_REDIRECT, TC_REDIRECT = 2, 4, 7
+XDP_PASS, XDP_TX, TC_REDIRECT = 2, 3, 7
 ETH_P_ALL, SOL_PACKET, PACKET_AUXDATA, PACKET_IGNORE_OUTGOING = 3, 263, 8, 23
 
 
@@ -126,7 +126,7 @@ def test_a_vlan_tag_reaches_the_client_and_the_standby(rig: Rig, is_stripped: bo
 def test_the_cookies_of_a_flood_leave_from_xdp(rig: Rig) -> None:
     syn = bytes(TCP4.from_client("S", payload=b""))
     actions = [run_program(rig.holder.program.public_fd, syn).returned for _ in range(300)]
-    assert (set(actions[:128]), set(actions[200:])) == ({XDP_PASS}, {XDP_REDIRECT})
+    assert (set(actions[:128]), set(actions[200:])) == ({XDP_PASS}, {XDP_TX})
 
 
 def test_a_frame_with_a_wrong_mark_is_left_alone(rig: Rig) -> None:

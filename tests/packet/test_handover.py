@@ -1,28 +1,29 @@
-"""Test the handover from XDP to TC: TC sends a marked frame as a redirect would, and ignores all others."""
+"""Test how frames leave XDP. XDP_TX and TC send the same frame as a redirect, and TC ignores unmarked frames."""
 
 import struct
 
 import pytest
-from scapy.layers.inet import IP, TCP
+from scapy.layers.inet import IP, TCP, IPOption_NOP
 from scapy.layers.l2 import Ether
 from scapy.packet import Packet
 
 from gale.dataplane.explain import explain, explainers
-from gale.dataplane.links import VIA_TC
+from gale.dataplane.links import PUBLIC_LINK, VIA_TC
+from gale.dataplane.local_addresses import mac_number
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.test_run import ProgramRun, run_program
 from gale.types import PacketQuery
 from tests.packet.balancer import LO, SETTINGS, Balancer
 from tests.packet.packets import CLIENT, NODE_A, NODE_MACS, PRIVATE_MAC, PUBLIC_MAC, VIP, WEB
 
-XDP_PASS, TC_ACT_UNSPEC, TC_ACT_REDIRECT = 2, 0xFFFFFFFF, 7
+XDP_PASS, XDP_TX, TC_ACT_UNSPEC, TC_ACT_REDIRECT = 2, 3, 0xFFFFFFFF, 7
 
 
-def packet(flags: str) -> Packet:
+def packet(flags: str, port: int = 1024) -> Packet:
     return (
         Ether(dst=PUBLIC_MAC, src="02:00:00:00:00:77")
         / IP(src=CLIENT, dst=VIP)
-        / TCP(sport=1024, dport=WEB, flags=flags)
+        / TCP(sport=port, dport=WEB, flags=flags)
     )
 
 
@@ -45,6 +46,37 @@ def test_tc_sends_the_same_frame_as_a_redirect(balancer: Balancer) -> None:
     assert not passed.packet[0] & 1, "the mark must not look like a multicast address"
     sent = handover(balancer, passed.packet)
     assert (sent.returned, sent.packet) == (TC_ACT_REDIRECT, redirected.packet)
+
+
+@pytest.mark.parametrize("options", [[], [IPOption_NOP()] * 4], ids=["fast path", "full path"])
+def test_a_frame_for_the_public_interface_leaves_by_xdp_tx(balancer: Balancer, options: list[Packet]) -> None:
+    balancer.public(packet("S"))
+    frame = packet("A")
+    frame[IP].options = options
+    redirected = balancer.public(frame).packet
+    balancer.set_node(1, NODE_A, link=PUBLIC_LINK)
+    sent = run_program(balancer.program.public_fd, bytes(frame))
+    assert (sent.returned, sent.packet) == (XDP_TX, redirected)
+    assert run_program(balancer.program.public_fd, bytes(packet("S", port=1025))).returned == XDP_TX
+
+
+def test_tc_sends_the_same_reply_as_xdp_tx(balancer: Balancer) -> None:
+    balancer.public(packet("S"))
+    too_big = packet("A") / bytes(1500)
+    too_big[IP].flags = "DF"
+    reply, uplink = balancer.public(too_big), balancer.program.maps["uplink"]
+    assert reply.verdict == "too_big"
+    before = uplink[0]
+    uplink.update(0, uplink.Leaf(mac=mac_number(reply.packet[6:12])))
+    balancer.maps.send_replies_through_tc(True)
+    try:
+        passed = run_program(balancer.program.public_fd, bytes(too_big))
+        sent = handover(balancer, passed.packet)
+    finally:
+        balancer.maps.send_replies_through_tc(False)
+        uplink.update(0, before)
+    assert (passed.returned, sent.returned, sent.packet) == (XDP_PASS, TC_ACT_REDIRECT, reply.packet)
+    assert handover(balancer, sent.packet).returned == TC_ACT_UNSPEC
 
 
 def test_a_marked_frame_is_sent_although_its_node_is_removed_meanwhile(balancer: Balancer) -> None:

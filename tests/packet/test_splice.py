@@ -99,7 +99,7 @@ class SplicingBalancer(Balancer):
         (verdict,) = (name for name, count in self.counters().items() if count != before[name])
         if verdict == "cookie_sent" and self.settings.floating and run.returned == actions[plain.Action.PASS]:
             run, actions = plain.run_program(self.program.fds["gale_reset"], run.packet), plain.TC_ACTIONS
-        assert run.returned == actions[plain.ACTIONS[verdict]]
+        assert run.returned == actions[plain.Action.REPLY if verdict == "to_holder" else plain.ACTIONS[verdict]]
         return Outcome(verdict, run.packet)
 
     def serve(self, **changes: dict[str, Any]) -> None:

@@ -15,14 +15,12 @@ import structlog
 
 from gale.core.machine.hooks import PAIR_MTU, choose_hook
 from gale.dataplane.hairpin.pair import DetourPair, is_far_end
-from gale.dataplane.links import PUBLIC_LINK
 from gale.dataplane.programs.program import HANDOVER_PROGRAM, PUBLIC_PROGRAM, PUBLIC_TC_PROGRAM, Program
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf.syscall import program_info
 from gale.linux.netlink import attach, dumps
 from gale.linux.netlink.client import NetlinkSocket
-from gale.linux.netlink.interfaces import interface_index
 
 log = structlog.get_logger()
 
@@ -45,11 +43,9 @@ def public_interfaces() -> list[str]:
 class PublicHook:
     """A PublicHook attaches one set of programs to the public interface. It raises DataplaneError or HostError."""
 
-    def __init__(self, settings: DataplaneSettings, program: Program, set_link: Callable[[int, int], None]) -> None:
-        """`set_link(slot, ifindex)` writes the map `links`."""
+    def __init__(self, settings: DataplaneSettings, program: Program) -> None:
         self._public = settings.public_interface
         self._program = program
-        self._set_link = set_link
         self._pair = DetourPair(self._public)
         self._written_ends: list[int] = []
         self.previous = present_mode(self._public)
@@ -100,9 +96,6 @@ class PublicHook:
             attach.detach_xdp(self._public, PUBLIC_PROGRAM)
             mode = "tc"
         else:
-            if self._written_ends:
-                self._written_ends = []
-                self._set_link(PUBLIC_LINK, interface_index(self._public))
             mode = attach.attach_xdp(self._public, self._program.public_fd, PUBLIC_PROGRAM, modes)
             attach.remove_filters(self._public, PUBLIC_TC_PROGRAM)
         self._mode = mode
@@ -142,7 +135,6 @@ class PublicHook:
         if ends != self._written_ends:
             table = self._program.maps["detour"]
             table.update(0, table.Leaf(near=ends[0], mtu=PAIR_MTU))
-            self._set_link(PUBLIC_LINK, ends[1])
             self._written_ends = ends
         return [*((kind, self._pair.far) for kind in FILTERS), ("gale_detour", self._pair.near)]
 

@@ -33,7 +33,7 @@ LONGEST = 3500
 SHORTEST_XDP, SHORTEST_TC = 14, 34
 """A TC test run needs at least a whole IP header. The second number is for IPv4."""
 
-XDP_ACTIONS = {Action.DROP: 1, Action.KEEP: 1, Action.PASS: 2, Action.REDIRECT: 4, Action.REPLY: 4}
+XDP_ACTIONS = {Action.DROP: 1, Action.KEEP: 1, Action.PASS: 2, Action.REDIRECT: 4, Action.REPLY: 3}
 TC_ACTIONS = {Action.DROP: 2, Action.KEEP: 2, Action.PASS: 0xFFFFFFFF, Action.REDIRECT: 7, Action.REPLY: 7}
 ACTIONS = {"public": XDP_ACTIONS, "private": TC_ACTIONS}
 
@@ -115,7 +115,8 @@ class Side:
         self._by_action: dict[int, list[tuple[int, str]]] = {}
         for index, verdict in enumerate(verdicts()):
             if verdict.action in actions:
-                self._by_action.setdefault(actions[verdict.action], []).append((index, verdict.name))
+                action = Action.REPLY if verdict.name == "to_holder" else verdict.action  # It leaves as it came.
+                self._by_action.setdefault(actions[action], []).append((index, verdict.name))
 
     def run(self, frame: bytes) -> Result:
         """Run a frame, and return its verdict and the resulting frame.
