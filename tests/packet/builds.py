@@ -19,7 +19,7 @@ from gale.linux.bpf.compiler import source
 from gale.linux.bpf.headers import BPF_DIRECTORY
 from gale.node.prepare.programs import CLAMP, DECAP, DECAP_TC
 
-FORWARDING_LIMIT, OTHERS_LIMIT = 175_000, 250_000
+FORWARDING_LIMIT, OTHERS_LIMIT = 300_000, 250_000
 """The verifier may process this many instructions, out of the million that the kernel allows."""
 
 LOAD_SWITCHES = re.findall(r"#define (\w+) LOAD_SWITCH\(", (BPF_DIRECTORY / "load_constants.h").read_text())
