@@ -165,15 +165,21 @@ enum verdict {
     UNDECIDED = VERDICT_COUNT, /* A function returns this to leave the decision to the next one. */
 };
 
-/*
- * The verdicts of each action form a bit set, because a switch statement would become a table in memory, which BCC
- * cannot load.
- */
+/* The map `verdicts` has this many counters, so that a new verdict does not change its layout. */
+#define VERDICT_SLOTS 96
+_Static_assert(VERDICT_COUNT <= VERDICT_SLOTS, "each verdict needs a counter");
+
+/* Sets of verdicts are bit sets, because a switch statement would become a table in memory, which BCC cannot load. */
+#define ONLY(verdict) ((unsigned __int128)1 << (verdict))
 enum action { REDIRECT, PASS, DROP, REPLY, KEEP };
-#define IF_PASS(name, act, meaning) | ((__u64)((act) == PASS) << (name))
-#define IF_REDIRECT(name, act, meaning) | ((__u64)((act) == REDIRECT) << (name))
-#define IF_REPLY(name, act, meaning) | ((__u64)((act) == REPLY) << (name))
+#define IF_PASS(name, act, meaning) | ((act) == PASS ? ONLY(name) : 0)
+#define IF_REDIRECT(name, act, meaning) | ((act) == REDIRECT ? ONLY(name) : 0)
+#define IF_REPLY(name, act, meaning) | ((act) == REPLY ? ONLY(name) : 0)
 #define REDIRECTED (0 VERDICTS(IF_REDIRECT))
 #define PASSED (0 VERDICTS(IF_PASS))
 #define REPLIED (0 VERDICTS(IF_REPLY))
-_Static_assert(UNDECIDED < 64, "a set of verdicts must fit into 64 bits");
+
+/* Return true if a verdict is in a set. The set must be a constant, because BPF has no 128-bit numbers. */
+static __always_inline bool is_among(enum verdict verdict, const unsigned __int128 set) {
+    return verdict < 64 ? (__u64)set >> verdict & 1 : (__u64)(set >> 64) >> (verdict - 64) & 1;
+}

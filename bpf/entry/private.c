@@ -6,7 +6,7 @@
  */
 
 /* A packet for a floating address gets one of these verdicts if its flow may exist, but is not known here. */
-#define MISSING_FLOW (1ULL << FLOW_AWAITED | 1ULL << NOT_HELD)
+#define MISSING_FLOW (ONLY(FLOW_AWAITED) | ONLY(NOT_HELD))
 
 /* This is parse_packet() as a global function for TC. */
 enum verdict parse_private(struct call call) {
@@ -93,7 +93,7 @@ static __always_inline enum verdict private_verdict(struct __sk_buff *skb) {
         verdict = CALL_ON(nat_send_reply, skb, meta);
     }
 #if WITH_FLOATING
-    if (MISSING_FLOW >> verdict & 1 && CALL_ON(only_looks_like_reply, skb, meta))
+    if (is_among(verdict, MISSING_FLOW) && CALL_ON(only_looks_like_reply, skb, meta))
         return NOT_A_REPLY;
 #endif
     if (verdict != TOO_BIG)
@@ -153,9 +153,9 @@ static __always_inline void pull_only_headers(struct __sk_buff *skb) {
 /* Count the verdict, and return its TC action. A packet that is passed also goes to any filters after this one. */
 static __always_inline int finish_tc(enum verdict verdict) {
     count(verdict);
-    if (likely((REDIRECTED | REPLIED) >> verdict & 1))
+    if (likely(is_among(verdict, REDIRECTED | REPLIED)))
         return TC_ACT_REDIRECT;
-    return PASSED >> verdict & 1 ? TC_ACT_UNSPEC : TC_ACT_SHOT;
+    return is_among(verdict, PASSED) ? TC_ACT_UNSPEC : TC_ACT_SHOT;
 }
 
 /* Count a packet that the public side has left to this side to count (COUNTED_IN_TC in public.c). */
@@ -173,7 +173,7 @@ long count_for_public_side(struct __sk_buff *skb) {
         if (meta.listener == NO_LISTENER || is_for_local_server(&meta))
             verdict = is_error_packet(&meta) ? UNRELATED_ERROR : NO_SERVICE;
     }
-    if (COUNTED_IN_TC >> verdict & 1)
+    if (is_among(verdict, COUNTED_IN_TC))
         count(verdict);
     return 0;
 }
@@ -188,7 +188,7 @@ static __always_inline bool is_shared_interface(const struct __sk_buff *skb) {
  * public side gave it, so it is not counted again.
  */
 static __always_inline int finish_private(const struct __sk_buff *skb, enum verdict verdict) {
-    return unlikely(PASSED >> verdict & 1) && is_shared_interface(skb) ? TC_ACT_UNSPEC : finish_tc(verdict);
+    return unlikely(is_among(verdict, PASSED)) && is_shared_interface(skb) ? TC_ACT_UNSPEC : finish_tc(verdict);
 }
 
 /* Forward a plain reply. A RST/ACK may be refusing a connection, so it is left to the full path (retry.c). */
@@ -219,7 +219,7 @@ long private_fast(struct __sk_buff *skb) {
         verdict = private_plain(skb, &packet, 6);
     if (likely(verdict == RETURNED))
         return finish_tc(RETURNED); /* The compiler reduces this to a counter and a constant. */
-    if (verdict == UNDECIDED || verdict == TOO_BIG || (WITH_FLOATING && MISSING_FLOW >> verdict & 1))
+    if (verdict == UNDECIDED || verdict == TOO_BIG || (WITH_FLOATING && is_among(verdict, MISSING_FLOW)))
         return NO_ACTION;
     if (verdict == NOT_A_REPLY && packet.protocol == IPPROTO_UDP && is_mirror_message(skb))
         return MIRROR_MESSAGE;
@@ -233,7 +233,7 @@ static __always_inline long private_full(struct __sk_buff *skb) {
     if (verdict == UNDECIDED)
         return TC_ACT_SHOT;
 #if WITH_FLOATING
-    if (NEIGHBOUR_VERDICTS >> verdict & 1)
+    if (is_among(verdict, NEIGHBOUR_VERDICTS))
         verdict = CALL_ON(private_neighbour, skb, &(enum verdict){verdict});
 #endif
     return finish_private(skb, verdict);

@@ -121,7 +121,7 @@ static __always_inline enum verdict public_verdict(struct xdp_md *ctx, struct pa
      * service that refuses their client, or if their destination lies behind too many extension headers.
      */
     if (foreign && verdict != EXTENSIONS &&
-        (meta->listener == NO_LISTENER || verdict == UNDECIDED || PASSED >> verdict & 1))
+        (meta->listener == NO_LISTENER || verdict == UNDECIDED || is_among(verdict, PASSED)))
         return OTHER_HOST;
     if (verdict != UNDECIDED)
         return verdict;
@@ -156,7 +156,7 @@ static __always_inline enum verdict public_verdict(struct xdp_md *ctx, struct pa
             return verdict;
     }
     verdict = listener->mode == L4 ? nat_full(ctx, meta) : dsr_full(ctx, meta);
-    if (UNSERVED_VERDICTS >> verdict & 1 && can_open_flow(meta))
+    if (is_among(verdict, UNSERVED_VERDICTS) && can_open_flow(meta))
         CALL(count_unserved, (&(struct unserved){meta->listener, meta->node, meta->protocol, meta->version, verdict}));
     return verdict == TOO_BIG ? CALL_ON(send_too_big, ctx, meta) : verdict;
 }
@@ -187,17 +187,17 @@ enum verdict public_neighbour(struct call call) {
  * If both sides share an interface, the nodes' replies get one of these verdicts here, and their real one on the
  * private side. So the private side counts these packets, once it knows that they are not replies.
  */
-#define COUNTED_IN_TC (1ULL << NO_SERVICE | 1ULL << UNRELATED_ERROR | 1ULL << LATER_FRAGMENT)
+#define COUNTED_IN_TC (ONLY(NO_SERVICE) | ONLY(UNRELATED_ERROR) | ONLY(LATER_FRAGMENT))
 
 /* Count the verdict, and return its XDP action. */
 static __always_inline int finish_xdp(struct xdp_md *ctx, enum verdict verdict, __u64 egress) {
-    if (!(COUNTED_IN_TC >> verdict & 1 && UPLINK->shared && ctx->ingress_ifindex == PUBLIC_IFINDEX))
+    if (!(is_among(verdict, COUNTED_IN_TC) && UPLINK->shared && ctx->ingress_ifindex == PUBLIC_IFINDEX))
         count(verdict);
-    if (REPLIED >> verdict & 1 || verdict == TO_HOLDER)
+    if (is_among(verdict, REPLIED) || verdict == TO_HOLDER)
         return XDP_TX;
-    if (likely(REDIRECTED >> verdict & 1))
+    if (likely(is_among(verdict, REDIRECTED)))
         return egress_action(ctx, egress);
-    return PASSED >> verdict & 1 ? XDP_PASS : XDP_DROP;
+    return is_among(verdict, PASSED) ? XDP_PASS : XDP_DROP;
 }
 
 /* finish_fast() recognises a forwarded packet with one comparison, so the verdicts up to STAYED must all redirect. */
@@ -321,7 +321,7 @@ long public_full(struct xdp_md *ctx) {
     enum verdict verdict = unknown_to_verifier(public_verdict(ctx, meta));
 
 #if WITH_FLOATING
-    if (NEIGHBOUR_VERDICTS >> verdict & 1)
+    if (is_among(verdict, NEIGHBOUR_VERDICTS))
         verdict = CALL_ON(public_neighbour, ctx, &(enum verdict){verdict});
 #endif
     if (leaves_cookie_to_tc(ctx, meta, verdict)) {

@@ -51,10 +51,10 @@ enum verdict public_neighbour_tc(struct call call) {
 /* Finish a frame that is not for a service, and return its TC action. */
 static __always_inline int finish_unrelated(struct __sk_buff *skb, enum verdict verdict) {
 #if WITH_FLOATING
-    if (NEIGHBOUR_VERDICTS >> verdict & 1)
+    if (is_among(verdict, NEIGHBOUR_VERDICTS))
         verdict = CALL_ON(public_neighbour_tc, skb, &(enum verdict){verdict});
 #endif
-    return COUNTED_IN_TC >> verdict & 1 && UPLINK->shared ? TC_ACT_UNSPEC : finish_tc(verdict);
+    return is_among(verdict, COUNTED_IN_TC) && UPLINK->shared ? TC_ACT_UNSPEC : finish_tc(verdict);
 }
 
 /* Handle a frame that arrives on the public interface. `pair` describes the detour. */
@@ -73,7 +73,7 @@ static __always_inline int at_public_interface(struct __sk_buff *skb, const stru
     enum verdict verdict = foreign && !is_multicast_frame(frame, FRAME_END(skb)) ? OTHER_HOST : classify_tc(skb, meta);
 
     /* Further tags may hide a client's packet, which hides_behind_priority_tags() finds out in XDP. */
-    if (PASSED >> verdict & 1 && !(verdict == NOT_IP && has_inner_tag))
+    if (is_among(verdict, PASSED) && !(verdict == NOT_IP && has_inner_tag))
         return finish_unrelated(skb, foreign ? OTHER_HOST : verdict);
     if (verdict != UNDECIDED || foreign) {
         if (skb->gso_size || skb->len <= ETH_HLEN + pair->mtu)

@@ -29,7 +29,7 @@
 #define UNKNOWN_MAC 1            /* In `holders`, this is a holder that has only been heard on a further interface. */
 
 /* A frame with one of these verdicts may be ARP or neighbour discovery, and gets a second look. */
-#define NEIGHBOUR_VERDICTS (1ULL << OTHER_HOST | 1ULL << NOT_IP | 1ULL << OTHER_PROTOCOL | 1ULL << NOT_A_REPLY)
+#define NEIGHBOUR_VERDICTS (ONLY(OTHER_HOST) | ONLY(NOT_IP) | ONLY(OTHER_PROTOCOL) | ONLY(NOT_A_REPLY))
 
 /* Return the floating address that an IP address belongs to, or NULL. */
 static __always_inline const struct floating *floating_at(const union address *address) {

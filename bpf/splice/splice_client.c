@@ -415,7 +415,7 @@ static __always_inline bool repeats_ended_cookie(const struct splice_work *work)
 }
 
 /* These verdicts end a connection with a reset to its client. */
-#define RESETTING_VERDICTS (1ULL << UNKNOWN_NAME | 1ULL << NAME_DENIED | 1ULL << SPLICE_FAILED)
+#define RESETTING_VERDICTS (ONLY(UNKNOWN_NAME) | ONLY(NAME_DENIED) | ONLY(SPLICE_FAILED))
 
 /* Forget a connection, and describe a reset for its client. */
 long plan_client_reset(struct packet_meta *meta) {
@@ -437,7 +437,7 @@ long plan_client_reset(struct packet_meta *meta) {
 /* Replace the packet by the reply that a verdict stands for. Return that verdict on success. */
 static __always_inline enum verdict reply_to_client(struct xdp_md *ctx, struct packet_meta *meta,
                                                     const struct splice_work *work, enum verdict verdict) {
-    if (RESETTING_VERDICTS >> verdict & 1)
+    if (is_among(verdict, RESETTING_VERDICTS))
         CALL(plan_client_reset, meta);
     else if (verdict == COOKIE_SENT && repeats_ended_cookie(work))
         CALL(forget_client_flow, meta);
@@ -519,5 +519,5 @@ enum verdict splice_from_client(struct call call) {
 
     enum verdict verdict = verdict_of(step);
 
-    return REPLIED >> verdict & 1 ? reply_to_client(ctx, meta, work, verdict) : verdict;
+    return is_among(verdict, REPLIED) ? reply_to_client(ctx, meta, work, verdict) : verdict;
 }

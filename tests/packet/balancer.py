@@ -274,7 +274,8 @@ class Balancer:
         return Outcome(verdict, run.packet)
 
     def counters(self) -> Mapping[str, int]:
-        return {name: total for name, (total,) in zip(NAMES, self.table("verdicts").totals().values(), strict=True)}
+        totals = self.table("verdicts").totals(range(len(NAMES)))
+        return {name: total for name, (total,) in zip(NAMES, totals.values(), strict=True)}
 
     def traffic(self) -> dict[str, tuple[int, ...]]:
         """Return the traffic counters by service name and node address.

@@ -178,7 +178,8 @@ class DsrBalancer:
         return explainers(self.program)
 
     def counters(self) -> Mapping[str, int]:
-        return {name: total for name, (total,) in zip(NAMES, self.maps["verdicts"].totals().values(), strict=True)}
+        totals = self.maps["verdicts"].totals(range(len(NAMES)))
+        return {name: total for name, (total,) in zip(NAMES, totals.values(), strict=True)}
 
     def set_node(self, node: Node) -> None:
         entry = self.maps["nodes"].Leaf()

@@ -7,7 +7,7 @@ from gale.core.config.config_change import SERVICES_MAX
 from gale.core.config.endpoints import LISTENERS_MAX, ROUTED_LISTENERS_MAX
 from gale.dataplane.directory_map import CHAIN_MAX
 from gale.dataplane.flows.sharing import FLOATING_NUMBERS
-from gale.linux.bpf.headers import BPF_DIRECTORY, Action, verdicts
+from gale.linux.bpf.headers import BPF_DIRECTORY, VERDICT_SLOTS, Action, verdicts
 from tests.packet.balancer import Balancer
 
 
@@ -19,7 +19,7 @@ def test_every_verdict_is_read_from_the_header() -> None:
 
 
 def test_the_verdict_map_has_a_counter_for_every_verdict(balancer: Balancer) -> None:
-    assert len(balancer.table("verdicts")) == len(verdicts())
+    assert len(balancer.table("verdicts")) == VERDICT_SLOTS >= len(verdicts())
 
 
 def test_each_action_is_used() -> None:

@@ -1,5 +1,6 @@
 """Test takeovers under live traffic: from released builds, and while packets are forwarded through TC."""
 
+import json
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -11,7 +12,7 @@ import pytest
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, started
 from tests.packet.network import Network
-from tests.packet.restarts import continuous_traffic
+from tests.packet.restarts import assert_new_connections_work, continuous_traffic
 from tests.support import released
 
 pytestmark = [
@@ -44,6 +45,28 @@ def test_from_the_released_build(net: Network, tmp_path: Path, version: str) -> 
     with ExitStack() as stack, continuous_traffic(net, stack):
         started(net, replace(SETTINGS4, hook="tc" if version == "0.4.0" else "xdp")).close()
         started(net, SETTINGS4).close()
+
+
+def test_verdicts_are_counted_under_their_names_across_an_upgrade_and_a_downgrade(net: Network, tmp_path: Path) -> None:
+    """Version 0.8.0 has a smaller map of verdicts. It cannot use the larger one, and so counts from zero."""
+    released.unpack(tmp_path, "0.8.0")
+
+    def start_release() -> dict[str, int]:
+        script = START.replace("started(Network", "dataplane = started(Network").replace(
+            "os._exit", "import json; print(json.dumps(dataplane.verdicts()), flush=True); os._exit"
+        )
+        command = [sys.executable, "-c", script, net.client, net.balancer, net.node]
+        output = subprocess.check_output(command, cwd=tmp_path, env={"PYTHONPATH": str(tmp_path)})
+        return dict(json.loads(output.splitlines()[-1]))
+
+    start_release()
+    assert_new_connections_work(net)
+    dataplane = started(net, SETTINGS4)
+    assert dataplane.verdicts()["opened"] > 0
+    assert dataplane.verdicts()["bridged"] == 0
+    dataplane.close()
+    assert start_release()["opened"] == 0
+    assert_new_connections_work(net)
 
 
 def test_while_packets_are_forwarded_through_tc(net: Network) -> None:

@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -25,7 +26,7 @@ from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.dataplane.slot_moves import age
 from gale.errors import DataplaneError
 from gale.linux.bpf import compiler, jiffies
-from gale.linux.bpf.headers import BPF_DIRECTORY
+from gale.linux.bpf.headers import BPF_DIRECTORY, verdicts
 from gale.linux.bpf.syscall import map_info, pin, pinned, program_info
 from gale.linux.netlink import attach
 from tests.packet import needs
@@ -287,6 +288,24 @@ def test_tables_of_another_size_are_migrated(net: Network, stack: ExitStack) -> 
         assert_new_connections_work(net)
         assert dataplane.verdicts()["no_flow"] == 0
     dataplane.close()
+
+
+@pytest.mark.parametrize("change", ["fewer", "reversed", "renamed"])
+def test_counts_keep_their_names_if_the_previous_version_has_other_verdicts(net: Network, change: str) -> None:
+    names = [verdict.name for verdict in verdicts()]
+    previous = {"fewer": names[:-8], "reversed": names[::-1], "renamed": ["gone", *names[1:], "newer"]}[change]
+    with patch("gale.dataplane.programs.pins._verdicts", return_value=previous):
+        first = started(net, IPV4)
+    counters = start_of(first).program.maps["verdicts"]
+    for index in range(len(previous)):  # The lower half of each count is left to real packets.
+        counters.update(index, ((index + 1) << 32).to_bytes(counters.value_size, sys.byteorder))
+    previous_id = counters.id
+    second = restarted(net, first, IPV4)
+    assert {name: count >> 32 for name, count in second.verdicts().items()} == {
+        name: previous.index(name) + 1 if name in previous else 0 for name in names
+    }
+    assert (start_of(second).program.maps["verdicts"].id == previous_id) == (change == "fewer")
+    second.close()
 
 
 # Other settings

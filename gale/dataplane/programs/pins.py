@@ -19,12 +19,12 @@ import os
 import struct
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import structlog
 
-from gale.dataplane.programs.program import ATTACHED_PROGRAMS, PUBLIC_PROGRAM, Program, Secrets
+from gale.dataplane.programs.program import ATTACHED_PROGRAMS, PUBLIC_PROGRAM, Program, Secrets, new_map
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf import headers
 from gale.linux.bpf.bpf_map import BpfMap
@@ -277,19 +277,29 @@ def _described(descriptors: Mapping[str, int]) -> PreviousInstance | None:
         if layout.name in descriptors
     }
     layouts: dict[str, Layout] = {}
-    placement = 0
+    placement, names = 0, []
     if len(describing) == 2:  # Both the layouts and the secrets are there.
         text = json.loads(bytes(describing["layout"].lookup(0) or b"").rstrip(b"\0") or b"{}")
         if text.get("netns") == cookie():
-            placement = text.get("placement", 0)
+            placement, names = text.get("placement", 0), text.get("verdicts", [])
             layouts = {values["name"]: Layout.of(values) for values in text["maps"]}
-            if text.get("verdicts") != _verdicts():  # Another version has its counters at other indexes.
-                layouts.pop("verdicts", None)
     maps = {name: BpfMap(os.dup(descriptors[name]), layouts[name]) for name in descriptors if name in layouts}
     if not maps:
         return None
+    if "verdicts" in maps:
+        maps["verdicts"] = _with_own_indexes(maps["verdicts"], names)
     first, second = _TWO_NUMBERS.unpack(describing["secrets"].lookup(0) or b"")
     return PreviousInstance(maps, Secrets(first, second, placement))
+
+
+def _with_own_indexes(counters: BpfMap, names: list[str]) -> BpfMap:
+    """Return the counters of the verdicts `names`, or a copy of them if this version has another size or order."""
+    if names and names == _verdicts()[: len(names)] and counters.max_entries == headers.VERDICT_SLOTS:
+        return counters
+    copy = new_map(replace(counters.layout, max_entries=headers.VERDICT_SLOTS))
+    for name in set(names) & set(_verdicts()):
+        copy.update(_verdicts().index(name), counters.lookup(names.index(name)))
+    return copy
 
 
 def _verdicts() -> list[str]:

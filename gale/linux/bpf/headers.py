@@ -11,6 +11,8 @@ import gale
 BPF_DIRECTORY = Path(gale.__file__).parent / "bpf"
 """This folder has the C sources. It is a symbolic link in a checkout, and a real folder in an installed wheel."""
 
+VERDICT_SLOTS = 96  # This repeats bpf/verdict.h.
+
 _VERDICT = re.compile(r'VERDICT\((?P<name>[A-Z0-9_]+), (?P<action>[A-Z]+), "(?P<meaning>[^"]+)"\)')
 
 

@@ -38,8 +38,8 @@ TC_ACTIONS = {Action.DROP: 2, Action.KEEP: 2, Action.PASS: 0xFFFFFFFF, Action.RE
 ACTIONS = {"public": XDP_ACTIONS, "private": TC_ACTIONS}
 
 SHARED_COUNTERS = (
-    "BPF_PERCPU_ARRAY(verdicts, __u64, VERDICT_COUNT);",
-    'BPF_F_TABLE("array", __u32, __u64, verdicts, VERDICT_COUNT, BPF_F_MMAPABLE);',
+    "BPF_PERCPU_ARRAY(verdicts, __u64, VERDICT_SLOTS);",
+    'BPF_F_TABLE("array", __u32, __u64, verdicts, VERDICT_SLOTS, BPF_F_MMAPABLE);',
 )
 REPEATABLE = ("new_flow->now ^ flow_hash(", "flow_hash(")
 TIMELESS = [
