@@ -5,9 +5,10 @@
     lagging: ... | how far the sender's copies of flows lag behind | why it is ineligible
     grant:   ... | how long ago a majority confirmed the leader | assignments, 8 bytes each
 
-The reports of gale/core/floating/link_check.py travel in the same way, between all load balancers:
+The reports of link_check.py and, since 0.9.0, of swap_turns.py travel in the same way, between all load balancers:
 
     MAC (16 bytes) | kind | the sender's time | whether it has contact | its Reach (since 0.7.0)
+    MAC (16 bytes) | kind | the sender's time | its stage | the last entry that it has applied
 
 The MAC is computed as for heartbeats (heartbeat.py), which have another length. Versions without floating addresses
 drop these datagrams, and versions before 0.6.0 drop link reports and the request of a sender that lags.
@@ -18,17 +19,19 @@ from hmac import compare_digest
 
 from gale.core.floating.lease import LeaseGrant, LeaseRequest
 from gale.core.floating.link_check import LinkReport
+from gale.core.floating.swap_turns import SwapReport
 from gale.raft.heartbeat import MAC_BYTES, compute_mac
 
-REQUEST, GRANT, LAGGING, LINK_REPORT = 16, 17, 18, 19
+REQUEST, GRANT, LAGGING, LINK_REPORT, SWAP_REPORT = 16, 17, 18, 19, 20
 TEXT_MAX = 200
 REQUEST_FORMAT = struct.Struct(">BQQQ")
 GRANT_FORMAT = LAGGING_FORMAT = struct.Struct(">BQQQQ")
 LINK_REPORT_FORMAT = struct.Struct(">BQ?")
 _FORMATS = {REQUEST: REQUEST_FORMAT, GRANT: GRANT_FORMAT, LAGGING: LAGGING_FORMAT, LINK_REPORT: LINK_REPORT_FORMAT}
+_FORMATS[SWAP_REPORT] = struct.Struct(">BQBQ")
 INDEX_BYTES = 8
 
-LeaseMessage = LeaseRequest | LeaseGrant | LinkReport
+LeaseMessage = LeaseRequest | LeaseGrant | LinkReport | SwapReport
 
 
 def encode_datagram(key: bytes, message: LeaseMessage) -> bytes:
@@ -42,6 +45,8 @@ def encode_datagram(key: bytes, message: LeaseMessage) -> bytes:
         content = GRANT_FORMAT.pack(GRANT, message.term, message.sent_ms, message.request_ms, message.age_ms)
         for index in message.assignments:
             content += index.to_bytes(INDEX_BYTES)
+    elif isinstance(message, SwapReport):
+        content = _FORMATS[SWAP_REPORT].pack(SWAP_REPORT, *message)
     else:
         content = LINK_REPORT_FORMAT.pack(LINK_REPORT, message.sent_ms, message.has_contact) + message.reach
     return compute_mac(key, content) + content
@@ -56,8 +61,8 @@ def decode_datagram(key: bytes, datagram: bytes) -> LeaseMessage | None:
     if len(content) < layout.size:
         return None
     values, rest = layout.unpack_from(content), content[layout.size :]
-    if content[0] == LINK_REPORT:
-        return LinkReport(values[1], values[2], rest)
+    if content[0] in (LINK_REPORT, SWAP_REPORT):
+        return LinkReport(values[1], values[2], rest) if content[0] == LINK_REPORT else SwapReport(*values[1:])
     if content[0] != GRANT:
         return LeaseRequest(values[1], values[2], values[3], rest.decode(errors="replace") if rest else "", *values[4:])
     if len(rest) % INDEX_BYTES:

@@ -12,6 +12,7 @@ from gale.clock import SystemClock
 from gale.core.config.shared_config import FloatingAddress
 from gale.core.floating.confirmation import Confirmation
 from gale.core.floating.lease import LEASE_MS
+from gale.core.floating.swap_turns import IDLE, PREPARING, SwapReport
 from gale.core.state.commands import SECRET_BYTES, ShareSecret
 from gale.errors import ConsensusError
 from gale.raft.consensus import RaftConsensus
@@ -107,3 +108,19 @@ async def test_link_reports_reach_every_peer_and_expire(tmp_path: Path) -> None:
 
         await eventually(reports_arrive)
         await eventually(lambda: not listener.link_reports())
+
+
+async def test_an_idle_load_balancer_sends_its_swap_report_only_to_a_busy_one(tmp_path: Path) -> None:
+    async with floating(tmp_path) as cluster:
+        first, second, third = cluster.quorum
+        busy, idle, other = (cluster.running[address].leases for address in cluster.quorum)
+        idle.report_swap(SwapReport(CLOCK.monotonic_ms(), IDLE, 5))
+
+        def is_answered() -> bool:
+            busy.report_swap(SwapReport(CLOCK.monotonic_ms(), PREPARING, 6))
+            return second in busy.swap_reports and first in other.swap_reports
+
+        await eventually(is_answered)
+        assert (busy.swap_reports[second].stage, busy.swap_reports[second].applied) == (IDLE, 5)
+        assert second not in other.swap_reports
+        assert third not in busy.swap_reports

@@ -10,6 +10,7 @@ from gale.core.apply import apply
 from gale.core.cluster.lost_majority import LogStatus, why_not_recoverable
 from gale.core.cluster.patience import USUAL_WAIT, Silence
 from gale.core.cluster.signing_keys import SigningKeys
+from gale.core.floating.swap_turns import SwapReport
 from gale.core.flows.flow_rules import EndedFlow, FlowRules
 from gale.core.forwarding.plan import ClearNode, SetSlots, Write, WrittenView
 from gale.core.forwarding.view import View
@@ -311,6 +312,7 @@ class MemoryLeases:
     def __init__(self) -> None:
         self.ends_ms: dict[int, int] = {}
         self.extended = self.link_report_changed = lambda: None
+        self.swap_reports: dict[str, SwapReport] = {}
         self.ineligible_reason = "it starts"
         self.supports_leader = True
         self.next: Assign | None = None
@@ -330,6 +332,9 @@ class MemoryLeases:
         )
 
     def report_link(self, peers: object, has_contact: bool, reach: bytes) -> None:
+        pass
+
+    def report_swap(self, own: SwapReport) -> None:
         pass
 
     def link_reports(self) -> dict[str, bytes]:

@@ -5,11 +5,12 @@ import pytest
 from gale.core.cluster.patience import USUAL_WAIT, Silence
 from gale.core.floating.assignment import LoadBalancerReadiness
 from gale.core.floating.lease import EXPIRY_WAIT_MS, LEASE_MS, HeldLeases, LeaseGrant, LeaseGranter, LeaseRequest
+from gale.core.floating.swap_turns import SWAPPING, SwapReport
 from gale.core.state.cluster_state import ClusterState, Floating
 from gale.raft.heartbeat import Heartbeat
 from gale.raft.heartbeat import decode_datagram as heartbeat
 from gale.raft.heartbeat import encode_datagram as sealed_heartbeat
-from gale.raft.lease_messages import decode_datagram, encode_datagram
+from gale.raft.lease_messages import LeaseMessage, decode_datagram, encode_datagram
 
 A, B, C = "10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090"
 ONE, TWO = "203.0.113.10", "203.0.113.11"
@@ -177,9 +178,10 @@ def test_the_leader_knows_when_a_majority_last_confirmed_it() -> None:
         LeaseRequest(TERM, 77, 88, "eth1 has no carrier", flows_lag_ms=5_000),
         LeaseGrant(TERM, 88, 77, 40),
         LeaseGrant(TERM, 88, 77, 40, tuple(range(64))),
+        SwapReport(77, SWAPPING, 88),
     ],
 )
-def test_lease_messages_round_trip_and_are_not_taken_for_heartbeats(message: LeaseRequest | LeaseGrant) -> None:
+def test_lease_messages_round_trip_and_are_not_taken_for_heartbeats(message: LeaseMessage) -> None:
     key = b"k" * 32
     datagram = encode_datagram(key, message)
     assert decode_datagram(key, datagram) == message
