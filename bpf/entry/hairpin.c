@@ -71,8 +71,8 @@ long to_public_holder(struct call call) {
     union address address = listener_at(meta->listener)->address;
     __u32 number = listener_at(meta->listener)->floating;
     const struct floating *floating = floating_addresses.lookup(&address);
-    const __u64 *further = source_holders.lookup(&address), *public = holders.lookup(&number);
-    bool knows_public = public && *public > UNKNOWN_MAC;
+    const __u64 *further = source_holders.lookup(&address), *public = HOLDER(number);
+    bool knows_public = *public > UNKNOWN_MAC;
 
     if (floating && floating->side == FURTHER_SIDE && further && (floating->link == skb->ifindex || !knows_public))
         return redirect_to_holder(skb, *further, floating->link, floating->mac);

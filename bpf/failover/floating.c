@@ -96,19 +96,15 @@ long learn_neighbour(struct neighbour_event *event) {
     if (!event->claims)
         return 0;
     if (load_balancer_at(mac)) {
-        __u64 *holder = holders.lookup(&number);
-
         event->claim.of_load_balancer = 1;
-        if (holder && (floating->tells || (event->side == FURTHER_SIDE && !*holder)))
-            *holder = floating->tells ? mac : UNKNOWN_MAC;
+        if (floating->tells || (event->side == FURTHER_SIDE && !*HOLDER(number)))
+            *HOLDER(number) = floating->tells ? mac : UNKNOWN_MAC;
         if (open_ended)
             lease->until = 0;
     }
 
     struct claim claim = event->claim; /* Linux 6.1 does not accept a map key in a parameter. */
 
-    if (claim.of_load_balancer && event->side != PUBLIC_SIDE)
-        source_holders.update(&claim.address, &mac);
     claims.update(&claim, &one);
     return 0;
 }
@@ -119,6 +115,11 @@ static __always_inline void report_neighbour(struct neighbour_event *event, cons
     __builtin_memcpy(event->claim.mac, eth->h_source, ETH_ALEN);
     event->side = side;
     CALL(learn_neighbour, event);
+    if (side != PUBLIC_SIDE && event->claim.of_load_balancer) { /* The side is a constant, so XDP needs no such map. */
+        __u64 mac = mac_number(event->claim.mac);
+
+        source_holders.update(&event->claim.address, &mac);
+    }
 }
 
 /*
@@ -312,9 +313,8 @@ static __always_inline enum verdict unmatched_reply_verdict(const union address 
  */
 static __always_inline bool may_open(__u32 number, __u64 now) {
     const struct lease *lease = leases.lookup(&number);
-    const __u64 *holder = holders.lookup(&number);
 
-    return lease && holder && (now < lease->until || (lease->until && !*holder && now - lease->until < LEASE_GRACE));
+    return lease && (now < lease->until || (lease->until && !*HOLDER(number) && now - lease->until < LEASE_GRACE));
 }
 
 /* Return the number of the floating address that a flow depends on. Only the routed build uses `source_number`. */
@@ -337,10 +337,7 @@ static __always_inline bool is_served_here(__u16 listener, __u32 source) {
 
 /* Return true if another load balancer has announced a listener's address since this one last did. */
 static __always_inline bool may_have_holder_elsewhere(const struct listener *listener) {
-    __u32 number = listener->floating;
-    const __u64 *holder = WITH_ROUTED ? NULL : holders.lookup(&number);
-
-    return holder && *holder;
+    return !WITH_ROUTED && *HOLDER(listener->floating);
 }
 
 /*
@@ -422,10 +419,9 @@ static __always_inline enum verdict send_to_holder(struct packet *packet, __u64 
 static __always_inline enum verdict admit_floating(struct packet *packet, __u8 number, __u32 *source,
                                                    const int version) {
     const struct lease *lease = lease_of(number);
-    __u32 index = number;
-    __u64 now = bpf_ktime_get_ns(), *holder = holders.lookup(&index), from = mac_number(packet->eth->h_source);
+    __u64 now = bpf_ktime_get_ns(), *holder = HOLDER(number), from = mac_number(packet->eth->h_source);
 
-    if (!lease || !holder)
+    if (!lease)
         return NOT_HELD;
     if (may_open(number, now)) {
         bool segment = packet->protocol == IPPROTO_TCP && packet->fragment != NON_FIRST_FRAGMENT;

@@ -63,10 +63,7 @@ static __always_inline const struct lease *lease_of_flow(const struct listener *
 /* Return true if another machine has announced the floating address that a flow depends on. */
 static __always_inline bool has_other_holder(const struct listener *listener, __u32 source) {
 #if WITH_FLOATING
-    __u32 number = floating_of(listener, source);
-    const __u64 *mac = holders.lookup(&number);
-
-    return mac && *mac;
+    return *HOLDER(floating_of(listener, source));
 #else
     return false;
 #endif

@@ -127,9 +127,8 @@ long note_client_datagram(struct client_packet *packet) {
         count_datagram(path, packet->word, false);
 #if WITH_FLOATING
     __u32 number = floating_of(listener_at(path->listener), FLOW_SOURCE(path));
-    const __u64 *holder = holders.lookup(&number);
 
-    if (holder && *holder && !may_open(number, bpf_ktime_get_ns())) {
+    if (*HOLDER(number) && !may_open(number, bpf_ktime_get_ns())) {
         /* The holder has not seen this datagram, so it must not keep a copy alive. */
         if (!GLOBALS->cluster.has_older_versions)
             set_timestamp(&path->word, packet->word);

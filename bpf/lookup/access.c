@@ -11,7 +11,7 @@ static __always_inline bool may_be_banned(const union address *client, const int
     __u32 block = version == 4 ? bpf_ntohl(client->words[3]) >> 9
                                : BAN_BLOCKS | (bpf_ntohll(client->halves[0]) >> 17 & (BAN_BLOCKS - 1));
 
-    return BAN_FILTER->blocks[block / 8 & (2 * BAN_BLOCKS / 8 - 1)] >> block % 8 & 1;
+    return GLOBALS->ban_filter.blocks[block / 8 & (2 * BAN_BLOCKS / 8 - 1)] >> block % 8 & 1;
 }
 
 /*
@@ -43,7 +43,7 @@ static __always_inline bool allowed_by_list(const union address *client, const s
  */
 static __always_inline bool is_allowed_fast(const union address *client, const struct listener *listener,
                                             const int version) {
-    if (BAN_FILTER->any && unlikely(may_be_banned(client, version)))
+    if (GLOBALS->ban_filter.any && unlikely(may_be_banned(client, version)))
         return false;
     return likely(!listener->access) || allowed_by_list(client, listener, version);
 }
@@ -68,7 +68,7 @@ enum verdict check_client(struct packet_meta *meta) {
  */
 static __always_inline enum verdict enforce_access(struct xdp_md *ctx, struct packet_meta *meta,
                                                    const struct listener *listener) {
-    enum verdict verdict = listener->access | BAN_FILTER->any ? CALL(check_client, meta) : UNDECIDED;
+    enum verdict verdict = listener->access | GLOBALS->ban_filter.any ? CALL(check_client, meta) : UNDECIDED;
 
     if (verdict == UNDECIDED)
         return verdict;

@@ -129,6 +129,14 @@ struct return_route {
     __u8 zero[7];
 };
 
+/* Return the longest match for an address in a view of `client_routes`, or NULL. */
+static __always_inline const struct client_route *route_in(__u32 view, const union address *address) {
+    struct client_route_key key = {.bits = 8 * (sizeof(key.view) + sizeof(key.client)), .view = view};
+
+    __builtin_memcpy(key.client, address, sizeof(key.client));
+    return client_routes.lookup(&key);
+}
+
 /*
  * Return true if the kernel's route should replace the flow's return route. Among several gateways, a flow stays with
  * the one that its client's frames come from, as long as that gateway is in use.
@@ -140,7 +148,7 @@ static __always_inline bool route_overrides(const struct client_route *route, co
     __u64 current_mac = mac_number(back->macs);
     bool just_seen = current_mac && !(back->tags & ~FRAME_TAGS);
 
-    return !just_seen && !routers.lookup(&current_mac);
+    return !just_seen && !route_in(ROUTERS_VIEW, &(union address){.halves = {current_mac}});
 }
 
 /* This is defined in flows.c. */
@@ -156,13 +164,10 @@ long resolve_return_route(struct return_route *back) {
     if (!listener)
         return 0;
 
-    __u32 *view = route_views.lookup((union address *)&listener->address);
+    const struct client_route *source = route_in(SOURCES_VIEW, &listener->address);
     __u8 routes_version = UPLINK->ways, tags = (back->tags & FRAME_TAGS) | ROUTE_LEARNED;
-    struct client_route_key key = {.bits = 8 * (sizeof(key.view) + sizeof(key.client)), .view = view ? *view : 0};
-
-    __builtin_memcpy(key.client, &back->client, sizeof(key.client));
-
-    const struct client_route *route = routes_are_fresh(UPLINK, bpf_jiffies64()) ? client_routes.lookup(&key) : NULL;
+    const struct client_route *route =
+        routes_are_fresh(UPLINK, bpf_jiffies64()) ? route_in(source ? source->view : 0, &back->client) : NULL;
 
     if (WITH_FLOATING && (is_own_address(&back->client, 4) || is_own_address(&back->client, 6)))
         /* The previous holder reached this client over the network. */

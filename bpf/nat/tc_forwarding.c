@@ -16,7 +16,7 @@ static __always_inline bool is_ordinary_client_packet(struct packet_meta *meta) 
     if (meta->tags || meta->fragment != UNFRAGMENTED || is_error_packet(meta) || !meta->ttl ||
         (meta->version == 6 && is_mapped(&meta->source)))
         return false;
-    return !(listener_at(meta->listener)->access | BAN_FILTER->any) || CALL(check_client, meta) == UNDECIDED;
+    return !(listener_at(meta->listener)->access | GLOBALS->ban_filter.any) || CALL(check_client, meta) == UNDECIDED;
 }
 
 /* Return true if a hop is usable, and each of the packet's segments fits it together with `outer` more bytes. */

@@ -10,7 +10,7 @@ import struct
 import time
 from collections.abc import Iterable, Mapping, Set
 from itertools import islice
-from mmap import PAGESIZE, mmap
+from mmap import mmap
 
 from gale.core.config.networks import NETWORK_BATCH_SIZE, AccessList
 from gale.core.steps import Steps
@@ -34,9 +34,9 @@ class AccessRules:
 
     def __init__(self, maps: Mapping[str, BpfMap]) -> None:
         self._map = maps["access_rules"]
-        self._filter_map = maps["ban_filter"]
-        self._mapping: mmap | None = None
-        self._filter_copy = sparse_buffer(self._filter_map.value_size + -self._filter_map.value_size % PAGESIZE)
+        self._globals = maps["globals"]
+        self._mapping: memoryview | None = None
+        self._filter_copy = sparse_buffer(self._globals.Leaf.ban_filter.size)
         self._next_filter: mmap | None = None  # a new filter without the lifted bans, while it is being built
         self._lifted = False  # whether a ban was lifted since the filter was last built
         self._rules: dict[int, dict[bytes, bytes]] = {_BANS: {}}  # what was written, by digest
@@ -50,10 +50,10 @@ class AccessRules:
         """This is set when a client with open flows may have lost its access. The code that ends flows resets it."""
 
     @property
-    def _filter(self) -> mmap:
+    def _filter(self) -> memoryview:
         """Return the kernel's filter. Most load balancers ban nobody, and never have to map it."""
         if self._mapping is None:
-            self._mapping = self._filter_map.mmap()
+            self._mapping = self._globals.field("ban_filter")
         return self._mapping
 
     def release(self) -> None:
@@ -122,10 +122,10 @@ class AccessRules:
         """
         lines = []
         # Reading the filter through its mapping would make all of its pages resident in this process.
-        in_kernel = self._filter_map.snapshot()
-        if not are_equal(in_kernel, memoryview(self._filter_copy)[: len(in_kernel)]):
+        start = self._globals.Leaf.ban_filter.offset
+        if not are_equal(memoryview(self._globals.snapshot())[start:][: len(self._filter_copy)], self._filter_copy):
             copy_changes(self._filter_copy, self._filter)
-            lines.append("map ban_filter: its bits did not match the banned clients")
+            lines.append("map globals: the bits of ban_filter did not match the banned clients")
         self._audit = self._audit or self._run_audit()
         for _ in range(AUDIT_STEPS_AT_ONCE):
             self._audit_step()
@@ -213,7 +213,7 @@ def _block(address: bytes, version: int) -> int:
     return (int.from_bytes(address) >> _BLOCK_SHIFT[version]) % _BLOCKS + _BLOCKS * (version == 6)
 
 
-def _set_filter_bits(bans: Iterable[bytes], *filters: mmap) -> None:
+def _set_filter_bits(bans: Iterable[bytes], *filters: mmap | memoryview) -> None:
     """Set the bits of all blocks of addresses that these bans touch. `bans` are keys of the map."""
     for bits, version, address in map(_KEY.unpack, bans):
         first = _block(address, version)

@@ -223,6 +223,11 @@ class Balancer:
         self.table("identification").update(0, 0)
         self.begin(self._first)
 
+    @property
+    def holders(self) -> memoryview:
+        """Return a live view of the other holders' MAC addresses, by the number of the floating address."""
+        return self.table("globals").field("holders").cast("Q")
+
     def begin(self, settings: DataplaneSettings, directory: listeners.Directory | None = None) -> None:
         """Write the maps as a start of gale-lb with these settings would."""
         self.settings = settings

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from gale.dataplane.dataplane import BpfDataplane
-from tests.packet.balancer import Balancer
+from tests.packet.balancer import Balancer, clear_globals
 from tests.packet.decap import Node
 from tests.packet.dsr import DsrBalancer
 from tests.packet.floating import FLOATING, OTHERS, SyncingBalancer
@@ -89,7 +89,7 @@ def floating_pair(loaded_floating_pair: tuple[SyncingBalancer, ...]) -> tuple[Sy
     """Provide two load balancers without flows, of which the first holds the floating address."""
     for balancer in loaded_floating_pair:
         balancer.reset()
-        for table in ("leases", "holders"):
-            balancer.table(table).clear()
+        balancer.table("leases").clear()
+        clear_globals(balancer.program.maps, "holders")
     loaded_floating_pair[0].hold()
     return loaded_floating_pair

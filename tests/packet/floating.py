@@ -16,7 +16,7 @@ from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import DataplaneSettings
 from gale.linux.bpf import jiffies
 from gale.types import SharedFlows
-from tests.packet.balancer import SETTINGS, Balancer, hold_for_ever
+from tests.packet.balancer import SETTINGS, Balancer, clear_globals, hold_for_ever
 from tests.packet.packets import SIX, VIP, FrameBuilder
 
 SOURCE, SOURCE6 = "10.0.0.50", "2001:db8:1::50"
@@ -94,9 +94,9 @@ def source_of(builder: FrameBuilder) -> str:
 def move(old: SyncingBalancer, new: SyncingBalancer) -> None:
     """Move the floating address at this moment."""
     old.table("leases").clear()
-    old.table("holders").update(1, 0x020000000909)
+    old.holders[1] = 0x020000000909
     new.hold()
-    new.table("holders").clear()
+    clear_globals(new.program.maps, "holders")
     new.table("leases").update(1, struct.pack("=2Q", 1 << 63, time.monotonic_ns()))
     new.table("globals").field("address_arrived").cast("Q")[0] = jiffies.now()
 

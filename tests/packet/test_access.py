@@ -17,7 +17,7 @@ from gale.dataplane.address import packed
 from gale.dataplane.listeners import with_changed_services
 from gale.dataplane.local_addresses import set_macs
 from gale.dataplane.services import without_reload
-from tests.packet.balancer import IN, SETTINGS, Balancer
+from tests.packet.balancer import IN, SETTINGS, Balancer, clear_globals
 from tests.packet.packets import (
     BUILDER,
     BUILDERS,
@@ -42,7 +42,7 @@ def lb(balancer: Balancer) -> Iterator[Balancer]:
     yield balancer
     set_macs(balancer.program.maps, (), ())
     balancer.table("access_rules").clear()
-    balancer.table("ban_filter").clear()
+    clear_globals(balancer.program.maps, "ban_filter")
 
 
 def change(lb: Balancer, loads: bool = True, **keys: Any) -> None:
@@ -177,14 +177,14 @@ def test_maps_are_repaired_and_cleaned_up(lb: Balancer, monkeypatch: pytest.Monk
     table.delete(lost)
     table.update(flipped, bytes([not rule[0]]))
     table.update(lost[:-1] + b"\x63", b"\1")
-    lb.table("ban_filter").clear()
+    clear_globals(lb.program.maps, "ban_filter")
     assert [line.split(" were")[0] for line in rules.verify()][1:] == ["map access_rules: 3 rules"]
     assert (table.items(), fate(lb, client=NEIGHBOUR)) == (intact, "banned")
     rules.set_bans(0, set())
     rules.keep_only(set())
     settle(lb)
     assert (rules.verify(), table.items()) == ([], [])
-    assert not lb.table("ban_filter").read().strip(b"\0")
+    assert not bytes(lb.table("globals").field("ban_filter")).strip(b"\0")
 
 
 @pytest.mark.release("it fills the whole map")

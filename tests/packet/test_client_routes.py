@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 from scapy.layers.l2 import Dot1Q
 
-from gale.dataplane.local_addresses import mac_number
-from gale.dataplane.next_hops.client_routes import RouteKind, entry, key
+from gale.dataplane.next_hops.client_routes import RouteKind, entry, key, router_key
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.policy import Prefix
 from tests.packet.balancer import Balancer
@@ -138,13 +137,13 @@ def test_replies_leave_in_the_vlan_of_the_route(
 def test_among_several_routers_a_flow_keeps_its_own_while_that_is_in_use(
     balancer: Balancer, routes: CopiedRoutes, builder: FrameBuilder
 ) -> None:
-    routers = balancer.table("routers")
-    routers.update(mac_number(mac(ROUTER_MAC)), 1)
+    table, in_use = balancer.table("client_routes"), router_key(mac(ROUTER_MAC))
+    table.update(in_use, entry(RouteKind.ROUTER))
     balancer.public(builder.from_client("S"))
     for _ in range(2):
         routes.put(everybody(builder), entry(RouteKind.ROUTERS, mac(OTHER_ROUTER)))
         assert answered_to(balancer, builder) == ROUTER_MAC
-    routers.clear()
+    table.delete(in_use)
     routes.put(everybody(builder), entry(RouteKind.ROUTERS, mac(OTHER_ROUTER)))
     assert answered_to(balancer, builder) == OTHER_ROUTER
 

@@ -349,7 +349,7 @@ def test_a_failover_leaves_one_record_on_each_holder(bpf: None) -> None:
         assert not balancers[1].sharing.adopt(flows)
     moved_ns = time.monotonic_ns()
     old.balancer.table("leases").update(1, struct.pack("=2Q", moved_ns, 0))
-    old.balancer.table("holders").update(1, 2)
+    old.balancer.holders[1] = 2
     new.balancer.table("leases").update(1, struct.pack("=2Q", 1 << 63, moved_ns))
     for key, logged in old.balancer.table("logged_flows").entries():
         logged.record.start -= 10**10

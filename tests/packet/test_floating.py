@@ -19,7 +19,7 @@ from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.local_addresses import set_macs
 from gale.dataplane.packets import announcements, probe
 from gale.dataplane.settings import DataplaneSettings
-from tests.packet.balancer import Balancer, hold_for_ever
+from tests.packet.balancer import Balancer, clear_globals, hold_for_ever
 from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6
 from tests.packet.packets import (
     BUILDERS,
@@ -73,7 +73,7 @@ def loaded_floating(bpf: None) -> Iterator[Floating]:
 def balancer(loaded_floating: Floating) -> Floating:
     loaded_floating.reset()
     loaded_floating.lease()
-    loaded_floating.table("holders").clear()
+    clear_globals(loaded_floating.program.maps, "holders")
     loaded_floating.table("claims").clear()
     loaded_floating.table("load_balancers").clear()
     return loaded_floating
@@ -251,7 +251,7 @@ def test_a_lease_that_is_renewed_late_does_not_count_as_a_move(balancer: Floatin
 
     def since_after_a_lapse(other_holder: int) -> int:
         balancer.addresses.serve(0, time.monotonic_ns() // 1_000_000 - 1)
-        balancer.table("holders").update(1, other_holder)
+        balancer.holders[1] = other_holder
         balancer.addresses.serve(0, FOR_EVER_MS)
         return int(balancer.table("leases")[1].since)
 
@@ -371,7 +371,7 @@ OF_ROUTERS = {
 def test_a_router_is_no_load_balancer(balancer: Floating, kind: str) -> None:
     balancer.lease(ends_in_s=-10)
     balancer.public(OF_ROUTERS[kind])
-    assert not any(balancer.table("holders").lookup(1))
+    assert not balancer.holders[1]
     balancer.lease()
     balancer.public(OF_ROUTERS[kind])
     assert {answered_to(balancer, builder, builder.from_client("S")) for builder in (TCP4, TCP6)} == {ROUTER_MAC}

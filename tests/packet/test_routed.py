@@ -181,7 +181,7 @@ def test_datagrams_through_another_load_balancer_keep_a_flow_alive(pair: tuple[R
     establish(first, UDP4, source(0, UDP4))
     first.sharing.set_cluster(range(SPORT, SPORT + 100), False)
     second.sharing.set_cluster(range(2_000, 2_100), False)
-    second.table("holders").update(2, 0x020000000909)
+    second.holders[2] = 0x020000000909
     for _ in range(4):
         for sender, receiver in (pair[::-1], pair):
             for part in sender.sharing.changes():

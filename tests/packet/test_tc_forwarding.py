@@ -429,4 +429,4 @@ def knows_holder(net: Network, dataplane: BpfDataplane) -> bool:
     time.sleep(0.01)
     with namespace(net.balancer):
         dataplane.refresh_neighbours()
-    return any(bytes(start_of(dataplane).program.maps["holders"].lookup(1) or b""))
+    return bool(start_of(dataplane).program.maps["globals"].field("holders").cast("Q")[1])

@@ -13,7 +13,7 @@ from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_object import Compiled
 from gale.linux.bpf.headers import Action
 from gale.linux.bpf.syscall import PROG_TEST_RUN, bpf
-from tests.packet.balancer import TC_ACTIONS, XDP_ACTIONS, Table
+from tests.packet.balancer import TC_ACTIONS, XDP_ACTIONS, Table, clear_globals
 from tests.packet.floating import FLOATING, SOURCE, SyncingBalancer, adopt, move
 from tests.packet.packets import VIP, WEB, WEB_ON_NODES, FrameBuilder
 
@@ -108,7 +108,7 @@ class Site:
         for balancer, name in zip(pair, "ab", strict=True):
             balancer.reset()
             balancer.table("leases").clear()
-            balancer.table("holders").clear()
+            clear_globals(balancer.program.maps, "holders")
             balancer.sharing.set_cluster(udp_port_share(name, "abcdefg"[:size]), False, may_borrow=True)
         self.holder.hold_since_boot()
         self.outcomes, self.replicated, self.has_older_version = Counter[str](), 0, False

@@ -267,7 +267,8 @@ class Harness:
         ]
         for number, address in enumerate(floating.addresses, 1):
             self._write_lease(number, address.held, ago_s=0 if number in self._arrived else 3600)
-            maps["holders"].update(number, mac_number(HOLDER_MAC) * (address.state is LeaseState.ELSEWHERE))
+            holder = mac_number(HOLDER_MAC) * (address.state is LeaseState.ELSEWHERE)
+            maps["globals"].field("holders").cast("Q")[number] = holder
         if floating.routed:
             source = numbers_of(self._settings.floating, maps["sources"])[floating.opens_with]
             maps["globals"].field("routing")[:] = struct.pack("=QI4x", _FOR_EVER * floating.awaited, source)
