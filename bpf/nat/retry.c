@@ -45,7 +45,7 @@ long may_retry(struct failed_attempt *failed) {
 
     struct member member = member_of(failed->node, node, listener, failed->version);
     struct attempts *tried = &selection->attempts;
-    bool in_range = listener->options & IN_RANGE; /* Most such ports are closed even on healthy nodes. */
+    bool in_range = has_option(failed->listener, IN_RANGE); /* Most such ports are closed even on healthy nodes. */
 
     start_selection(selection, &failed->client, failed->client_port);
     load_attempts(selection);

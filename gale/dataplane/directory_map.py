@@ -58,6 +58,7 @@ def read(leaf: Any, now: int = 0) -> Directory:
             chained[number] = None
             number = listeners[number].next
     changed = struct.unpack(f"={len(listeners)}I", bytes(leaf.changed)) if hasattr(leaf, "changed") else None
+    options = memoryview(bytes(getattr(leaf, "all_options", bytes(4 * len(listeners))))).cast("I")
     entries = {}
     ticks_per_s = jiffies.per_second()
     for number in range(1, len(listeners)):
@@ -80,7 +81,7 @@ def read(leaf: Any, now: int = 0) -> Directory:
             source=unpacked(bytes(entry.source)) if hasattr(entry, "source") and not entry.own else "",
             floating=getattr(entry, "floating", 0),
             affinity=bool(getattr(entry, "affinity", 0)),
-            options=ListenerOption(getattr(entry, "options", 0) & ~_FULL_PATH),
+            options=ListenerOption(getattr(entry, "options", 0) & ~_FULL_PATH | options[number]),
             access=getattr(entry, "access", 0),
             idle_timeout_s=max(0, getattr(entry, "idle_timeout", 0) // ticks_per_s - STAMP_LAG_S),
             splicing=Splicing(getattr(entry, "splicing", 0) & ~_BYPASSED),
@@ -160,6 +161,7 @@ class _Value:
         self._own = own
         self._first = memoryview(leaf.first).cast("B").cast("H")
         self._changed = memoryview(leaf.changed).cast("B").cast("I")
+        self._options = memoryview(leaf.all_options).cast("B").cast("I")
         self.tags = memoryview(leaf.service_tags).cast("B").cast("Q")
 
     def fill(self, number: int, entry: ListenerEntry) -> None:
@@ -174,9 +176,10 @@ class _Value:
         target.floating = entry.floating
         target.own = not entry.source
         target.affinity = entry.affinity
-        options = stored_options(entry)
+        options = stored_options(entry) & 0xFF  # The others are only in `all_options`.
         # A feature's packets leave the fast paths before it is switched on, and return after it is switched off.
         target.options = options | (target.options & _FULL_PATH)
+        self._options[number] = entry.options
         target.idle_timeout = idle_jiffies(entry.idle_timeout_s)
         self._changed[number] = entry.changed
         target.service = entry.service
