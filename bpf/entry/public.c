@@ -175,10 +175,8 @@ int gale_explain_public(struct xdp_md *ctx) {
 }
 #else
 #if WITH_FLOATING
-/* Handle a frame that may be ARP, neighbour discovery or the reply to a probe. */
+/* This is handle_neighbour_xdp() as a global function. */
 enum verdict public_neighbour(struct call call) {
-    if (CALL_CTX(observe_neighbour_xdp, call.ctx))
-        return PROBE_ANSWERED;
     return call.values ? handle_neighbour_xdp(call.ctx, *(enum verdict *)call.values) : NOT_HELD;
 }
 #endif
@@ -322,7 +320,8 @@ long public_full(struct xdp_md *ctx) {
 
 #if WITH_FLOATING
     if (is_among(verdict, NEIGHBOUR_VERDICTS))
-        verdict = CALL_ON(public_neighbour, ctx, &(enum verdict){verdict});
+        verdict = CALL_CTX(observe_neighbour_xdp, ctx) ? PROBE_ANSWERED
+                                                       : CALL_ON(public_neighbour, ctx, &(enum verdict){verdict});
 #endif
     if (leaves_cookie_to_tc(ctx, meta, verdict)) {
         count(COOKIE_SENT);

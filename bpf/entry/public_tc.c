@@ -40,7 +40,7 @@ static __always_inline enum verdict classify_tc(struct __sk_buff *skb, struct pa
 }
 
 #if WITH_FLOATING
-/* This is public_neighbour() for TC. */
+/* Handle a frame that may be ARP, neighbour discovery or the reply to a probe. */
 enum verdict public_neighbour_tc(struct call call) {
     if (CALL_CTX(observe_neighbour_tc, call.ctx))
         return PROBE_ANSWERED;

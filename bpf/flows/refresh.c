@@ -93,9 +93,9 @@ long refresh_flow_only(struct call call) {
 /* Return a flow's return path, or NULL if that needs more than a refresh, or if the packet cannot be forwarded. */
 static __always_inline struct return_path *path_to_refresh(const struct refresh_args *args, struct flow *flow,
                                                            const int version) {
-    struct flow_match match = {flow, args->word, flow->node, flow->source_port, FLOW_SOURCE(flow)};
+    const struct node *node = node_of(&(struct flow_match){flow, args->word, flow->node});
+    struct flow_match match = {.source_port = flow->source_port, .source = FLOW_SOURCE(flow)};
     const struct listener *listener = listener_at(flow->listener);
-    const struct node *node = node_of(&match);
     __u64 word = 0; /* Without a value, LLVM may copy an unset register, which the verifier rejects. */
 
     /* With the PROXY protocol, the full path also has to check the flow's flag COOKIES_EXPIRED. */

@@ -368,7 +368,7 @@ static __always_inline enum step examine_flow(struct xdp_md *ctx, struct packet 
     struct flow_match match;
 
     if (SPLICING && listener->splicing & READS_NAMES) {
-        struct flow_search search = {*client, packet->source_port, packet->listener};
+        struct named_search search = {*client, packet->source_port, packet->listener};
 
         index = (__u32)CALL(search_behind_dispatcher, &search);
         return index == NO_INDEX || has_tcp_holder_elsewhere(listener) ? GO_ON

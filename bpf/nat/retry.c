@@ -43,12 +43,13 @@ long may_retry(struct failed_attempt *failed) {
     if (!selection)
         return false;
 
+    start_selection(selection, &failed->client, failed->client_port);
+    load_attempts(selection);
+
     struct member member = member_of(failed->node, node, listener, failed->version);
     struct attempts *tried = &selection->attempts;
     bool in_range = has_option(failed->listener, IN_RANGE); /* Most such ports are closed even on healthy nodes. */
 
-    start_selection(selection, &failed->client, failed->client_port);
-    load_attempts(selection);
     if (!DRY_RUN) {
         *suspect_since(failed->node) = *suspect_since(selection->drawn) = selection->now | 1;
         if (!in_range)

@@ -241,7 +241,7 @@ static __always_inline enum verdict acknowledge_hello(struct splice_work *work, 
 }
 
 /* Select the listener for a connection whose entry is locked. Return UNDECIDED once it is in the entry. */
-enum verdict select_listener(struct packet_meta *meta) {
+static __always_inline enum verdict select_listener(struct packet_meta *meta) {
     struct splice_work *work = current_work();
     struct hello *hello = work ? hello_entry(work->ticket) : NULL;
 
@@ -347,7 +347,7 @@ enum step advance_opening(struct call call) {
     else if (__sync_val_compare_and_swap(&hello->opening.answered, 0, 0))
         step = acknowledges_flow_cookie(work) ? RENUMBER : decided(SPLICE_FAILED);
     else if (hello->opening.listener == NO_LISTENER)
-        step = decided(CALL(select_listener, meta));
+        step = decided(select_listener(meta));
     if (step == GO_ON)
         step = plan_connect(meta, work, hello);
     if (step == RENUMBER)

@@ -64,7 +64,7 @@ static __always_inline enum verdict send_spliced(struct xdp_md *ctx, struct pack
         return UNDECIDED;
 
     const struct node *node = node_of(&match);
-    const union address *routed = routed_source(&match.source, version);
+    const union address *routed = routed_source(&(__u32){match.source}, version);
     __u64 change;
 
     if (unlikely(!node || (WITH_ROUTED && !routed) || !fits(packet, node, version)))
@@ -132,12 +132,11 @@ static __always_inline enum step spliced_fast(struct xdp_md *ctx, struct packet 
 }
 
 /* Find a client's flow at the dispatcher in `search`. Return its listener << 32 | its index, or NO_INDEX. */
-long search_behind_dispatcher(struct flow_search *search) {
+long search_behind_dispatcher(struct named_search *search) {
     if (!search)
         return NO_INDEX;
 
-    struct named_search named = {search->client, search->client_port, search->listener};
-    __u64 number = (__u16)CALL(find_named_listener, &named) ?: search->listener;
+    __u64 number = (__u16)CALL(find_named_listener, search) ?: search->dispatcher;
 
     return number << 32 | search_set(first_index(&search->client, search->client_port, number), 0, &search->client,
                                      search->client_port, number);
