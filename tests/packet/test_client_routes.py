@@ -4,6 +4,8 @@ import socket
 import struct
 import time
 from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,7 +15,7 @@ from gale.dataplane.next_hops.client_routes import RouteKind, entry, key, router
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.policy import Prefix
 from tests.packet.balancer import Balancer
-from tests.packet.live import reachable, send_both_directions, started
+from tests.packet.live import SETTINGS4, reachable, send_both_directions, started
 from tests.packet.network import CLIENT as CLIENT_HOST
 from tests.packet.network import PUBLIC, Network, eventually, namespace
 from tests.packet.packets import BUILDERS, CLIENT, PUBLIC_MAC, ROUTER_MAC, FrameBuilder, builder_id, six
@@ -171,6 +173,22 @@ def test_a_client_that_changes_its_mac_address_gets_its_reply(net: Network) -> N
                 assert client_end.recv(9) == b"late"
     finally:
         dataplane.close()
+
+
+def test_each_service_address_follows_its_own_routing_table(net: Network) -> None:
+    """The main table, which the lower address uses, leads to a router that does not exist."""
+    net.ip(net.client, "address", "add", "203.0.113.7/32", "dev", "lo")
+    for command in (
+        f"neigh add 100.64.0.1 lladdr {OTHER_ROUTER} dev public",
+        "route add 203.0.113.0/24 via 100.64.0.1 dev public onlink",
+        f"route add 203.0.113.0/24 via {CLIENT_HOST} table 100",
+        f"rule add from {PUBLIC} lookup 100",
+    ):
+        net.ip(net.balancer, *command.split())
+    lower = replace(SETTINGS4.listeners[0], address="1.0.0.1")
+    dataplane = started(net, replace(SETTINGS4, listeners=(lower, *SETTINGS4.listeners)))
+    with closing(dataplane), net.listen(8080), namespace(net.client):
+        socket.create_connection((PUBLIC, 80), WAIT_S, source_address=("203.0.113.7", 0)).close()
 
 
 def test_a_download_continues_through_another_router(net: Network) -> None:
