@@ -20,6 +20,7 @@ _MAC_SIZE, _GROUP = 6, 0x01
 _HALVES = struct.Struct("=IH")
 _SIDE_SHIFT = 48
 """A key of `local_macs` has the side (`enum side` of bpf/abi.h) in the bits above the MAC address."""
+_INTERFACE_MAC, _BOND_PORT_MAC = 1, 2  # These are the values of `local_macs`.
 
 
 def mac_number(mac: bytes) -> int:
@@ -55,25 +56,27 @@ class LocalMacs:
         if self._freshness.has_expired or any(differences):
             with self._freshness.renewing():
                 macs = {index: _read_macs(self._kernel, index) for index in set(self._indexes)}
-                set_macs(self._maps, *(macs[index][0] for index in self._indexes))
+                ports = [_port_macs(self._kernel, dumps.interface(index, self._kernel)) for index in self._indexes]
+                set_macs(self._maps, *(macs[index][0] for index in self._indexes), ports=ports)
                 self._added = {index: added for index, (accepted, added) in macs.items() if accepted}
 
 
-def set_macs(maps: Mapping[str, BpfMap], public: Iterable[bytes], private: Iterable[bytes]) -> None:
-    """Write the addresses of both sides. The packet path compares the first public one without a lookup."""
-    sides = [[mac_number(mac) for mac in macs] for macs in (public, private)]
-    wanted = {side << _SIDE_SHIFT | mac for side, macs in enumerate(sides) for mac in macs}
+def set_macs(maps: Mapping[str, BpfMap], *accepted: Iterable[bytes], ports: Iterable[Iterable[bytes]] = ()) -> None:
+    """Write the addresses of the public and the private side, each with its own first, and those of their `ports`."""
+    sides = [[mac_number(mac) for mac in macs] for macs in accepted]
+    wanted = {side << _SIDE_SHIFT | mac_number(mac): _BOND_PORT_MAC for side, macs in enumerate(ports) for mac in macs}
+    wanted |= {side << _SIDE_SHIFT | mac: _INTERFACE_MAC for side, macs in enumerate(sides) for mac in macs}
     listed, uplink = maps["local_macs"], maps["uplink"]
-    present = {int.from_bytes(key, sys.byteorder) for key, _ in listed.items()}
-    for key in wanted - present:  # New addresses come before old ones go, so that none is missing in between.
-        listed.update(key, 1)
+    present = {int.from_bytes(key, sys.byteorder): value[0] for key, value in listed.items()}
+    for key, value in wanted.items() - present.items():  # New addresses come before old ones go, so none is missing.
+        listed.update(key, value)
     maps["globals"].field("has_macvlans").cast("Q")[0] = any(len(set(macs) - {0}) > 1 for macs in sides)
     leaf = uplink[0]
     own = [next(iter(side), 0) for side in sides]
     if [leaf.mac, leaf.private] != own:
         leaf.mac, leaf.private = own
         uplink.update(0, leaf)
-    for key in present - wanted:
+    for key in present.keys() - wanted.keys():
         listed.delete(key)
 
 
@@ -96,6 +99,16 @@ def _read_macs(kernel: NetlinkSocket, index: int) -> tuple[tuple[bytes, ...], li
         return (link.mac, *added), added
     master = dumps.interface(link.master, kernel)
     return (link.mac, *added, master.mac if master and master.mac else link.mac), added
+
+
+def _port_macs(kernel: NetlinkSocket, link: dumps.Interface | None) -> list[bytes]:
+    """Return the ports' addresses of each balance-alb bond at or below an interface. It gives them to neighbours."""
+    if link is None or link.kind not in ("bond", "bridge"):
+        return _port_macs(kernel, dumps.interface(link.below, kernel)) if link and link.kind == "vlan" else []
+    request = NetlinkRequest(nl.RTM_GETLINK, bytes(IFINFOMSG.size), {nl.IFLA_MASTER: struct.pack("=I", link.index)})
+    ports = map(dumps.parse_interface, kernel.dump(request, IFINFOMSG.size) or ())
+    macs = ([port.mac] if link.bond_mode == "balance-alb" else _port_macs(kernel, port) for port in ports)
+    return [mac for found in macs for mac in found if mac]
 
 
 def _added_macs(kernel: NetlinkSocket, index: int) -> list[bytes]:

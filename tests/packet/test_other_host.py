@@ -1,12 +1,18 @@
 """Test that only frames to this machine's own MAC addresses are forwarded, and not flooded or broadcast ones."""
 
+import sys
 from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from scapy.packet import Packet
 
-from gale.dataplane.local_addresses import set_macs
+from gale.dataplane.local_addresses import LocalMacs, mac_number, set_macs
+from gale.linux.netlink import dumps
+from gale.linux.netlink.client import NetlinkReply
+from gale.linux.netlink.interfaces import interface_index
 from tests.packet.balancer import Balancer
 from tests.packet.dsr import METHODS, DsrBalancer, Method, from_client, ip, tcp
 from tests.packet.live import exchange, reachable, send_both_directions, started
@@ -94,6 +100,35 @@ def test_the_interfaces_may_get_other_addresses(net: Network) -> None:
         assert exchange(net, b"abc") == (b"abc", b"abc", PRIVATE)
     finally:
         dataplane.close()
+
+
+@pytest.mark.parametrize("mode", ["balance-alb", "balance-tlb"])
+def test_only_the_ports_of_an_adaptive_bond_are_ours(net: Network, monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
+    """Not every kernel has bonds, so a bridge is presented as one. `scripts/kernel-e2e cards` uses real bonds."""
+    parse = dumps.parse_interface
+
+    def as_bond(entry: NetlinkReply) -> dumps.Interface:
+        link = parse(entry)
+        return replace(link, kind="bond", bond_mode=mode) if link.name == "bond" else link
+
+    def listed_ports() -> set[int]:
+        with namespace(net.balancer):
+            local.renew()
+        return {int.from_bytes(key, sys.byteorder) for key, value in maps["local_macs"].items() if value == b"\2"}
+
+    monkeypatch.setattr(dumps, "parse_interface", as_bond)
+    net.ip(net.balancer, "link", "add", "bond", "address", PUBLIC_MAC, "type", "bridge")
+    with closing(started(net)) as dataplane:
+        maps = dataplane._program.maps
+        with namespace(net.balancer):
+            local = LocalMacs(maps, interface_index("bond"), interface_index("private"), True)
+        with closing(local):
+            assert not listed_ports()
+            net.ip(net.balancer, "link", "add", "port", "address", VIRTUAL, "master", "bond", "type", "veth")
+            assert listed_ports() == ({mac_number(mac(VIRTUAL))} if mode == "balance-alb" else set())
+            assert not any(maps["globals"].field("has_macvlans"))
+            net.ip(net.balancer, "link", "set", "port", "nomaster")
+            assert not listed_ports()
 
 
 def test_a_macvlan_has_an_address_of_ours(net: Network) -> None:

@@ -26,6 +26,7 @@ class LayeredInterface:
     vlans: tuple[str, ...] = ()  # VLAN interfaces on top of it
     features: frozenset[str] = frozenset()  # offloads that are on
     mtu: int = 0
+    bond_mode: str = ""
 
 
 # This says how packets reach an interface towards nodes. The alternative is "through TC: " and a reason.
@@ -93,6 +94,17 @@ def warnings(public: LayeredInterface, known: Interfaces, in_tc: bool = False) -
             f" forwards in XDP: {remedy}"
         )
     return tuple(lines)
+
+
+def bond_warnings(names: Collection[str], known: Interfaces) -> tuple[str, ...]:
+    """Warn of each bond at or below these interfaces whose mode disturbs floating addresses."""
+    stack = [link for name in names if name in known for link in (known[name], *interfaces_below(known[name], known))]
+    return tuple(
+        f"{bond.name} is a bond in mode {bond.bond_mode}, which sends from several MAC addresses, so clients can be"
+        " lost when a floating address moves: use mode active-backup or 802.3ad"
+        for bond in dict.fromkeys(stack)
+        if bond.bond_mode in ("balance-tlb", "balance-alb")
+    )
 
 
 def interfaces_below(top: LayeredInterface, known: Interfaces) -> tuple[LayeredInterface, ...]:

@@ -9,6 +9,7 @@ from gale.core.machine.interface_checks import (
     STACKED,
     Interfaces,
     LayeredInterface,
+    bond_warnings,
     interfaces_below,
     merging_below,
     refusal,
@@ -37,7 +38,7 @@ def read_interface_stack(name: str) -> Interfaces:
 def check_interfaces(
     public: str, private: str = "", bridged: Collection[str] = (), sources: Collection[str] = (), hook: str = "xdp"
 ) -> tuple[str, ...]:
-    """Return warnings about the public interface. There are none if it does not exist.
+    """Return warnings about the interfaces. There are none if the public one does not exist.
 
     `bridged` names the services in mode l2, and `sources` are the private addresses that move between load balancers.
     Raises ConfigError if XDP cannot parse packets on the public interface, or if the private interface cannot support
@@ -54,7 +55,8 @@ def check_interfaces(
         raise ConfigError(reason)
     link = interfaces[public]
     choice = choose_hook(hook, public, link.kind)
-    return warnings(link, interfaces, choice.prefers_tc or ("tc" in choice.modes and _lacks_native_xdp(public)))
+    in_tc = choice.prefers_tc or ("tc" in choice.modes and _lacks_native_xdp(public))
+    return warnings(link, interfaces, in_tc) + bond_warnings((public, private) if sources else (), interfaces)
 
 
 def _lacks_native_xdp(name: str) -> bool:
@@ -86,6 +88,7 @@ def _interfaces(links: Mapping[int, dumps.Interface]) -> dict[str, LayeredInterf
             ethernet=link.hardware_type in (_ETHER, _LOOPBACK),
             kind=link.kind,
             mtu=link.mtu,
+            bond_mode=link.bond_mode,
             master=links[link.master].name if link.master in links else "",
             below=below[link.name],
             vlans=vlans[link.name],

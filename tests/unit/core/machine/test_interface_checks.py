@@ -1,10 +1,13 @@
 """Tests the errors and warnings about the configured network interfaces."""
 
+from dataclasses import replace
+
 import pytest
 
 from gale.core.machine.interface_checks import (
     VLAN_STRIPPING_OFFLOAD,
     LayeredInterface,
+    bond_warnings,
     interfaces_below,
     merging_below,
     refusal,
@@ -29,6 +32,19 @@ KNOWN = {
         LayeredInterface("wg0", ethernet=False, kind="wireguard"),
     )
 }
+
+
+@pytest.mark.parametrize("mode", ["balance-tlb", "balance-alb"])
+@pytest.mark.parametrize("names", [("bond0", "bond0"), ("eth0", "bond0.9"), ("br0", "missing")])
+def test_a_bond_with_several_source_addresses_gets_one_warning(mode: str, names: tuple[str, str]) -> None:
+    (line,) = bond_warnings(names, {**KNOWN, "bond0": replace(KNOWN["bond0"], bond_mode=mode)})
+    assert line.startswith(f"bond0 is a bond in mode {mode}")
+    assert line.endswith("use mode active-backup or 802.3ad")
+
+
+@pytest.mark.parametrize("mode", ["balance-rr", "active-backup", "balance-xor", "broadcast", "802.3ad"])
+def test_other_bonds_get_no_warning(mode: str) -> None:
+    assert not bond_warnings(["br0"], {**KNOWN, "bond0": replace(KNOWN["bond0"], bond_mode=mode)})
 
 
 def test_a_tunnel_is_refused() -> None:
