@@ -9,13 +9,15 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
 from e2e.kernel import __main__ as vm
 from e2e.kernel.cards import (
+    BOND,
+    CLIENTS,
     GALE,
-    MODES,
     PORT,
     PRIVATE,
     REQUESTS,
@@ -23,6 +25,8 @@ from e2e.kernel.cards import (
     Row,
     Version,
     address,
+    bond_setup,
+    card_name,
     cases,
     chosen,
     configuration,
@@ -33,12 +37,12 @@ from e2e.kernel.cards import (
 )
 from e2e.kernel.fork_server import PID_FILE
 from e2e.kernel.guest import Guest
-from e2e.kernel.guest_network import GuestNetwork
+from e2e.kernel.guest_network import CLIENT_NAMES, GuestNetwork
 
 HERE = Path.cwd()
 WAIT_FOR_EXIT = f"while kill -0 $(cat {PID_FILE}); do sleep 0.5; done\n"
-ROUTES_WITHIN_S = 500.0
-UPLOADS, UPLOAD_BYTES = 4, 200_000
+ROUTES_WITHIN_S = 900.0
+UPLOAD_BYTES = 200_000
 """Some requests are uploads, which are long enough for the NIC or the kernel to merge their segments."""
 
 
@@ -62,10 +66,12 @@ def main() -> None:
     rows: list[Row] = []
     try:
         with tempfile.TemporaryDirectory(prefix="gale-cards-") as directory:
-            work = options.keep or Path(directory)
-            work.mkdir(parents=True, exist_ok=True)
-            for row in run_cases(options.kernel, options.debian, work, wanted):
-                rows.append(row)  # Keep the results so far, even if the run is interrupted.
+            for processors in sorted({case.public.processors for case in wanted}):
+                work = (options.keep or Path(directory)) / f"guest-{processors}"
+                work.mkdir(parents=True, exist_ok=True)
+                together = tuple(case for case in wanted if case.public.processors == processors)
+                for row in run_cases(options.kernel, options.debian, work, together):
+                    rows.append(row)  # Keep the results so far, even if the run is interrupted.
     finally:
         report("\n" + table(rows))
     sys.exit(0 if all(row.passed for row in rows) else 1)
@@ -86,7 +92,7 @@ def linux(kernel: Path) -> Version:
 def run_cases(kernel: Path, debian: Path | None, work: Path, wanted: tuple[Case, ...]) -> Iterator[Row]:
     """Boot one guest with the NICs of all cases, and run gale-lb there with each case in turn.
 
-    The client and the node run in network namespaces on the host.
+    The clients and the node run in network namespaces on the host.
     """
     needed, version = required_cards(wanted), linux(kernel)
     write_files(work, wanted)
@@ -101,7 +107,7 @@ def run_cases(kernel: Path, debian: Path | None, work: Path, wanted: tuple[Case,
                 f" {sys.executable} -m e2e.kernel.fork_server <>/run/starts &"
             )
             for number, case in enumerate(wanted):
-                yield from (Row(case, version, *result) for result in try_case(guest, network, work, number, case))
+                yield from try_case(guest, network, work, number, case, version)
                 guest.run(f"sh -x {work}/{number}-end.sh")
         finally:
             guest.close()
@@ -119,9 +125,9 @@ def write_files(work: Path, wanted: tuple[Case, ...]) -> None:
         (work / f"{number}.toml").write_text(configuration(case, f"/run/gale-state-{number}"))
         start, detach = (start_gale_lb(f"--config {work}/{number}.toml{more}") for more in ("", " --detach"))
         (work / f"{number}-begin.sh").write_text(setup(case) + start)
-        (work / f"{number}-end.sh").write_text(
-            f"kill $(cat {PID_FILE})\n{WAIT_FOR_EXIT}{detach}{WAIT_FOR_EXIT}{teardown(case)}"
-        )
+        stop = f"kill $(cat {PID_FILE})\n{WAIT_FOR_EXIT}"
+        (work / f"{number}-restart.sh").write_text(stop + start)
+        (work / f"{number}-end.sh").write_text(f"{stop}{detach}{WAIT_FOR_EXIT}{teardown(case)}")
 
 
 def start_gale_lb(arguments: str) -> str:
@@ -133,30 +139,58 @@ def compile_for(work: Path) -> None:
     """Compile the bytecode and the BPF programs on the host, and put them where the slow guest looks for them."""
     environment = {**os.environ, "PYTHONPYCACHEPREFIX": str(work / "bytecode"), "PYTHONPATH": str(HERE)}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
-    command = [sys.executable, "-m", "e2e.kernel.precompile", str(work / "0.toml")]
+    command = [sys.executable, "-m", "e2e.kernel.precompile", *map(str, work.glob("[0-9]*.toml"))]
     subprocess.run(command, check=True, env=environment)
 
 
-def try_case(guest: Guest, network: GuestNetwork, work: Path, number: int, case: Case) -> list[tuple[str, str, int]]:
-    """Run one case. For each mode, return how the programs are attached and how many requests succeeded."""
+def try_case(guest: Guest, network: GuestNetwork, work: Path, number: int, case: Case, linux: Version) -> Iterator[Row]:
+    """Run one case, and yield a row for each service at each of its stages."""
     began = time.monotonic()
     network.configure(case)
     guest.run(f"sh -x {work}/{number}-begin.sh", ROUTES_WITHIN_S)
     with node(network, work):
-        routes = wait_for_node(network)
-        report(
-            f"{case.name}: {'the node is routed to' if routes else 'NO NODE'} after {time.monotonic() - began:.0f} s"
+        attachment = attached(network) if wait_for_node(network, case) else ""
+        for stage, fault in stages(guest, network, f"{work}/{number}", case, linux) if attachment else [("", "")]:
+            serves = bool(attachment) and wait_for_node(network, case)
+            answered = {
+                name: send_requests(network, work, address(case, name)) if serves else 0 for name in case.services
+            }
+            troubles = re.findall(r'^gale_trouble{part="(.*)"} 1', fetch(network, "metrics"), re.MULTILINE)
+            fault = ", ".join(filter(None, [fault, *troubles] if serves else ["no node is routed to"]))
+            for name, count in answered.items():
+                yield Row(case, linux, f"{stage} {name}".strip(), attachment, count, fault)
+            report(f"{case.name} {stage}: after {time.monotonic() - began:.0f} s, {answered}; {attachment}; {fault}")
+            if serves and min(answered.values()) < REQUESTS:
+                report(counters(network))
+
+
+def stages(guest: Guest, network: GuestNetwork, files: str, case: Case, linux: Version) -> Iterator[tuple[str, str]]:
+    """Bring a running case into each state in which it is tested. Yield that state's name, and any fault so far."""
+    for mode in case.bonds:
+        if mode != case.bonds[0]:
+            guest.run(bond_setup(case, mode))
+            network.connect(case, mode)
+        wanted = "Number of ports: 2" if mode == "802.3ad" else "MII Status: up"
+        yield mode, "the bond is not up" if guest.run(wait_for_bond(wanted)) else ""
+        first, second = (card_name(*port) for port in case.ports)
+        network.run("switch", f"ip link set {network.tap_of(case.ports[0])} down")
+        failed = guest.run(f"ip link set {first} down; " + wait_for_bond("MII Status: down"))
+        yield f"{mode} on {second}", "the port has not failed" if failed else ""
+    if case.bonds:
+        return
+    yield "", ""
+    if case.expected(linux) == "native" and case.private and not case.layer:
+        changes = "cat " + " ".join(
+            f"/sys/class/net/{case.card(side)}/carrier_changes" for side in ("public", "private")
         )
-        attachment = attached(network) if routes else ""
-        results = [
-            (mode, attachment, send_requests(network, work, address(case, mode)) if routes else 0) for mode in MODES
-        ]
-        if any(answered < REQUESTS for _, _, answered in results):
-            report(counters(network))
-    report(
-        f"{case.name}: {', '.join(f'{mode} {answered} of {REQUESTS}' for mode, _, answered in results)}; {attachment}"
-    )
-    return results
+        guest.run(f"before=$({changes}); sh -x {files}-restart.sh", ROUTES_WITHIN_S)
+        wait_for_node(network, case)
+        yield "restarted", "a link was reset" if guest.run(f'[ "$before" = "$({changes})" ]') else ""
+
+
+def wait_for_bond(text: str) -> str:
+    """Return a shell command that waits for a text in the bond's status, and fails if it does not appear."""
+    return f"timeout 30 sh -c 'until grep -q \"{text}\" /proc/net/bonding/{BOND}; do sleep 0.5; done'"
 
 
 @contextmanager
@@ -173,23 +207,29 @@ def node(network: GuestNetwork, work: Path) -> Iterator[None]:
             process.wait()
 
 
-def wait_for_node(network: GuestNetwork) -> bool:
+def wait_for_node(network: GuestNetwork, case: Case) -> bool:
+    """Wait until gale-lb is ready, routes to the node and holds any floating address. Return whether it does."""
     deadline = time.monotonic() + ROUTES_WITHIN_S
-    query = f"curl -s -m 10 'http://{PRIVATE}.{GALE}:5556/metrics' || true"
     while time.monotonic() < deadline:
-        if 'gale_nodes{phase="routing"} 1' in network.run("node", query):
+        metrics = fetch(network, "metrics") if fetch(network, "readyz").startswith("ready") else ""
+        holds = "floating" not in case.services or re.search(r"gale_address_held{.*} 1", metrics)
+        if holds and 'gale_nodes{phase="routing"} 1' in metrics:
             return True
         time.sleep(1)
     return False
 
 
+def fetch(network: GuestNetwork, path: str) -> str:
+    return network.run("node", f"curl -s -m 10 http://{PRIVATE}.{GALE}:5556/{path} || true")
+
+
 def send_requests(network: GuestNetwork, work: Path, served: str) -> int:
-    """Send downloads and uploads at the same time, and return how many succeeded."""
+    """Send downloads and one upload from every client at the same time, and return how many succeeded."""
     target = f"http://{served}:{PORT}"
     curl = "curl -s -Z --no-progress-meter -m 20 -H 'Connection: close' -o /dev/null -w '%{http_code}\\n'"
-    gets = f"{curl} '{target}/n[1-{REQUESTS - UPLOADS}]'"
-    puts = f"{curl} -H Expect: " + " ".join(f"-T {work}/upload {target}/up{i} -o /dev/null" for i in range(UPLOADS))
-    return network.run("client", f"{gets} & {puts} & wait").split().count("200")
+    script = f"{curl} '{target}/n[2-{REQUESTS // CLIENTS}]' & {curl} -H Expect: -T {work}/upload {target}/up & wait"
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        return "".join(pool.map(lambda client: network.run(client, script), CLIENT_NAMES)).split().count("200")
 
 
 def attached(network: GuestNetwork) -> str:

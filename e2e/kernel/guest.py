@@ -35,15 +35,15 @@ class Guest:
     ) -> None:
         self._log = (work / "console.log").open("w")
         self._ended: queue.Queue[int | None] = queue.Queue()
-        names = "".join(
-            f"{mac(number)}) name={card_name(card, side)} ;;\n" for number, (card, side) in enumerate(required_cards)
+        # A NIC on USB appears late, and qemu changes the first byte of its MAC address.
+        renames = "".join(
+            f"until file=$(grep -l {mac(number)[2:]} /sys/class/net/*/address); do sleep 1; done\n"
+            f"file=${{file%/*}}; ip link set ${{file##*/}} name {card_name(card, side)}\n"
+            for number, (card, side) in enumerate(required_cards)
         )
-        (work / "guest.sh").write_text(
-            "ip link set lo up\nfor card in /sys/class/net/*; do\n"
-            f'case "$(cat $card/address 2>/dev/null)" in\n{names}*) continue ;;\nesac\n'
-            f"ip link set ${{card##*/}} name $name\ndone\n{_LISTEN}\n"
-        )
-        modules = dict.fromkeys(("virtio_net", *(card.module for card, _ in required_cards), *LAYER_MODULES))
+        (work / "guest.sh").write_text(f"ip link set lo up\n{renames}{_LISTEN}\n")
+        drivers = [card.module for card, _ in required_cards]
+        modules = dict.fromkeys(("virtio_net", *drivers, *LAYER_MODULES, *["xhci_pci"] * ("cdc_ether" in drivers)))
         initramfs, at = work / "initramfs", work / "socket"
         initramfs.write_bytes(vm.make_initramfs(kernel, f"exec sh {shlex.quote(str(work))}/guest.sh", modules))
         self._sharing = vm.share("/", at)

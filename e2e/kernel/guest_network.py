@@ -1,14 +1,30 @@
-"""Builds the network around a guest: a client and a node in namespaces, and a switch that links them to its taps."""
+"""Builds the network around a guest: clients and a node in namespaces, and a switch that links them to its taps."""
 
 import fcntl
 import os
+import socket
 import struct
 import subprocess
+import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from e2e.kernel.cards import CLIENT, GALE, MODES, NODE, PRIVATE, PUBLIC, VLAN, Card, Case, address
+from e2e.kernel.cards import (
+    AGGREGATED,
+    CLIENT,
+    CLIENTS,
+    NODE,
+    PRIVATE,
+    PUBLIC,
+    SECOND_PORT,
+    SERVED,
+    VLAN,
+    Card,
+    Case,
+    address,
+)
 from gale.linux.bpf.syscall import load_program
 from gale.linux.netlink.attach import attach_filter, remove_filters
 from gale_lab import netns
@@ -18,9 +34,16 @@ _TUNSETIFF = 0x400454CA
 _IFF_TAP, _IFF_NO_PI, _IFF_MULTI_QUEUE, _IFF_VNET_HDR = 0x0002, 0x1000, 0x0100, 0x4000
 _REQUEST = struct.Struct("16sH22x")
 
-PORTS = {"far": ("client", "public"), "near": ("client", "private"), "node": ("node", "private")}
-"""This maps each interface to its machine, and to the side of the switch that it is connected to."""
-ADDRESSES = {"far": f"{PUBLIC}.{CLIENT}", "near": f"{PRIVATE}.{CLIENT}", "node": f"{PRIVATE}.{NODE}"}
+_LACP = 0x8809
+
+CLIENT_NAMES = tuple(f"client{number}" for number in range(CLIENTS))
+MACHINES = ("switch", *CLIENT_NAMES, "node")
+PORTS = {
+    **{f"far{n}": (name, "public", f"{PUBLIC}.{CLIENT + n}") for n, name in enumerate(CLIENT_NAMES)},
+    **{f"near{n}": (name, "private", f"{PRIVATE}.{CLIENT + n}") for n, name in enumerate(CLIENT_NAMES)},
+    "node": ("node", "private", f"{PRIVATE}.{NODE}"),
+}
+"""This maps each interface to its machine, to the side of the switch that it is connected to, and to its address."""
 
 TAGGING = {
     "ingress": f"b702000081000000 b7030000{VLAN:02x}000000 8500000012000000 b700000000000000 9500000000000000",
@@ -30,9 +53,9 @@ TAGGING = {
 
 
 class GuestNetwork:
-    """A GuestNetwork is the switch, the client and the node, in namespaces whose names start with `prefix`.
+    """A GuestNetwork is the switch, the clients and the node, in namespaces whose names start with `prefix`.
 
-    The switch has one side for clients and one for nodes. The client is connected to both, because it reaches a
+    The switch has one side for clients and one for nodes. A client is connected to both, because it reaches a
     one-armed load balancer on the nodes' side, and nodes reply to it directly in l2 and l3. A port can be a member of a
     VLAN, and then adds and removes the tag.
     """
@@ -46,7 +69,7 @@ class GuestNetwork:
         return f"{self._prefix}-{name}"
 
     def build(self) -> None:
-        for name in ("switch", "client", "node"):
+        for name in MACHINES:
             netns.create(self.namespace(name))
             self.run(
                 name, "ip link set lo up; sysctl -qw net.ipv4.conf.all.rp_filter=0 net.ipv6.conf.all.disable_ipv6=1"
@@ -54,29 +77,43 @@ class GuestNetwork:
         for side in ("public", "private"):
             bridge = f"ip link add name {side} type bridge mcast_snooping 0; ip link set {side} up"
             self.run("switch", bridge)
-        for port, (owner, side) in PORTS.items():
+        for port, (owner, side, own) in PORTS.items():
             other = f"netns {self.namespace(owner)}"
             self.run("switch", f"ip link add name {port} master {side} type veth peer name {port} {other}")
             # On a physical link, checksums are complete and no frame is larger than the MTU.
             self.run("switch", f"ethtool -K {port} tx off >/dev/null; ip link set {port} up")
             self.run(owner, f"ethtool -K {port} tx off >/dev/null; ip link set {port} up")
-            self.run(owner, f"ip addr add {ADDRESSES[port]}/24 dev {port}")
-        self.run("node", f"ip route add {PUBLIC}.0/24 via {ADDRESSES['near']}")
+            self.run(owner, f"ip addr add {own}/24 dev {port}")
+        for last in range(CLIENT, CLIENT + CLIENTS):
+            self.run("node", f"ip route add {PUBLIC}.{last} via {PRIVATE}.{last}")
         for number, (card, side) in enumerate(self._ends):
             self.descriptors += netns.inside(self.namespace("switch"), partial(tap, f"tap{number}", card.queues))
             self.run("switch", f"ethtool -K tap{number} tx off >/dev/null; ip link set tap{number} master {side} up")
+        listening = partial(socket.socket, socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_LACP))
+        threading.Thread(
+            target=answer_lacp, args=[netns.inside(self.namespace("switch"), listening)], daemon=True
+        ).start()
 
     def configure(self, case: Case) -> None:
-        """Set up the VLAN ports and the client's routes to the service addresses for one case."""
-        for port, (_, side) in PORTS.items():
+        """Set up the VLAN ports and the clients' routes to the service addresses for one case."""
+        for port, (_, side, _) in PORTS.items():
             tagged = case.layer == "vlan" and case.side == side
             netns.inside(self.namespace("switch"), partial(tag if tagged else untag, port))
-        through = f"{PUBLIC if case.private else PRIVATE}.{GALE}"
-        for mode in MODES:
-            if (served := address(case, mode)) != through:
-                self.run("client", f"ip route replace {served} via {through}")
-        for owner in ("client", "node"):
-            self.run(owner, "ip neigh flush all")
+        routes = "; ".join(f"ip route replace {served} via {address(case, 'l4')}" for served in SERVED.values())
+        for client in CLIENT_NAMES:
+            self.run(client, routes)
+        self.connect(case, case.bonds[0] if case.bonds else "")
+
+    def connect(self, case: Case, bond_mode: str) -> None:
+        """Connect the ports of a bond as its mode requires, and make all machines forget their neighbours."""
+        isolated = "on" if bond_mode in AGGREGATED else "off"  # A switch sends no frame back into its aggregated link.
+        for port in map(self.tap_of, case.ports):
+            self.run("switch", f"ip link set {port} up; bridge link set dev {port} isolated {isolated}")
+        for name in MACHINES:
+            self.run(name, "ip neigh flush all")
+
+    def tap_of(self, end: tuple[Card, str]) -> str:
+        return f"tap{self._ends.index(end)}"
 
     def start(self, name: str, command: Sequence[str], log: Path) -> "subprocess.Popen[bytes]":
         with log.open("ab") as file:
@@ -90,8 +127,20 @@ class GuestNetwork:
     def remove(self) -> None:
         for descriptor in self.descriptors:
             os.close(descriptor)
-        for name in ("switch", "client", "node"):
+        for name in MACHINES:
             netns.remove(self.namespace(name))
+
+
+def answer_lacp(ports: socket.socket) -> None:
+    """Be the partner that agrees to every LACP message, because not every kernel has bonds."""
+    system = bytes.fromhex("020000920000")
+    while True:
+        with suppress(OSError):  # The port may be down.
+            frame, (port, *_) = ports.recvfrom(128)
+            theirs = frame[18:36]
+            # The fields are the system's priority and address, the key, the port's priority and number, and the state.
+            ours = struct.pack("!H6sHHHB3x", 1, system, 1, 1, 1 + int(port.removeprefix("tap")), 0x3F)
+            ports.sendto(frame[:6] + system + frame[12:18] + ours + frame[36:38] + theirs + frame[56:], (port, _LACP))
 
 
 def tag(port: str) -> None:
@@ -127,7 +176,13 @@ def devices(required_cards: Sequence[tuple[Card, str]], descriptors: Sequence[in
         if card.device == "igb":  # Its virtual functions would take the numbers of other devices on its bus.
             options += ["-device", f"pcie-root-port,id=port{number},chassis={number + 1}"]
             device += f",bus=port{number}"
+        if card.device == "usb-net":
+            options += ["-device", "qemu-xhci"]
         options += ["-netdev", f"tap,id=net{number},vhost=off,{how}", "-device", device]
+    if any(card == SECOND_PORT for card, _ in required_cards):  # LACP needs to know the speed of a link.
+        options += ["-global", "virtio-net-device.speed=1000", "-global", "virtio-net-device.duplex=full"]
+    if processors := max(card.processors for card, _ in required_cards):
+        options += ["-smp", str(processors)]
     return options
 
 

@@ -3,12 +3,8 @@
 import sys
 from pathlib import Path
 
-from e2e.kernel.cards import GALE, PRIVATE
 from gale.config import LbConfig, load_lb
-from gale.core.config.shared_config import SLOTS
 from gale.dataplane.programs.program import compile_ahead
-from gale.dataplane.services import listeners
-from gale.dataplane.settings import DataplaneSettings
 from gale.lb.addresses import initial_settings
 
 
@@ -19,19 +15,8 @@ def compile_for_guest(config: LbConfig) -> None:
 
 def main() -> None:
     """Compile for the driver tests. Importing gale-lb here also writes its bytecode to PYTHONPYCACHEPREFIX."""
-    config = load_lb(Path(sys.argv[1]))
-    own = f"{PRIVATE}.{GALE}"
-    settings = DataplaneSettings(
-        public_interface=config.public_interface,
-        private_interface=config.private_interface,
-        source_address=own,
-        source_address6=None,
-        listeners=listeners(config.shared.services, (own,), config.public_interface),
-        slots=SLOTS,
-        flows=config.file.forwarding.flows,
-        learning_s=config.file.forwarding.learning_time / 1_000,
-    )
-    compile_ahead(settings)
+    for file in sys.argv[1:]:
+        compile_for_guest(load_lb(Path(file)))
 
 
 if __name__ == "__main__":

@@ -3,7 +3,9 @@
 import pytest
 
 from e2e.kernel.cards import (
+    BOND_MODES,
     CARDS,
+    OTHER_CARDS,
     PRIVATE,
     PUBLIC,
     REQUESTS,
@@ -20,7 +22,7 @@ from e2e.kernel.guest_network import devices, mac
 from gale.config import load_lb
 
 CASES = {case.name: case for case in cases()}
-DEVICES = [card.device for card in CARDS]
+DEVICES = [card.device for card in (*CARDS, *OTHER_CARDS)]
 
 
 def test_every_card_is_tried_with_one_arm_and_with_two() -> None:
@@ -41,6 +43,11 @@ def test_the_configuration_names_interfaces_that_the_guest_has(case, tmp_path) -
     assert {service.mode for service in config.shared.services} == {"l4", *SERVED}
     assert (f"{PUBLIC}." in lines) == (case.private is not None)
     assert f"{PRIVATE}." in lines
+
+
+@pytest.mark.parametrize("layer", ["", "vlan"])
+def test_every_mode_of_a_bond_is_tried(layer: str) -> None:
+    assert {mode for case in cases() if case.layer == layer for mode in case.bonds} == BOND_MODES.keys()
 
 
 def test_a_guest_has_the_cards_of_its_cases_once() -> None:
@@ -88,6 +95,10 @@ def test_cases_are_chosen_by_name_and_by_what_qemu_has() -> None:
         ("virtio-net/two/bond-public", (6, 1), "native"),
         ("e1000e/two/bond-public", (6, 1), "tc"),
         ("e1000e/two/vlan-public/xdp", (6, 1), "generic"),
+        ("virtio-net/one/bonds", (6, 1), "native"),
+        ("virtio-net/two/bonds/tc", (6, 1), "tc"),
+        ("virtio-net/one/bonds/vlan-private", (6, 1), "tc"),
+        ("virtio-net/two/bonds/vlan-private", (6, 1), "native"),
     ],
 )
 def test_xdp_is_where_the_driver_has_it(name: str, linux: tuple[int, int], expected: str) -> None:
@@ -106,10 +117,12 @@ def test_the_table_names_what_is_wrong() -> None:
         Row(case, (6, 1), "l4", "virtio-pub native", REQUESTS),
         Row(case, (6, 1), "l3", "virtio-pub native", REQUESTS - 1),
         Row(case, (6, 1), "l2", "virtio-pub generic", REQUESTS),
+        Row(case, (6, 1), "l4", "virtio-pub native", REQUESTS, "a link was reset"),
     ]
-    assert [row.passed for row in rows] == [True, False, False]
+    assert [row.passed for row in rows] == [True, False, False, False]
     assert table(rows).splitlines()[1:] == [
-        "virtio-net/two  6.1     l4    virtio-pub native   20 of 20",
-        "virtio-net/two  6.1     l3    virtio-pub native   19 of 20  WRONG",
-        "virtio-net/two  6.1     l2    virtio-pub generic  20 of 20  WRONG",
+        "virtio-net/two  6.1     l4       virtio-pub native   20 of 20",
+        "virtio-net/two  6.1     l3       virtio-pub native   19 of 20  WRONG",
+        "virtio-net/two  6.1     l2       virtio-pub generic  20 of 20  WRONG",
+        "virtio-net/two  6.1     l4       virtio-pub native   20 of 20  WRONG a link was reset",
     ]
