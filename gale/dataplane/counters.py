@@ -108,10 +108,9 @@ class HandshakeCounters:
 
     def take(self, name: str) -> dict[str, HandshakeCounts]:
         """Return the counts since the last call for each of KINDS. An idle service has none, and is cheap to read."""
-        service = self._directory().numbers.get(name)
-        if service is None:
+        service, table = self._directory().numbers.get(name), self._maps["handshake_counters"]
+        if service is None or service * len(KINDS) >= table.max_entries:
             return {}
-        table = self._maps["handshake_counters"]
         first = service * len(KINDS)
         fingerprint = hash(table.read(first, len(KINDS)))
         previous_fingerprints = self._fingerprints.get(service, ())

@@ -14,7 +14,7 @@ from gale.core.config.shared_config import SLOTS
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.programs import program
 from gale.dataplane.replacing.state import Need
-from gale.dataplane.settings import Listener, ListenerOption
+from gale.dataplane.settings import SPLICE, Listener, ListenerOption
 from gale.dataplane.slot_pages import PAGE, QUARANTINED
 from gale.linux.bpf.headers import BPF_DIRECTORY
 from tests.packet import needs
@@ -85,7 +85,7 @@ def test_slot_tables_continue_beyond_the_array() -> None:
 
 @needs.NAMESPACES
 @needs.ETHTOOL
-def test_programs_have_room_for_the_proxy_protocol_and_for_many_services(net: Network, stack: ExitStack) -> None:
+def test_the_proxy_protocol_and_many_services_wait_for_no_programs(net: Network, stack: ExitStack) -> None:
     dataplane = started(net, SETTINGS4)
     stack.callback(dataplane.close)
     connections = OpenConnections(net, stack)
@@ -96,8 +96,12 @@ def test_programs_have_room_for_the_proxy_protocol_and_for_many_services(net: Ne
             assert (
                 dataplane.update_services(replace(SETTINGS4, listeners=(*SETTINGS4.listeners, *added))) is Need.NOTHING
             )
-    assert entries(dataplane, "handshakes") == program.HANDSHAKES
     assert dataplane.handshakes.take("proxied") == {}
+    connections.assert_alive()
+    grown = restarted(net, dataplane, replace(SETTINGS4, listeners=(*SETTINGS4.listeners, *added)))
+    stack.callback(grown.close)
+    assert entries(grown, "handshakes") == program.HANDSHAKES
+    assert entries(grown, "service_traffic") == 2048
     connections.assert_alive()
 
 
@@ -120,6 +124,6 @@ def test_the_larger_flow_table_of_a_release_stays_until_the_capacity_changes(net
 
 def test_lru_maps_outgrow_what_many_processors_set_aside() -> None:
     with patch.object(program, "possible_cpus", lambda: 96):
-        maps = program.load(SETTINGS).maps
+        maps = program.load(SETTINGS, modes={SPLICE}).maps
     assert maps["unknown_names"].max_entries >= 256 + 96 * 128
     assert maps["strays"].max_entries == 1

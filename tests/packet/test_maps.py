@@ -136,7 +136,7 @@ def test_the_table_in_use_is_never_written(maps: Maps, held: Held) -> None:
     ("write", "complaint"),
     [
         (SetSlots("web", ALL_OF[1][:-2]), "63 slots of web: must be a power of two, at most 64"),
-        (SetNode(1 << 16, NODE_A), "map node_traffic, entry 65536"),
+        (SetNode(1 << 16, NODE_A), "map nodes, entry 65536"),
         (ClearNode(1 << 16), "map nodes, entry 65536"),
     ],
 )

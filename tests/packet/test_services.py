@@ -83,7 +83,7 @@ async def test_a_change_that_fails_is_reported_and_stops_nothing_else(machine: M
         machine.plane.apply_service_changes()
     check_alive = machine.connect(25, 2525)
 
-    def refuse(_: object) -> None:
+    def refuse(*_: object) -> None:
         raise DataplaneError("no memory")
 
     with pytest.MonkeyPatch.context() as patch:
@@ -108,10 +108,10 @@ async def test_a_change_that_fails_is_reported_and_stops_nothing_else(machine: M
 async def test_a_service_that_returns_while_programs_without_it_load_is_served_throughout(machine: Machine) -> None:
     loading, may_finish = threading.Event(), threading.Event()
 
-    def load_slowly(settings: DataplaneSettings) -> BpfDataplane:
+    def load_slowly(settings: DataplaneSettings, old: BpfDataplane, may_wait: bool) -> BpfDataplane:
         loading.set()
         may_finish.wait(WAIT_S)
-        return BpfDataplane(settings)
+        return BpfDataplane(settings, old, may_wait)
 
     both_versions = replace(SITE, addresses=(PUBLIC, PUBLIC6))  # This needs new programs.
     machine.commit(SITE, NAMES, MAIL)

@@ -164,8 +164,11 @@ def test_the_first_service_needs_no_swap(net: Network, floats: bool) -> None:
         if floats:
             machine.plane.serve_address(0, FOR_EVER_MS)
         address = FLOATING if floats else PUBLIC
-        machine.commit(replace(MAIL, addresses=(address,)), replace(IMAP, proxy_protocol=True))
+        machine.commit(replace(MAIL, addresses=(address,)))
         assert machine.plane.settled
+        machine.commit(replace(MAIL, addresses=(address,)), replace(IMAP, proxy_protocol=True))
+        assert "imap" in machine.plane.settings.services, "larger maps for the PROXY protocol follow afterwards"
+        assert not machine.plane.loading
         machine.connect(25, 2525, address=address)
         assert machine.plane.verify() == ()
 

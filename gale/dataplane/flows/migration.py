@@ -80,8 +80,8 @@ def _fingerprints(addresses: Sequence[bytes], program: Program) -> list[int]:
     return fingerprints
 
 
-def copy_fragments(old: BpfMap, new: BpfMap) -> None:
-    """Copy the entries of fragmented packets, so that their last fragments go where the first ones went."""
+def copy_missing(old: BpfMap, new: BpfMap) -> None:
+    """Copy the entries that a new hash map lacks, such as those that send a packet's last fragments after its first."""
     present = {key for key, _ in new.items()}
     converter = EntryConverter(old.Leaf, new.Leaf)
     new.update_many({key: converter.entry(value) for key, value in old.items() if key not in present})

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from gale.core.config.server_names import NAME_ENTRIES_MAX
 from gale.core.config.service import in_ranges
 from gale.dataplane.listeners import Key
-from gale.dataplane.settings import DataplaneSettings, Listener, required_features
+from gale.dataplane.settings import PROXY, DataplaneSettings, Listener, required_features
 
 AT_ONCE_MAX = 4_096
 """A change of more listeners and server names than this is written in portions, or it would block the event loop."""
@@ -21,7 +21,8 @@ PORTION_MAX = 1_024
 
 def for_swap(running: DataplaneSettings, goal: DataplaneSettings) -> DataplaneSettings:
     """Return the settings of programs that take over the running listeners, and have room for those of the goal."""
-    return replace(goal, listeners=running.listeners, spare_features=frozenset(required_features(goal.listeners)))
+    spare = goal.features & {PROXY} | required_features(goal.listeners)
+    return replace(goal, listeners=running.listeners, spare_features=spare)
 
 
 def next_goal(running: DataplaneSettings, wanted: DataplaneSettings) -> DataplaneSettings:

@@ -91,6 +91,8 @@ class BpfMap:
 
     def update(self, key: object, value: object) -> None:
         """Write a whole entry. The value may be bytes, a ctypes object or a number."""
+        if self.layout.kind == PERCPU_ARRAY and isinstance(key, int) and key >= self.max_entries:
+            return  # A counter that does not exist needs no reset, and `totals` leaves it out.
         raw_key, raw_value = self._key(key), self._value(value)
         try:
             bpf(MAP_UPDATE_ELEM, self._element(raw_key, raw_value))
@@ -155,8 +157,8 @@ class BpfMap:
         return values
 
     def totals(self, numbers: Iterable[int] | None = None) -> dict[int, tuple[int, ...]]:
-        """Return the counters in these entries of a per-CPU array, or in all, each summed over the processors."""
-        wanted = range(self.max_entries) if numbers is None else sorted(numbers)
+        """Return those of these entries that a per-CPU array has, or all, each summed over the processors."""
+        wanted = range(self.max_entries) if numbers is None else sorted(n for n in numbers if n < self.max_entries)
         if not wanted:
             return {}
         first, last = wanted[0], wanted[-1]
