@@ -1,4 +1,4 @@
-"""Fills in the parts of the reference pages between <!-- generated: NAME --> and <!-- end -->.
+"""Fills in the parts of the manual's pages between <!-- generated: NAME --> and <!-- end -->.
 
 The text around those markers is written by hand.
 """
@@ -6,12 +6,13 @@ The text around those markers is written by hand.
 import re
 from pathlib import Path
 
-from docgen import commands, keys, monitoring, troubleshooting
+from docgen import commands, drivers, keys, monitoring, troubleshooting
 from docgen.markdown import REFERENCE, Sections, relative_links
 
 SECTIONS: Sections = {
     **keys.SECTIONS,
     **commands.SECTIONS,
+    **drivers.SECTIONS,
     **monitoring.SECTIONS,
     **troubleshooting.SECTIONS,
 }
@@ -30,5 +31,5 @@ def filled(text: str) -> str:
 
 def outdated() -> dict[Path, str]:
     """Return the text that each outdated page should have."""
-    pages = {page: page.read_text() for page in sorted(REFERENCE.glob("*.md"))}
+    pages = {page: page.read_text() for page in (*sorted(REFERENCE.glob("*.md")), drivers.PAGE)}
     return {page: wanted for page, text in pages.items() if (wanted := filled(text)) != text}

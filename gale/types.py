@@ -122,6 +122,8 @@ class LocalStatus:
     flooded: tuple[str, ...] = ()  # These services are under a SYN flood, which gale answers with cookies.
     # Outlier detection has ejected these ports, each given as a node's number and a port, for these reasons.
     refusing: tuple[tuple[tuple[int, int], str], ...] = ()
+    # For each pair of an interface and a cause, this counts the frames that were lost after gale had forwarded them.
+    lost_frames: Mapping[tuple[str, str], int] = field(default_factory=dict, kw_only=True)
     repairs: int = 0  # This counts the differences that were repaired in the kernel.
     # For each interface that leads to nodes, this says whether packets reach it by XDP or by TC.
     node_interfaces: Mapping[str, str] = field(default_factory=dict)

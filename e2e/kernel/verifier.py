@@ -22,7 +22,7 @@ from gale.dataplane.programs.builds import all_builds
 from gale.dataplane.programs.program import compile_time_constants
 from gale.linux.bpf import atomics
 from gale.linux.bpf.package_build import compile_into
-from tests.packet.builds import NAMES, NODE, SETTINGS, bound, shipped_builds
+from tests.packet.builds import NAMES, SETTINGS, bound, shipped_builds
 
 WITHIN_S = 3000
 _OTHER_PROCESSOR = "aarch64"
@@ -70,7 +70,7 @@ def _most(results: Sequence[int | str]) -> str:
 
 def shipped_cases(name: str, is_quick: bool) -> Iterator[tuple[str, Build]]:
     """Compile one of NAMES as for a package, and yield its builds for every processor, each with a label."""
-    flags = [] if name == NODE else compile_time_constants(SETTINGS[name])
+    flags = compile_time_constants(SETTINGS[name]) if name in SETTINGS else []
     wanted = [(text, cflags) for text, cflags in all_builds() if flags in (cflags, cflags[:-1])]
     with tempfile.TemporaryDirectory() as folder:
         compile_into(Path(folder), wanted)

@@ -166,6 +166,7 @@ def _check(file: Path) -> None:
     from gale.cli.kernel_check import check_kernel
     from gale.cli.preflight import check_summary, lb_cautions, lb_obstacles, print_warnings
     from gale.cli.reload_preview import preview_here, preview_lines
+    from gale.lb.machine.findings import describe_cards
 
     if not os.path.exists(file):  # Whoever has just installed gale still learns whether it can work here.
         kernel = check_kernel(None)
@@ -189,7 +190,8 @@ def _check(file: Path) -> None:
     for warning in settings.warnings:
         click.echo(f"{file}: warning: {warning}", err=True)
     print_warnings(obstacles, lb_cautions(settings))
-    click.echo(kernel.summary, err=True)
+    for line in (*describe_cards(settings), kernel.summary):
+        click.echo(line, err=True)
     for line in preview_lines(preview) if preview else ():
         click.echo(line)
     if obstacles and (advice := single_load_balancer_advice(settings)):

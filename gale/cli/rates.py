@@ -33,7 +33,7 @@ def with_rates(before: Sequence[Part], now: Sequence[Part]) -> list[dict[str, An
             kind, name = row_id
             rate = None if reset or elapsed_s <= 0 else _rate(old.get(row_id, {}), row, elapsed_s)
             rows[kind][name] = {**row, "per_s": rate}
-        rows["unknown_names"] = part.get("unknown_names", {})
+        rows |= {kind: part.get(kind, {}) for kind in ("unknown_names", "lost_frames")}
         readings.append({"address": address, "error": part["error"], "seconds": elapsed_s or None, **rows})
     return readings
 

@@ -10,6 +10,7 @@ from rich.text import Text
 
 from gale.cli.tables import members_cell, node_table
 from gale.cli.wording import Wording
+from gale.core.machine.interface_checks import REDIRECTED
 from gale.core.status.terms import shown_role
 from gale.core.text.host_port import host_of, with_port
 from gale.core.text.listing import counted, join_some
@@ -129,14 +130,15 @@ def _forwarding(status: Plain) -> Iterator[RenderableType]:
     table = Table("load balancer", "interface to nodes", "how", box=None)
     for lb in status["load_balancers"]:
         for interface, how in lb["node_interfaces"].items():
-            table.add_row(lb["name"], escape(interface), escape(how))
+            is_same_card = how == REDIRECTED and lb["attachments"].get(interface, "tc") != "tc"
+            table.add_row(lb["name"], escape(interface), "XDP_TX" if is_same_card else escape(how))
     if table.row_count:
         yield from (table, "")
     for lb in status["load_balancers"]:
-        if lb["hook_reason"] and "native" not in (modes := " ".join(lb["attachments"].values())):
-            yield Text(
-                f"{lb['name']}: forwards in {'generic XDP' if 'generic' in modes else 'TC'}: {lb['hook_reason']}"
-            )
+        modes = " ".join(lb["attachments"].values())
+        if lb["hook_reason"] and ("native" not in modes or "through TC" in lb["hook_reason"]):
+            hook = "native XDP" if "native" in modes else "generic XDP" if "generic" in modes else "TC"
+            yield Text(f"{lb['name']}: forwards in {hook}: {lb['hook_reason']}")
 
 
 def summary(status: Plain) -> str:

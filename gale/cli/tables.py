@@ -86,6 +86,15 @@ def unknown_name_tables(parts: Sequence[Mapping[str, Any]]) -> list[Table]:
     return [table] if counts else []
 
 
+def lost_frame_tables(parts: Sequence[Mapping[str, Any]]) -> list[Table]:
+    """Lay out the frames that interfaces have lost after gale's verdict. There is no table if there are none."""
+    table = Table("load balancer", "interface", "cause", Column("lost frames", justify="right"), box=None)
+    for part in parts:
+        for key, count in part["lost_frames"].items():
+            table.add_row(part["address"], *map(escape, key.split()), str(count))
+    return [table] if table.row_count else []
+
+
 def traffic_table(kind: str, parts: Sequence[Mapping[str, Any]]) -> Table:
     """Lay out the traffic by "service" or by "node", summed over all load balancers that answered."""
     columns = {"in_packets": "packets in", "in_bytes": "bytes in", "out_packets": "out", "out_bytes": "bytes out"}

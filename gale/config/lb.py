@@ -107,7 +107,8 @@ class PublicInterface(Table, frozen=True):
     Default: first announcements are unlimited, and the others are limited to 10.
     """
     hook: str = "auto"
-    """gale [takes clients' packets](docs/NETWORKS.md#xdp-or-tc) in `"xdp"` or `"tc"`. `"auto"` chooses the cheaper one.
+    """gale [takes clients' packets](docs/NETWORKS.md#xdp-or-tc) in `"xdp"` or `"tc"`. `"auto"` chooses the cheaper one
+    that suits the card.
     """
     address_command: Reloadable[Any] = None
     """gale-lb runs this [command](docs/HIGH-AVAILABILITY.md#address-commands) when this machine gains or loses a

@@ -46,7 +46,7 @@ class NodeEntries:
         self._public = takeover.indexes[0]
         self._required_mtus = required_mtus(settings.listeners)
         self._targets = EgressTargets(self._public, takeover.pins, self._reread_link, takeover.hook.why_handover)
-        self._targets.native = self._takeover.native
+        self._targets.native = takeover.hook.expects_native
         own = tuple(filter(None, (settings.source_address, settings.source_address6)))
         self.tracker = NextHopTracker(
             self._write_node, resolver=Resolver(self._targets, settings.private_interface, own)
@@ -59,6 +59,8 @@ class NodeEntries:
         self._conditions = ConditionTracker()
         self._tunnels = "l3" in self._maps.directory.modes | settings.features
         self._errors = PathMtuListener(own if self._tunnels else (), self._is_tunnelled)
+        self.why_replies_through_tc = ""
+        self.choose_reply_path()
 
     def close(self) -> None:
         self.tracker.close()
@@ -82,6 +84,30 @@ class NodeEntries:
             self._ports[number] = before
             raise
         self.addresses[number] = address, address6
+
+    def set_native(self, native: bool) -> None:
+        """Choose the path of all frames again. `native` says whether XDP runs in the public interface's driver."""
+        self.tracker.set_native(native)
+        self.choose_reply_path()
+
+    @property
+    def refusing(self) -> Mapping[str, str]:
+        return self._targets.refusing
+
+    def fall_back(self, refusing: Mapping[str, str]) -> None:
+        """Send through TC to these interfaces, each for its reason, and no longer to any others."""
+        if refusing != self._targets.refusing:
+            self._targets.refusing = refusing
+            self.set_native(self._targets.native)
+
+    def choose_reply_path(self) -> None:
+        """Make gale's own replies to clients leave through TC while XDP_TX does not work on the public interface."""
+        public = self.tracker.link(self._public)
+        reason = self._targets.obstacle(public) if public else ""
+        if reason:
+            self._takeover.filters.require_handover()
+        self._maps.send_replies_through_tc(bool(reason))
+        self.why_replies_through_tc = reason
 
     def detach_unused(self) -> None:
         """Detach gale's programs from the interfaces that no longer lead to any node."""

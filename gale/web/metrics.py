@@ -46,8 +46,13 @@ ATTACHED = Family(
 )
 NODE_INTERFACE = Family(
     "gale_interface_to_nodes",
-    "Always 1: how packets are passed to an interface that leads to nodes: redirect (by XDP) or tc (slower).",
+    "Always 1: how packets get to an interface that leads to nodes: redirect (by XDP, also XDP_TX) or tc (slower).",
     ("interface", "how"),
+)
+LOST_FRAMES = Family(
+    "gale_lost_frames_total",
+    "Frames that an interface did not send after gale's verdict: refused, queue_full, link_down, too_big or dropped.",
+    ("interface", "cause"),
 )
 HELD = Family("gale_address_held", "1 while this load balancer answers for the floating address.", ("address",))
 ANNOUNCED = Family(
@@ -241,6 +246,7 @@ def _own_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
         interface: "redirect" if how == REDIRECTED else "tc" for interface, how in local.node_interfaces.items()
     }
     yield NODE_INTERFACE, [(labels, 1) for labels in sorted(node_interfaces.items())]
+    yield LOST_FRAMES, sorted(local.lost_frames.items())
     names = [address.name for address in state.shared.floating]
     yield HELD, [((name,), name in local.leases) for name in names]
     yield LEASE, [((name,), local.leases.get(name, 0) / 1_000) for name in names]

@@ -11,6 +11,7 @@ from e2e.kernel.verifier_guest import Build, Load
 from gale.core.config.shared_config import SLOTS, FloatingAddress
 from gale.dataplane.explain import explainers
 from gale.dataplane.flows.migration import index_program
+from gale.dataplane.lost_frames import load_tracer
 from gale.dataplane.programs.program import Secrets, load, load_source, sized
 from gale.dataplane.settings import MODES, DataplaneSettings, Listener
 from gale.linux.bpf import program_cache, shipped
@@ -39,8 +40,8 @@ SETTINGS = {
     "routed": replace(_PLAIN, floating=(FloatingAddress(_PUBLIC, _SOURCES, routed=True),)),
 }
 """These settings cover each combination of the compile-time switches, which test_verifier.py checks."""
-NODE = "node"
-NAMES = *SETTINGS, NODE
+NODE, TRACER = "node", "tracer"
+NAMES = *SETTINGS, NODE, TRACER
 
 
 def bound(program: str) -> int:
@@ -85,6 +86,8 @@ def shipped_builds(name: str, folder: Path) -> list[Build]:
 
 def load_all(name: str) -> Mapping[str, int]:
     """Load all programs of a build, and return its load-time constants."""
+    if name == TRACER:
+        return load_tracer().load_constants
     if name == NODE:
         return load_source(source("node/decap.c"), [], {DECAP: "xdp", DECAP_TC: "tc", CLAMP: "tc"}).load_constants
     program = load(SETTINGS[name], secrets=Secrets.shared(b"the same figures each time"))

@@ -17,7 +17,7 @@ from gale.dataplane.explain import explainers
 from gale.dataplane.flows.migration import index_program
 from gale.dataplane.programs.program import load
 from gale.linux.bpf.compiler import source
-from tests.packet.builds import NODE, SETTINGS, load_all
+from tests.packet.builds import NODE, SETTINGS, TRACER, load_all
 from tests.packet.fuzz.harness import Harness
 from tests.packet.fuzz.scenarios import SCENARIOS
 from tests.support import released
@@ -40,6 +40,7 @@ QUICK = [
     lambda: _packet_path("plain", explain=True),
     lambda: _packet_path("floating", explain=False),
     lambda: load_all(NODE),
+    lambda: load_all(TRACER),
 ]
 OTHERS = [
     lambda: Harness(SCENARIOS["all"].settings, source(), explain=True),

@@ -7,8 +7,9 @@ import pytest
 
 from gale.dataplane.links import LINKS, NO_LINK, PUBLIC_LINK, LinkSlots
 from gale.dataplane.next_hops.resolver import Resolver
+from gale.linux.netlink.cards import XdpFeatures
 from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
-from gale.linux.netlink.interfaces import EgressInterface, XdpFeatures, read_egress_interfaces
+from gale.linux.netlink.interfaces import EgressInterface, read_egress_interfaces
 from gale.linux.netlink.messages import attribute, attributes, messages
 
 MAC = bytes.fromhex("020000000001")

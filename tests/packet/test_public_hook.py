@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from gale.core.machine.cards import Card
 from gale.core.machine.hooks import choose_hook
 from gale.core.machine.interface_checks import REDIRECTED
 from gale.dataplane.hairpin.pair import DetourPair
@@ -115,8 +116,8 @@ def test_tc_is_used_if_a_driver_refuses_xdp(net: Network, monkeypatch: pytest.Mo
 
 def test_frames_are_redirected_once_a_driver_has_accepted_xdp(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
     """The veth stands in for a NIC with XDP."""
-    for_nic = choose_hook("auto", "public", "")
-    monkeypatch.setattr("gale.dataplane.host.public_hook.choose_hook", lambda *_: for_nic)
+    for_nic = choose_hook("auto", Card("public"))
+    monkeypatch.setattr("gale.dataplane.host.public_hook.choose_hook", lambda *_, **__: for_nic)
     with closing(loaded(net, AUTO)) as dataplane, namespace(net.balancer):
         dataplane.attach()
         assert (dataplane.attachments["public"], dataplane.hook_reason) == ("native", for_nic.reason)

@@ -12,6 +12,7 @@ import pytest
 
 from gale.core.machine.interface_checks import VLAN_STRIPPING_OFFLOAD, LayeredInterface
 from gale.dataplane.host.setup import detach
+from gale.linux.netlink.cards import card_of
 from gale.linux.netlink.ethtool import features
 from gale.linux.netlink.offloads import check_interfaces, read_interface_stack
 from tests.packet import needs
@@ -102,6 +103,7 @@ def test_stripped_tags_are_no_problem_where_tc_will_be_used(net: Network, monkey
     monkeypatch.setattr(
         "gale.linux.netlink.offloads.read_interface_stack", lambda name: {name: replace(nic, name=name)}
     )
+    monkeypatch.setattr("gale.linux.netlink.offloads.card_of", lambda link: replace(card_of(link), kind=""))
     with namespace(net.balancer):
         assert check_interfaces("over", hook="auto") == ()
         assert "rxvlan off" in check_interfaces("over", hook="xdp")[0]

@@ -9,7 +9,7 @@ import click
 from gale.cli.command import Session, error_lines, is_port, query, require_answer
 from gale.cli.output import CommandResult
 from gale.cli.rates import with_rates
-from gale.cli.tables import explanation_table, traffic_table, unknown_name_tables, verdict_table
+from gale.cli.tables import explanation_table, lost_frame_tables, traffic_table, unknown_name_tables, verdict_table
 from gale.cli.wording import CitingCommand
 from gale.config.reading import ip_address
 from gale.rpc.management.dataplane import client_name, explanations_to_dicts
@@ -95,7 +95,7 @@ async def counters(session: Session, interval: float) -> CommandResult:
     """Show packet counts by verdict, and traffic by service and node.
 
     A verdict is what gale did with a packet. docs/reference/verdicts.md explains each one. The server names of
-    recent clients that no service has are listed too.
+    recent clients that no service has are listed too, and so are frames that a network card has lost afterwards.
 
     In modes l2 and l3, nodes reply to clients directly. gale therefore counts no replies there, and counts each SYN as
     a new flow. With --watch, rates cover the time since the previous output, so the first output has none.
@@ -111,6 +111,7 @@ async def counters(session: Session, interval: float) -> CommandResult:
         {"load_balancers": parts},
         lambda: (
             verdict_table(named),
+            *lost_frame_tables(named),
             traffic_table("service", parts),
             traffic_table("node", parts),
             *unknown_name_tables(parts),

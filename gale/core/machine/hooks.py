@@ -7,6 +7,8 @@ makes it undo all that, while TC takes the packet as it is.
 
 from dataclasses import dataclass
 
+from gale.core.machine.cards import Card, has_native_xdp, resets_link, why_avoid_native
+from gale.core.machine.drivers import DRIVERS
 from gale.core.machine.interface_checks import STACKED
 
 HOOKS = ("auto", "xdp", "tc")
@@ -32,15 +34,38 @@ class HookChoice:
         return self.modes[0] == "tc"
 
 
-def choose_hook(setting: str, name: str, kind: str, present: str | None = None) -> HookChoice:
-    """Choose for an interface of this kind, which is empty for a NIC. `present` is how gale is attached to it now."""
-    xdp = ("native", "generic")
+def choose_hook(setting: str, card: Card, present: str | None = None, may_reset: bool = True) -> HookChoice:
+    """Choose for the public interface. `present` is how gale is attached to it now.
+
+    Without `may_reset`, gale stays in TC if moving to XDP would reset the link.
+    """
+    name, kind, xdp = card.name, card.kind, ("native", "generic")
+    fault = why_avoid_native(card)
     if setting != "auto":
-        return HookChoice(("tc",) if setting == "tc" else xdp, f"public_interface.hook is {setting}")
+        despite = f", although {fault}" if fault and setting == "xdp" else ""
+        return HookChoice(("tc",) if setting == "tc" else xdp, f"public_interface.hook is {setting}{despite}")
     if name == "lo":
         return HookChoice(xdp, "lo is not a network card")
     if kind == "veth":
         return HookChoice(("tc", *xdp), f"{name} is a veth, on which TC is cheaper than XDP")
     if kind in _WITHOUT_DRIVER or present == "generic":
         return HookChoice(("tc", *xdp), f"{name} runs only generic XDP, and TC is cheaper than that")
+    if fault:
+        return HookChoice(("tc", *xdp), fault)
+    if has_native_xdp(card) is False and card.driver in (*DRIVERS, "bonding"):
+        return HookChoice(("tc", *xdp), _why_not_native(card))
+    if present == "tc" and not may_reset and not card.program and resets_link(card):
+        return HookChoice(("tc", *xdp), f"{name} has no XDP program yet, and gets one only when gale-lb starts")
     return HookChoice(("native", "tc", "generic"), f"the driver of {name} runs XDP")
+
+
+def expected_mode(choice: HookChoice, card: Card) -> tuple[str, str]:
+    """Return the mode in which gale will probably end up, and the reason."""
+    if choice.modes[0] == "native" and (has_native_xdp(card) is False or card.kind in _WITHOUT_DRIVER):
+        return choice.modes[1], _why_not_native(card)
+    return choice.modes[0], choice.reason
+
+
+def _why_not_native(card: Card) -> str:
+    subject = f"the bond {card.name}, with this mode and these ports," if card.kind == "bond" else card.name
+    return f"{subject} has no native XDP"

@@ -13,6 +13,7 @@ from itertools import groupby
 
 import structlog
 
+from gale.core.machine.cards import resets_link
 from gale.core.machine.hooks import PAIR_MTU, choose_hook
 from gale.dataplane.hairpin.pair import DetourPair, is_far_end
 from gale.dataplane.programs.program import HANDOVER_PROGRAM, PUBLIC_PROGRAM, PUBLIC_TC_PROGRAM, Program
@@ -20,6 +21,7 @@ from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf.syscall import program_info
 from gale.linux.netlink import attach, dumps
+from gale.linux.netlink.cards import card_of
 from gale.linux.netlink.client import NetlinkSocket
 
 log = structlog.get_logger()
@@ -50,11 +52,35 @@ class PublicHook:
         self._written_ends: list[int] = []
         self.previous = present_mode(self._public)
         """This says how the previous programs are attached, or is None if there are none."""
-        link = _link(self._public)
-        self._choice = choose_hook(settings.hook, link.name, link.kind, self.previous)
+        self._setting = settings.hook
         self._mode: str | None = None
+        self._choose()
+
+    def _choose(self) -> None:
+        self._choice = choose_hook(self._setting, card_of(_link(self._public)), self.previous, may_reset=False)
         self.in_tc = self._choice.prefers_tc
         self._reason = self._choice.reason
+
+    def prepare(self, attach_pass_program: Callable[[str], str]) -> bool:
+        """Let the card reset its link for native XDP now. Return whether these programs are the first to run there."""
+        card = card_of(_link(self._public))
+        if self.previous in ("native", "generic") or choose_hook(self._setting, card).prefers_tc:
+            return False
+        refusal = attach_pass_program(card.name) if resets_link(card) and not card.program else ""
+        self._choose()
+        if refusal and self.in_tc:
+            self._reason = refusal
+        return not refusal
+
+    def inherit(self, running: "PublicHook") -> None:
+        """Keep the reason why the programs of the same process use TC, which may be a driver's refusal."""
+        if self.in_tc and running.in_tc:
+            self._reason = running._reason
+
+    @property
+    def expects_native(self) -> bool:
+        """Return whether the programs will run in the driver, unless it refuses them."""
+        return self.previous == "native" or (self.previous != "generic" and not self.in_tc)
 
     @property
     def reason(self) -> str:

@@ -5,6 +5,7 @@ from functools import partial
 
 import structlog
 
+from gale.core.machine.cards import needs_program, resets_link
 from gale.core.machine.interface_checks import LARGE_RECEIVE_OFFLOAD
 from gale.dataplane import own_ports
 from gale.dataplane.address import canonical
@@ -27,6 +28,7 @@ from gale.linux.host.reconcile import BestEffort, HostState, Requirement, apply_
 from gale.linux.host.routing import LOOPBACK, LocalRouteMtu, LoopbackAddress
 from gale.linux.host.sysctls import Sysctl
 from gale.linux.netlink import attach, ethtool, offloads
+from gale.linux.netlink.cards import outgoing_card
 from gale.linux.netlink.interfaces import interface_index
 
 log = structlog.get_logger()
@@ -42,6 +44,7 @@ class HostSetup:
         self.settings = settings
         self._floating = _floating_addresses(settings)
         self._hook = hook
+        self._pins = pins
         self._public = settings.public_interface
         self._private = settings.private_interface
         self._undo_log = PinnedUndoLog(pins, self._public, self._private)
@@ -64,6 +67,25 @@ class HostSetup:
     def prepare(self) -> None:
         """Add what the new programs need, but keep what the previous ones need, since those are still forwarding."""
         self._reconcile(keep=lambda change: True, is_attached=False)
+        self._disable_large_receive_offload()
+
+    def prepare_cards(self) -> None:
+        """Make the changes that may reset a link, and wait until it is back.
+
+        gale-lb calls this before it joins Raft. Otherwise, the first commit would reset all load balancers' links.
+        """
+        cards = [card for name in (self._public, self._private) if (card := outgoing_card(name))]
+        names = {self._public, self._private, *(nic.name for card in cards for nic in (card, *card.ports))}
+        attach_pass_program = partial(egress.attach_pass_program, self._pins)
+        with egress.awaiting_links(names):
+            self._disable_large_receive_offload()
+            is_first = self._hook.prepare(attach_pass_program)
+            for card in cards[1:] if is_first else ():
+                is_needed = card.name != self._public and needs_program(card) and resets_link(card)
+                if is_needed and (refusal := attach_pass_program(card.name)):
+                    log.warning("frames for nodes will leave through TC", reason=refusal)
+
+    def _disable_large_receive_offload(self) -> None:
         for side in {self._public, self._private} if self.settings.has_l4 else {self._public}:
             # The kernel does the same for interfaces that it forwards from itself.
             links = offloads.read_interface_stack(side).values()
@@ -170,6 +192,8 @@ def detach(public: str, private: str) -> None:
     _remove_public_side(public, undo_log)
     interface_index(private)
     _remove_rest(public, undo_log, pins)
+    for card in filter(None, map(outgoing_card, (public, private))):  # The pins may be gone with their file system.
+        egress.detach_pass_program(pins, card.name)
     pins.remove()
 
 

@@ -5,6 +5,6 @@ gale-lb therefore copies the answers into the maps, and updates them when the ke
 and periodically for the changes that it does not report.
 
 For nodes, resolver.py asks the kernel, and tracker.py decides when to ask again. egress.py finds out whether XDP can
-redirect to an interface or has to hand packets over to TC, and path_mtu.py learns smaller MTUs from ICMP. For the
+send to an interface or has to hand packets over to TC, and path_mtu.py learns smaller MTUs from ICMP. For the
 replies to clients in mode l4, client_routes.py copies the routes of the public interface.
 """

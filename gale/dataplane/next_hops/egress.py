@@ -1,27 +1,27 @@
-"""Decides how packets for nodes get to an interface: XDP either redirects them to its driver, or hands them over to TC.
+"""Prepares network cards for frames from XDP, and says when TC must send them instead (gale/core/machine/cards.py).
 
-Redirecting is faster. Many drivers accept redirected frames only while they run an XDP program themselves, so gale
-attaches one that passes every packet. The handover (bpf/output/handover.c) works with every interface.
+Many drivers accept redirected frames only while they run an XDP program themselves, so gale attaches one that passes
+every packet. Most of them reset their link for their first program. Those cards get it before gale-lb joins Raft, and
+keep it until `gale-lb --detach`.
 """
 
-import ctypes
-import fcntl
 import os
-import socket
-import struct
 import time
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import structlog
 
+from gale.core.machine.cards import needs_program, resets_link, why_through_tc
 from gale.dataplane.programs.pins import Pins
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf.by_id import PROGRAMS, find_pins
 from gale.linux.bpf.syscall import load_program, pin
-from gale.linux.netlink import attach
+from gale.linux.netlink import attach, dumps
+from gale.linux.netlink import constants as nl
 from gale.linux.netlink.attach import PASS_PROGRAM
+from gale.linux.netlink.cards import outgoing_card
 from gale.linux.netlink.interfaces import EgressInterface
 
 log = structlog.get_logger()
@@ -31,37 +31,9 @@ _TARGETS = "targets"
 """The passing programs are pinned in this folder, beside the maps (programs/pins.py)."""
 
 UNUSED_S = 60.0
-"""A program stays on an interface for this long after its last node, because detaching interrupts the link of some
-NICs.
-"""
-
-REDIRECT_DRIVERS = frozenset({"virtio_net", "i40e", "ice", "ixgbe", "igb", "igc", "mlx5_core", "bnxt_en", "ena"})
-"""These drivers accept redirected frames while they run an XDP program. Before Linux 6.3 the kernel does not report
-that.
-"""
-
-# These constants come from linux/sockios.h, ethtool.h and if.h.
-_SIOCETHTOOL, _ETHTOOL_GDRVINFO = 0x8946, 3
-_DRIVER_INFO, _DRIVER = 196, slice(4, 36)
-_REQUEST = struct.Struct("16sP16x")  # struct ifreq: name, data
-
-
-def driver(interface: str) -> str:
-    """Return the name of an interface's driver, or an empty string if it has none."""
-    info = ctypes.create_string_buffer(struct.pack("=I", _ETHTOOL_GDRVINFO), _DRIVER_INFO)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as kernel, suppress(OSError):
-        fcntl.ioctl(kernel, _SIOCETHTOOL, _REQUEST.pack(interface.encode(), ctypes.addressof(info)))
-        return info.raw[_DRIVER].split(b"\0", 1)[0].decode(errors="replace")
-    return ""
-
-
-def needs_program(link: EgressInterface, name: Callable[[str], str] = driver) -> bool:
-    """Tell whether the driver will accept redirected frames once it runs a program. For a veth that depends on its
-    peer.
-    """
-    if link.kind == "veth" or link.accepts_redirects:
-        return False
-    return link.native if link.native is not None else name(link.name) in REDIRECT_DRIVERS
+"""A program stays on an interface for this long after its last node."""
+LINK_BACK_S = 15.0
+"""A start waits at most this long for a link that it has reset."""
 
 
 class EgressTargets:
@@ -86,51 +58,38 @@ class EgressTargets:
         self._refused: dict[tuple[int, int], str] = {}  # index and MTU of an interface -> why it refused the program
         self._unused: dict[str, float] = {}  # interface -> since when it has led to no node
         self.native = False
-        """This is true if XDP runs in the driver of the public interface. Generic XDP can redirect to every interface.
-        """
+        """This is true if XDP runs in the driver of the public interface, or is about to."""
+        self.refusing: Mapping[str, str] = {}
+        """These interfaces have been seen to refuse frames from XDP. Each has a reason."""
 
     def why_handover(self, link: EgressInterface) -> str:
-        """Return why packets must reach this interface through TC, or an empty string if XDP can redirect them."""
-        if link.without_ethernet:
-            return f"{link.name} has no MAC addresses"
-        if reason := self._why_always_handover():
+        """Return why packets for nodes must leave this interface through TC, or an empty string if XDP sends them."""
+        if not link.without_ethernet and (reason := self._why_always_handover()):
             return reason
-        if not self.native or link.accepts_redirects:
-            return ""
-        if needs_program(link) and self._has_program(link):
-            current = self._reread_link(link.index) or link
-            if current.accepts_redirects is not False:
-                return ""
-        reason = f"{link.name} takes no frames from XDP"
-        if link.kind == "veth":
-            reason += " (it is a veth, and GRO is off at its other end)"
-        if refusal := self._refused.get((link.index, link.mtu)):
-            reason += f": {refusal}"
-        return reason
+        if self.native and link.index != self._public and needs_program(link.card) and not resets_link(link.card):
+            self._attach(link)
+            link = self._reread_link(link.index) or link
+        reason, refusal = self.obstacle(link), self._refused.get((link.index, link.mtu))
+        return f"{reason}: {refusal}" if reason and refusal else reason
 
-    def _has_program(self, link: EgressInterface) -> bool:
-        """Tell whether the interface has an XDP program. If it has none, try to attach one first."""
-        if link.program or link.index == self._public:
-            return True
+    def obstacle(self, link: EgressInterface) -> str:
+        """Return why XDP cannot send through this interface as it is now, or an empty string if it can."""
+        mode = "native" if self.native else "generic"
+        return why_through_tc(link.card, mode, link.index == self._public) or self.refusing.get(link.name, "")
+
+    def _attach(self, link: EgressInterface) -> None:
         key = link.index, link.mtu
-        if self._pins is None or key in self._refused:
-            return False
-        try:
-            self._pins.create()
-            _attach_pass_program(self._pins, link.name)
-        except (DataplaneError, HostError, OSError) as error:
-            self._refused[key] = str(error)
-            return False
-        log.info("attached a program that passes all packets, so that XDP can redirect frames", interface=link.name)
-        return True
+        if self._pins and key not in self._refused and (refusal := attach_pass_program(self._pins, link.name)):
+            self._refused[key] = refusal
 
     def detach_unused(self, used: Collection[str], now: float | None = None) -> None:
-        """Detach the programs from interfaces that have led to no node for a while. `used` has those that do now."""
+        """Detach the programs from interfaces that have led to no node for a while, unless that resets the link."""
         now = time.monotonic() if now is None else now
         interfaces = programs(self._pins) if self._pins else ()
         self._unused = {name: self._unused.get(name, now) for name in interfaces if name not in used}
         for interface, since in list(self._unused.items()):
-            if now - since >= UNUSED_S and self._pins:
+            card = outgoing_card(interface) if now - since >= UNUSED_S else None
+            if card and self._pins and not resets_link(card):
                 detach_pass_program(self._pins, interface)
                 log.info("detached a program, because the interface no longer leads to any node", interface=interface)
 
@@ -141,19 +100,42 @@ def programs(pins: Pins) -> tuple[str, ...]:
     return tuple(sorted(_unescaped(entry.name) for entry in folder.iterdir())) if folder.is_dir() else ()
 
 
-def _attach_pass_program(pins: Pins, interface: str) -> None:
-    descriptor = load_program(PASS_PROGRAM, "xdp", _PASS)
+@contextmanager
+def awaiting_links(names: Collection[str]) -> Iterator[None]:
+    """Wait at the end until these interfaces have the carrier and the addresses that they had at the beginning.
+
+    Network managers may remove addresses while there is no carrier.
+    """
+
+    def present() -> set[object]:
+        links = (link for link in dumps.interfaces().values() if link.name in names)
+        up = {link.index for link in links if link.flags & nl.IFF_LOWER_UP}
+        return {*up, *(entry.address for entry in dumps.addresses() if entry.interface in up and entry.is_stable)}
+
+    before = present()
+    yield
+    deadline_s = time.monotonic() + LINK_BACK_S
+    while not before <= present() and time.monotonic() < deadline_s:
+        time.sleep(0.1)
+
+
+def attach_pass_program(pins: Pins, interface: str) -> str:
+    """Attach the passing program to an interface. Return why that has failed, or an empty string."""
     name = _folder(pins) / _escaped(interface)
     try:
-        name.parent.mkdir(parents=True, exist_ok=True)
+        with ExitStack() as stack:
+            descriptor = load_program(PASS_PROGRAM, "xdp", _PASS)
+            stack.callback(os.close, descriptor)
+            pins.create()
+            name.parent.mkdir(parents=True, exist_ok=True)
+            name.unlink(missing_ok=True)
+            pin(descriptor, str(name))
+            attach.attach_xdp(interface, descriptor, PASS_PROGRAM, ["native"])
+    except (DataplaneError, HostError, OSError) as error:
         name.unlink(missing_ok=True)
-        pin(descriptor, str(name))
-        attach.attach_xdp(interface, descriptor, PASS_PROGRAM, ["native"])
-    except (DataplaneError, HostError):
-        name.unlink()
-        raise
-    finally:
-        os.close(descriptor)
+        return str(error)
+    log.info("attached a program that passes all packets, to prepare the card for XDP", interface=interface)
+    return ""
 
 
 def detach_pass_program(pins: Pins, interface: str) -> None:

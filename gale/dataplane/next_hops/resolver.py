@@ -12,14 +12,9 @@ from gale.dataplane.next_hops.egress import EgressTargets
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.netlink import constants as nl
+from gale.linux.netlink.cards import XdpFeatures, accepts_redirects
 from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket
-from gale.linux.netlink.interfaces import (
-    EgressInterface,
-    XdpFeatures,
-    accepts_redirects,
-    has_ethernet,
-    read_egress_interfaces,
-)
+from gale.linux.netlink.interfaces import EgressInterface, has_ethernet, read_egress_interfaces
 from gale.linux.netlink.messages import MAC_KNOWN, NDMSG, RTMSG, Neighbour, attributes, number
 from gale.linux.netlink.routes import route_request, vrf_of
 from gale.types import NextHopStatus
@@ -52,7 +47,7 @@ class NextHop:
     error: str = ""
     """This says why nothing can be sent there. It is empty if all is well, or if only the MAC address is missing."""
     handover: str = ""
-    """This says why packets reach the interface through TC. It is empty if XDP redirects them."""
+    """This says why packets reach the interface through TC. It is empty if XDP sends them."""
     other_interface: str = ""
     """This is the interface of the route, unless that is the private interface or a VLAN on it."""
 
@@ -162,7 +157,7 @@ class Resolver:
     def have_features_changed(self) -> bool:
         """Return whether an interface has begun or ceased to accept redirected frames, which causes no link event."""
         links = filter(None, self._links.values()) if self.targets.native else ()
-        return any(link.accepts_redirects != accepts_redirects(self._features.of(link.index)) for link in links)
+        return any(link.card.accepts_redirects != accepts_redirects(self._features.of(link.index)) for link in links)
 
     def link(self, index: int) -> EgressInterface | None:
         """Return the interface with this index, or None if it is gone."""
@@ -287,7 +282,7 @@ class Resolver:
         return ""
 
     def _handover(self, link: EgressInterface, out: EgressInterface) -> str:
-        """Return why packets must leave through TC on the route's own interface, or an empty string if XDP redirects
+        """Return why packets must leave through TC on the route's own interface, or an empty string if XDP sends
         them.
         """
         if link.vlan < 0 or out.parent:

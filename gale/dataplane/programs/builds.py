@@ -32,6 +32,7 @@ def all_builds() -> Iterator[tuple[bytes, list[str]]]:
         yield source(), flags
         yield source(), [*flags, EXPLAIN_FLAG]
         yield source("flows/rehash.c"), [*flags, REHASH_FLAG]
+    yield source("output/lost_frames.c"), []
     yield source("node/decap.c"), []
 
 

@@ -9,10 +9,11 @@ import os
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 
 from gale.config import LbConfig
+from gale.core.machine.card_report import card_lines
 from gale.core.machine.filter_order import FILTER_REMEDY, Obstacle, describe_obstacles
 from gale.core.machine.hooks import choose_hook
 from gale.core.machine.readiness import not_on_load_balancer
@@ -22,6 +23,7 @@ from gale.core.text.listing import join_some
 from gale.dataplane.hairpin.hairpin import Endpoint
 from gale.dataplane.hairpin.local_networks import read_local_networks
 from gale.dataplane.host.filter_order import obstacles_to
+from gale.dataplane.host.public_hook import present_mode
 from gale.dataplane.interface_lock import SHARED_PRIVATE, is_interface_locked
 from gale.dataplane.next_hops.resolver import NextHop, Resolver
 from gale.dataplane.own_ports import conflicts
@@ -35,6 +37,7 @@ from gale.linux.bpf.capabilities import require_capabilities
 from gale.linux.host.routing import why_no_ipv6
 from gale.linux.netlink import dumps
 from gale.linux.netlink.attach import PASS_PROGRAM
+from gale.linux.netlink.cards import card_of, outgoing_card
 from gale.linux.netlink.firewall import find_input_filter
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.systemd import ServiceManager
@@ -103,6 +106,21 @@ def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
         yield from _node_findings(config, settings)
 
 
+def describe_cards(config: LbConfig) -> Iterator[str]:
+    """Yield a line for the public card, and for each card that leads to nodes, with what gale will do there."""
+    public = next((link for link in dumps.interfaces().values() if link.name == config.public_interface), None)
+    if public is None:
+        return
+    names = [config.private_interface]
+    with suppress(GaleError):  # `survey` reports why.
+        next_hops = routes_to([node.address for node in config.nodes if node.address], detect_settings(config))
+        names += [next_hop.interface for next_hop in next_hops.values() if next_hop.interface not in ("", "lo")]
+    others = {card.name: card for card in map(outgoing_card, dict.fromkeys(names)) if card and card.name != public.name}
+    # Only root can see whose program is attached.
+    present = present_mode(public.name) if os.geteuid() == 0 else next(iter(public.xdp), None)
+    yield from card_lines(config.file.public_interface.hook, present, card_of(public), public.mtu, others.values())
+
+
 def detect_settings(config: LbConfig) -> DataplaneSettings:
     """Return the settings that a start would use now. Raises the same GaleError as that start would."""
     public = own_public_addresses(config)
@@ -118,8 +136,8 @@ def _interface_obstacles(config: LbConfig) -> Iterator[str]:
     for link in dumps.interfaces().values():
         if link.name in (public, private) and not link.flags & _LOWER_UP:
             yield f"{link.name} is down, or has no carrier: ip link show {link.name}"
-        uses_xdp = not choose_hook(config.file.public_interface.hook, link.name, link.kind).prefers_tc
-        if link.name == public and uses_xdp and os.geteuid() == 0:
+        uses_xdp = link.name == public and not choose_hook(config.file.public_interface.hook, card_of(link)).prefers_tc
+        if uses_xdp and os.geteuid() == 0:
             for name in set(map(program_name, link.xdp.values())) - {PUBLIC_PROGRAM, PASS_PROGRAM}:
                 yield f"{public}: another XDP program is attached, {name!r}: detach it first"
     if is_interface_locked(private) and not is_interface_locked(public):
@@ -132,7 +150,7 @@ def _filter_obstacles(settings: DataplaneSettings) -> Iterator[Obstacle]:
     for link in dumps.interfaces().values():
         if settings.has_l4 and link.name in (public, settings.private_interface, *settings.more_public, "lo"):
             yield from obstacles_to(link.name, link.index, HAIRPIN_PROGRAM)
-        elif link.name == public and choose_hook(settings.hook, public, link.kind).prefers_tc:
+        elif link.name == public and choose_hook(settings.hook, card_of(link)).prefers_tc:
             yield from obstacles_to(public, link.index, HANDOVER_PROGRAM)
 
 

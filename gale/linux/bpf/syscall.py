@@ -37,6 +37,7 @@ PROG_GET_FD_BY_ID = 13
 MAP_GET_FD_BY_ID = 14
 OBJ_GET_INFO_BY_FD = 15
 PROG_QUERY = 16
+RAW_TRACEPOINT_OPEN = 17
 BTF_LOAD = 18
 MAP_LOOKUP_BATCH = 24
 MAP_LOOKUP_AND_DELETE_BATCH = 25
@@ -56,7 +57,7 @@ log, the kernel version, flags and the name.
 """
 _FUNCTIONS = struct.Struct("=4IQI")
 """These fields follow: interface, attach type, BTF, and the size, address and count of struct bpf_func_info."""
-_PROGRAM_TYPES = {"xdp": 6, "tc": 3, "route": 12}
+_PROGRAM_TYPES = {"xdp": 6, "tc": 3, "route": 12, "tracepoint": 17}
 _INSTRUCTION_SIZE = 8
 _LICENCE = ctypes.create_string_buffer(b"GPL")
 """The kernel offers many of its helper functions only to GPL programs (bpf/LICENSE.GPL-2.0)."""
@@ -158,7 +159,7 @@ def load_program(
     functions: Sequence[Function] = (),
     tagged: bool = False,
 ) -> int:
-    """Load an "xdp", "tc" or "route" program, and return its descriptor. The verifier fills `log`. Raises OSError."""
+    """Load a program of one of _PROGRAM_TYPES, and return its descriptor. The verifier fills `log`. Raises OSError."""
     code = ctypes.create_string_buffer(instructions, len(instructions))
     where = ctypes.addressof(code), ctypes.addressof(_LICENCE)
     log_fields = (1, len(log), ctypes.addressof(log)) if log else (0, 0, 0)
@@ -175,6 +176,12 @@ def load_program(
             with suppress(BlockingIOError):  # A signal has interrupted the verifier.
                 return bpf(PROG_LOAD, attribute)[0]
         return bpf(PROG_LOAD, attribute)[0]
+
+
+def open_tracepoint(name: str, program: int) -> int:
+    """Attach a program to a raw tracepoint, until the returned descriptor is closed. Raises OSError."""
+    text = ctypes.create_string_buffer(name.encode())
+    return bpf(RAW_TRACEPOINT_OPEN, struct.pack("=QI", ctypes.addressof(text), program))[0]
 
 
 def pin(descriptor: int, path: str) -> None:

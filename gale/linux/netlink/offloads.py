@@ -1,10 +1,9 @@
 """Reads how interfaces are stacked on each other, and which offload features they have."""
 
 from collections.abc import Collection, Mapping
-from contextlib import closing
 from dataclasses import replace
 
-from gale.core.machine.hooks import choose_hook
+from gale.core.machine.hooks import choose_hook, expected_mode
 from gale.core.machine.interface_checks import (
     STACKED,
     Interfaces,
@@ -19,8 +18,8 @@ from gale.core.machine.interface_checks import (
 )
 from gale.errors import ConfigError
 from gale.linux.netlink import dumps
+from gale.linux.netlink.cards import card_of
 from gale.linux.netlink.ethtool import features
-from gale.linux.netlink.interfaces import XdpFeatures, interface_index
 
 # linux/if_arp.h
 _ETHER, _LOOPBACK = 1, 772
@@ -53,16 +52,10 @@ def check_interfaces(
         return ()
     if reason := refusal(interfaces[public]):
         raise ConfigError(reason)
-    link = interfaces[public]
-    choice = choose_hook(hook, public, link.kind)
-    in_tc = choice.prefers_tc or ("tc" in choice.modes and _lacks_native_xdp(public))
-    return warnings(link, interfaces, in_tc) + bond_warnings((public, private) if sources else (), interfaces)
-
-
-def _lacks_native_xdp(name: str) -> bool:
-    """Tell whether the kernel reports that an interface's driver has no XDP. It cannot do so before Linux 6.3."""
-    with closing(XdpFeatures()) as xdp:
-        return xdp.of(interface_index(name)) == 0
+    card = next(card_of(link) for link in dumps.interfaces().values() if link.name == public)
+    in_tc = expected_mode(choose_hook(hook, card), card)[0] == "tc"
+    bonds = bond_warnings((public, private) if sources else (), interfaces)
+    return warnings(interfaces[public], interfaces, in_tc) + bonds
 
 
 def merging_offloads_below(name: str) -> dict[str, tuple[str, ...]]:

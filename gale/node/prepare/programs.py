@@ -10,6 +10,7 @@ from typing import ClassVar, Self
 
 import msgspec
 
+from gale.core.machine.cards import why_avoid_native
 from gale.dataplane.address import packed
 from gale.dataplane.host.filter_order import OwnFilter
 from gale.dataplane.programs.program import Program, load_source
@@ -31,6 +32,7 @@ from gale.linux.netlink.attach import (
     remove_clsact,
     remove_filters,
 )
+from gale.linux.netlink.cards import outgoing_card
 from gale.linux.netlink.interfaces import has_ethernet, interface_index, interfaces
 from gale.linux.netlink.tc_hook import TcHook
 
@@ -115,7 +117,10 @@ def attach(program: Program, name: str, interface: str) -> str:
     """Attach a program, and return the mode: "native" or "generic" for XDP, or "tc"."""
     if name == DECAP and has_ethernet(interface):
         pinned = _pin(program.fds[name], interface, name)
-        mode = attach_xdp(interface, program.fds[name], name)
+        card = outgoing_card(interface)
+        # Every change of the services replaces the program, and on all nodes at once.
+        modes = ["generic"] if card and why_avoid_native(card) else ["native", "generic"]
+        mode = attach_xdp(interface, program.fds[name], name, modes)
     else:
         filter_name, direction = _FILTERS[name]
         pinned = _pin(program.fds[filter_name], interface, name)

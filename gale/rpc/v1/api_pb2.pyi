@@ -633,7 +633,9 @@ class LoadBalancerStatus(_message.Message):
 
     @_builtins.property
     def node_interfaces(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """This says how packets get to each interface that leads to nodes: "XDP redirect", or "through TC: " and a reason."""
+        """This says how packets get to each interface that leads to nodes: "XDP redirect", or "through TC: " and a reason.
+        On the public interface, "XDP redirect" stands for XDP_TX.
+        """
 
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1210,7 +1212,9 @@ class LocalStatus(_message.Message):
 
     @_builtins.property
     def node_interfaces(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """This says how packets get to each interface that leads to nodes: "XDP redirect", or "through TC: " and a reason."""
+        """This says how packets get to each interface that leads to nodes: "XDP redirect", or "through TC: " and a reason.
+        On the public interface, "XDP redirect" stands for XDP_TX.
+        """
 
     @_builtins.property
     def leases(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -1554,6 +1558,26 @@ class Counters(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class LostFramesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
@@ -1566,6 +1590,7 @@ class Counters(_message.Message):
     OPEN_BY_MEMBER_FIELD_NUMBER: _builtins.int
     HISTORY_AGES_MS_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
+    LOST_FRAMES_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     error: _builtins.str
     time_ms: _builtins.int
@@ -1600,6 +1625,10 @@ class Counters(_message.Message):
 
     @_builtins.property
     def history(self) -> _containers.MessageMap[_builtins.str, Global___TrafficHistory]: ...
+    @_builtins.property
+    def lost_frames(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """This counts the frames that an interface did not send after gale's verdict. A key is "INTERFACE CAUSE"."""
+
     def __init__(
         self,
         *,
@@ -1615,10 +1644,11 @@ class Counters(_message.Message):
         open_by_member: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         history_ages_ms: _abc.Iterable[_builtins.int] | None = ...,
         history: _abc.Mapping[_builtins.str, Global___TrafficHistory] | None = ...,
+        lost_frames: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "history", b"history", "history_ages_ms", b"history_ages_ms", "nodes", b"nodes", "open_by_member", b"open_by_member", "open_by_node", b"open_by_node", "open_by_service", b"open_by_service", "services", b"services", "time_ms", b"time_ms", "unknown_names", b"unknown_names", "verdicts", b"verdicts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "history", b"history", "history_ages_ms", b"history_ages_ms", "lost_frames", b"lost_frames", "nodes", b"nodes", "open_by_member", b"open_by_member", "open_by_node", b"open_by_node", "open_by_service", b"open_by_service", "services", b"services", "time_ms", b"time_ms", "unknown_names", b"unknown_names", "verdicts", b"verdicts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2417,7 +2447,7 @@ class Reached(_message.Message):
     vlan: _builtins.int
     mtu: _builtins.int
     handover: _builtins.str
-    """This says why packets get to the interface through TC. It is empty if XDP redirects them."""
+    """This says why packets get to the interface through TC. It is empty if XDP sends them."""
     small_only: _builtins.bool
     """Small pings arrive, but pings of the size `mtu` get lost."""
     def __init__(

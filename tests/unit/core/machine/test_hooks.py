@@ -2,6 +2,7 @@
 
 import pytest
 
+from gale.core.machine.cards import Card
 from gale.core.machine.hooks import choose_hook
 
 
@@ -20,4 +21,4 @@ from gale.core.machine.hooks import choose_hook
     ],
 )
 def test_the_order_of_attempts(setting: str, kind: str, present: str | None, modes: str) -> None:
-    assert choose_hook(setting, "eth0", kind, present).modes == tuple(modes.split())
+    assert choose_hook(setting, Card("eth0", kind), present).modes == tuple(modes.split())

@@ -1,0 +1,105 @@
+"""Counts the frames that interfaces lose after gale has forwarded them, from tracepoints and from statistics."""
+
+import errno
+import os
+import sys
+from collections import Counter
+from collections.abc import Collection
+from contextlib import ExitStack, closing
+
+from gale.core.machine.lost_frames import DROPPED, LINK_DOWN, QUEUE_FULL, REFUSED, TOO_BIG, Key
+from gale.dataplane.hairpin.pair import DetourPair
+from gale.dataplane.programs.program import Program, load_source
+from gale.linux.bpf.compiler import source
+from gale.linux.bpf.kernel_types import field_offsets
+from gale.linux.bpf.syscall import open_tracepoint
+from gale.linux.netlink import constants as nl
+from gale.linux.netlink import dumps, ethtool
+from gale.linux.netlink.cards import card_of, transmit_drops
+from gale.linux.netlink.client import NetlinkSocket
+from gale.linux.netlink.namespace import cookie
+
+TRACEPOINTS = {
+    "gale_lost_batch": "xdp_devmap_xmit",
+    "gale_lost_frame": "xdp_redirect_err",
+    "gale_lost_tx": "xdp_exception",
+}
+"""This maps each program of bpf/output/lost_frames.c to its tracepoint."""
+_OFFSETS = {
+    "IFINDEX_OFFSET": "net_device.ifindex",
+    "NAMESPACE_OFFSET": "net_device.nd_net",
+    "COOKIE_OFFSET": "net.net_cookie",
+}
+_CAUSES = {errno.ENETDOWN: LINK_DOWN, errno.EMSGSIZE: TOO_BIG}
+_CAUSES |= dict.fromkeys((errno.ENXIO, errno.EOPNOTSUPP, errno.EINVAL), REFUSED)
+"""Any other result means a full queue, for which some drivers return EIO or EBUSY."""
+
+
+def load_tracer() -> Program:
+    """Load the programs for the tracepoints. Raises GaleError or OSError."""
+    constants = dict(zip(_OFFSETS, field_offsets(*_OFFSETS.values()), strict=True), NAMESPACE_COOKIE=cookie())
+    programs = dict.fromkeys(TRACEPOINTS, "tracepoint")
+    return load_source(source("output/lost_frames.c"), [], programs, load_constants=constants)
+
+
+class LossCounters:
+    """LossCounters returns the losses since the previous reading. Its methods raise GaleError or OSError."""
+
+    def __init__(self) -> None:
+        self._kernel = NetlinkSocket()
+        self._tracer: Program | None = None
+        self._links = ExitStack()
+        self._totals: dict[object, int] = {}
+
+    def close(self) -> None:
+        self._links.close()
+        self._kernel.close()
+
+    def trace(self, tracer: Program) -> None:
+        """Attach the result of `load_tracer`."""
+        self._tracer = tracer
+        for program, tracepoint in TRACEPOINTS.items():
+            self._links.callback(os.close, open_tracepoint(tracepoint, tracer.fds[program]))
+
+    def traced(self) -> Counter[Key]:
+        """Return what the tracepoints have seen. A port's losses count for its bond."""
+        lost = Counter[Key]()
+        for loss, total in self._tracer.maps["lost_frames"].entries() if self._tracer else ():
+            frames = self._increase((loss.ifindex, loss.error), int.from_bytes(total, sys.byteorder), start=0)
+            if frames and (link := dumps.interface(loss.ifindex, self._kernel)):
+                master = dumps.interface(link.master, self._kernel) if link.master else None
+                name = master.name if master and master.kind in ("bond", "") else link.name
+                lost[name, _CAUSES.get(loss.error, QUEUE_FULL)] += frames
+        return lost
+
+    def dropped(self, public: str, others: Collection[str]) -> Counter[Key]:
+        """Return what the statistics of these interfaces show. The detour counts as part of the public interface.
+
+        This may run in a thread, because it takes long on a machine with thousands of interfaces.
+        """
+        detour, lost = DetourPair(public), Counter[Key]()
+        owners = {detour.near: public, detour.far: public}
+        with closing(NetlinkSocket()) as kernel:
+            links = {link.index: link for name in (public, *others, *owners) if (link := dumps.interface(name, kernel))}
+            for index, total in transmit_drops(kernel, links).items():
+                lost[owners.get(links[index].name, links[index].name), DROPPED] += self._increase(index, total)
+        for link in (link for link in links.values() if link.name == public and "native" in link.xdp):
+            for card, driver in card_of(link).drivers:
+                total = ethtool.statistic(card.name, driver.lost_statistic) if driver.lost_statistic else 0
+                lost[public, QUEUE_FULL] += self._increase(card.name, total)
+        return +lost
+
+    def _increase(self, counter: object, total: int, start: int | None = None) -> int:
+        """Return by how much a counter has grown. Its first reading is compared with `start`, if that is given."""
+        before = self._totals.get(counter, total if start is None else start)
+        self._totals[counter] = total
+        return max(0, total - before)
+
+    def links(self, names: Collection[str]) -> dict[str, object]:
+        """Return a value for each of these interfaces that is up. It changes when the card is reset or reconfigured."""
+        links = (link for name in names if (link := dumps.interface(name, self._kernel)))
+        cards = {link.index: card_of(link) for link in links if link.flags & nl.IFF_LOWER_UP}
+        return {
+            card.name: (index, [(nic.name, nic.carrier_changes, nic.queues) for nic in (card, *card.ports)])
+            for index, card in cards.items()
+        }

@@ -1,0 +1,72 @@
+"""Reports the frames that interfaces lose after gale has forwarded them, and avoids drivers that refuse them."""
+
+import asyncio
+from collections import Counter
+from dataclasses import replace
+
+from gale.contracts import Clock
+from gale.core.conditions import Condition, Severity
+from gale.core.machine.lost_frames import Key, Streak, fallbacks, next_streaks, overloaded
+from gale.dataplane.lost_frames import LossCounters, load_tracer
+from gale.dataplane.manager import DataplaneManager
+from gale.errors import GaleError
+from gale.lb.feature import Feature
+from gale.types import LocalStatus
+
+POLL_MS = 1_000
+STATISTICS_MS = 5_000  # The kernel can only list the qdiscs of all interfaces at once.
+FALLBACK = Condition("fallback", severity=Severity.WARNING, event="frames leave through TC")
+OVERLOAD = Condition("overload", severity=Severity.WARNING, event="frames are lost", cleared_event="no frames are lost")
+UNTRACED = Condition("untraced", severity=Severity.WARNING, event="frames that a driver refuses are not counted")
+
+
+class LostFrames(Feature):
+    """LostFrames never makes the load balancer unready, because the others would get the same load."""
+
+    name = "lost frames"
+
+    def __init__(self, dataplane: DataplaneManager, clock: Clock) -> None:
+        super().__init__(clock)
+        self._dataplane = dataplane
+        self._counters = LossCounters()
+        self._totals = Counter[Key]()
+        self._streaks: dict[Key, Streak] = {}
+        self._has_tried_tracing = False
+        self.add_job(self._read_tracepoints, POLL_MS)
+        self.add_job(self._read_statistics, STATISTICS_MS)
+
+    async def _read_tracepoints(self) -> None:
+        attachment = self._dataplane.inspection.attachment
+        if attachment and attachment.public_mode != "tc" and not self._has_tried_tracing:
+            self._has_tried_tracing = True
+            try:
+                self._counters.trace(await asyncio.to_thread(load_tracer))
+            except (GaleError, OSError) as error:
+                self._conditions.report(UNTRACED.because("the kernel's XDP tracepoints cannot be used", str(error)))
+        self._follow(self._counters.traced())
+
+    async def _read_statistics(self) -> None:
+        public, others = self._dataplane.settings.public_interface, self._dataplane.inspection.nodes.node_interfaces
+        self._follow(await asyncio.to_thread(self._counters.dropped, public, others))
+
+    def _follow(self, lost: Counter[Key]) -> None:
+        self._totals += lost
+        links = self._counters.links({name for name, _ in (*lost, *self._streaks)})
+        self._streaks = next_streaks(self._streaks, lost, links, self._clock.monotonic_ms())
+        refusing = fallbacks(self._streaks)
+        self._dataplane.fall_back(refusing)
+        retry = "gale tries XDP again when that link is reset, or gale-lb restarts"
+        self._conditions.report_all(FALLBACK, (FALLBACK.because(refusing[at], retry, subject=at) for at in refusing))
+        self._conditions.report_all(OVERLOAD, map(_overload, sorted(overloaded(self._streaks))))
+
+    def status(self, status: LocalStatus) -> LocalStatus:
+        return replace(status, lost_frames=dict(self._totals))
+
+    def close(self) -> None:
+        super().close()
+        self._counters.close()
+
+
+def _overload(name: str) -> Condition:
+    message = f"{name} keeps dropping outgoing frames, usually because its queue is full"
+    return OVERLOAD.because(message, "gale-ctl counters shows how many", subject=name)

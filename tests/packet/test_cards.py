@@ -1,0 +1,261 @@
+"""Test gale on veths that imitate the drivers of real cards. `scripts/kernel-e2e cards` runs the emulated ones."""
+
+import socket
+import subprocess
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from dataclasses import replace
+
+import pytest
+
+from gale.clock import SystemClock
+from gale.core.config.service import Service
+from gale.core.config.shared_config import FloatingAddress
+from gale.core.machine.cards import Card
+from gale.core.machine.interface_checks import REDIRECTED
+from gale.core.state.cluster_state import ClusterState
+from gale.dataplane.host.setup import detach
+from gale.dataplane.lost_frames import LossCounters, load_tracer
+from gale.dataplane.next_hops import egress
+from gale.dataplane.programs.pins import Pins
+from gale.lb.machine import lost_frames
+from gale.linux.netlink import attach, cards
+from gale.node.prepare import programs
+from tests.packet import needs
+from tests.packet.live import DNS, SETTINGS4, WEB, WEB_ON_NODES, exchange, loaded, reachable, started
+from tests.packet.machine import NAMES, SITE, Machine, run_scenario
+from tests.packet.network import PUBLIC, Network, eventually, namespace, one_arm, run
+from tests.packet.restarts import assert_new_connections_work, continuous_traffic, restarted, until
+from tests.packet.two_balancers import FLOATING, FOR_EVER_MS, SOURCE
+
+pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.thorough("loads the programs many times")]
+
+AUTO = replace(SETTINGS4, hook="auto")
+CLAIMS_REDIRECTS = {"accepts_redirects": True}
+
+
+@pytest.fixture
+def imitate(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """Return a function that makes gale see a veth as a NIC with this driver, and with these further facts."""
+    imitated = {}
+    monkeypatch.setattr(
+        cards, "Card", lambda name, *more, **facts: replace(Card(name, *more, **facts), **imitated.get(name, {}))
+    )
+    return lambda name, driver, **facts: imitated.update({name: {"kind": "", "driver": driver, **facts}})
+
+
+@pytest.fixture
+def resets(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
+    """Record each change of a card's XDP program: "first", "replaced" or "removed"."""
+    changes, set_xdp = [], attach._set_xdp
+
+    def recorded(index: int, descriptor: int, flags: int, present: int | None) -> None:
+        set_xdp(index, descriptor, flags, present)
+        change = "first" if present is None else "removed" if descriptor < 0 else "replaced"
+        changes.append((socket.if_indextoname(index), change))
+
+    monkeypatch.setattr(attach, "_set_xdp", recorded)
+    return changes
+
+
+@pytest.mark.parametrize("driver", ["mlx5_core", "mlx4_en"])
+def test_one_card_needs_no_redirects(bpf: None, imitate: Callable[..., None], driver: str) -> None:
+    """An empty map of links imitates a driver that loses every redirected frame."""
+    imitate("arm", driver, queues=1, processors=64)
+    settings = replace(AUTO, public_interface="arm", private_interface="arm")
+    with one_arm() as net, closing(started(net, settings)) as dataplane:
+        dataplane._program.maps["links"].delete(1)
+        assert dataplane.attachments["arm"].startswith("native")
+        assert dataplane.nodes.node_interfaces == {"arm": REDIRECTED}
+        assert exchange(net, bytes(100_000))[1] == bytes(100_000)
+        assert int(run("ip", "netns", "exec", net.balancer, "ethtool", "-S", "arm").split("xdp_tx:")[1].split()[0]) > 50
+
+
+def test_a_card_with_too_few_queues_gets_tc_from_the_first_packet(net: Network, imitate: Callable[..., None]) -> None:
+    imitate("private", "i40e", queues=4, processors=8, **CLAIMS_REDIRECTS)
+    net.offload(net.node, "gro", "off")  # The card now loses redirected frames, although it claims to take them.
+    with closing(loaded(net, SETTINGS4)) as dataplane, namespace(net.balancer):
+        assert "i40e needs a queue for each of 8 processors" in dataplane.nodes.node_interfaces["private"]
+        dataplane.attach()
+        assert_new_connections_work(net)
+
+
+def test_arp_replies_and_cookies_leave_a_card_on_which_xdp_tx_fails(net: Network) -> None:
+    net.offload(net.client, "gro", "off")
+    named = replace(SETTINGS4.listeners[0], address=FLOATING, port=443, server_names=("shop.test",))
+    settings = replace(SETTINGS4, listeners=(named,), floating=(FloatingAddress((FLOATING,), (SOURCE,)),))
+    with closing(started(net, settings)) as dataplane:
+        with namespace(net.balancer):
+            dataplane.serve_address(0, FOR_EVER_MS)
+        net.ip(net.client, "neighbour", "flush", "all")
+        net.connect(443, address=FLOATING).close()
+        counted = dataplane.verdicts()
+        assert min(counted["address_answered"], counted["cookie_sent"]) > 0
+        assert "its own replies leave through TC: public takes no frames" in dataplane.hook_reason
+
+
+@pytest.mark.parametrize("driver", ["igc", "bnxt_en"])
+def test_a_card_that_resets_for_each_program_gets_none(net: Network, imitate, resets, driver: str) -> None:
+    for name in ("public", "private"):
+        imitate(name, driver)
+    dataplane = loaded(net, AUTO)
+    with namespace(net.balancer):
+        dataplane.prepare_cards()
+        dataplane.attach()
+    with ExitStack() as stack, continuous_traffic(net, stack), closing(restarted(net, dataplane, AUTO)) as second:
+        assert second.attachments["public"] == "tc"
+    assert resets == []
+
+
+@pytest.mark.parametrize(("driver", "mode"), [("igc", "generic"), ("igb", "native")])
+def test_a_node_keeps_its_program_out_of_such_a_driver(net: Network, imitate, driver: str, mode: str) -> None:
+    imitate("eth0", driver)
+    with namespace(net.node):
+        assert programs.attach(programs.loaded(programs.Contents("")), programs.DECAP, "eth0") == mode
+        assert programs.detach(programs.DECAP, "eth0", clsact=False)
+
+
+def test_links_are_reset_only_before_the_first_start_joins_raft(net: Network, imitate, resets, monkeypatch) -> None:
+    monkeypatch.setattr(egress, "UNUSED_S", 0)
+    imitate("public", "igb")
+    imitate("private", "igb", accepts_redirects=None)
+    dataplane = loaded(net, AUTO)
+    assert resets == [], "a node must not cause a reset"
+    with namespace(net.balancer):
+        dataplane.prepare_cards()
+        assert resets == [("public", "first"), ("private", "first")]
+        dataplane.attach()
+        eventually(lambda: reachable(dataplane) and dataplane.nodes.node_interfaces == {"private": REDIRECTED})
+    assert_new_connections_work(net)
+    with closing(restarted(net, dataplane, AUTO)) as second, namespace(net.balancer):
+        second.prepare_cards()
+        second.nodes.tracker.clear(1)
+        assert second.verify() == second.verify() == ()
+        assert resets[2:] == [("public", "replaced")] * 2
+        Pins("public").remove()  # A container's BPF file system disappears with it.
+        detach("public", "private")
+        assert [attach.xdp_program_id(name) for name in ("public", "private")] == [None, None]
+
+
+def test_a_restart_under_traffic_attaches_nothing_to_the_private_card(net: Network, imitate, resets) -> None:
+    first = started(net, SETTINGS4)
+    imitate("private", "ixgbe", accepts_redirects=None)
+    with closing(first), closing(loaded(net, SETTINGS4)) as second, namespace(net.balancer):
+        second.prepare_cards()
+        second.attach()
+        assert "private needs an XDP program" in second.nodes.node_interfaces["private"]
+        assert_new_connections_work(net)
+    assert [name for name, _ in resets] == ["public", "public"]
+
+
+def test_a_start_waits_for_a_link_that_it_has_reset(net: Network) -> None:
+    with namespace(net.balancer), ExitStack() as stack:
+        with egress.awaiting_links({"private"}):
+            net.ip(net.node, "link", "set", "eth0", "down")
+            later = ["ip", "netns", "exec", net.node, "sh", "-c", "sleep 0.5; ip link set eth0 up"]
+            stack.enter_context(subprocess.Popen(later))
+        assert "LOWER_UP" in net.ip(net.balancer, "link", "show", "private")
+
+
+class Watched:
+    """Watched runs the feature LostFrames for a machine, whose client keeps sending datagrams."""
+
+    def __init__(self, machine: Machine, size: int = 100) -> None:
+        self._machine, self._datagram = machine, bytes(size)
+        self._client = machine.stack.enter_context(machine.net.datagrams(machine.net.client, "0.0.0.0"))
+        self.feature = lost_frames.LostFrames(machine.plane, SystemClock())
+        machine.stack.callback(self.feature.close)
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        def step() -> bool:
+            for _ in range(20):
+                self._client.sendto(self._datagram, (PUBLIC, DNS))
+            self.feature.advance(ClusterState())
+            self._machine.plane.refresh_neighbours()
+            return bool(condition())
+
+        await until(self._machine.plane, step)
+        assert not list(self.feature.failures)
+
+    @property
+    def codes(self) -> list[str]:
+        return [condition.code for condition in self.feature.conditions()]
+
+    @property
+    def path(self) -> str:
+        return self._machine.plane.inspection.nodes.node_interfaces["private"]
+
+
+def test_an_unknown_driver_that_refuses_frames_gets_them_through_tc(net: Network, imitate) -> None:
+    imitate("private", "new", **CLAIMS_REDIRECTS)
+    net.offload(net.node, "gro", "off")
+
+    async def scenario(machine: Machine) -> None:
+        await machine.start(SITE, NAMES)
+        watched = Watched(machine)
+        assert watched.path == REDIRECTED
+        await watched.until(lambda: watched.path != REDIRECTED)
+        assert watched.path == "through TC: the driver of private has refused frames from XDP"
+        assert (watched.codes, list(watched.feature._totals)) == (["fallback"], [("private", "refused")])
+        machine.connect(WEB, WEB_ON_NODES)
+
+        before = machine.plane.inspection
+        machine.commit(SITE, NAMES, Service("shop", 443, 81, server_names=("shop.test",)))
+        await until(machine.plane, lambda: machine.plane.inspection is not before)
+        assert watched.path != REDIRECTED, "new programs must not lose frames again"
+
+        net.offload(net.node, "gro", "on")
+        for state in ("down", "up"):
+            net.ip(net.node, "link", "set", "eth0", state)
+        await watched.until(lambda: machine.plane.inspection.nodes.node_interfaces == {"private": REDIRECTED})
+        assert watched.codes == []
+
+    run_scenario(net, scenario)
+
+
+def test_a_full_queue_is_reported_and_changes_nothing(net: Network) -> None:
+    """A veth takes only a part of a batch if a frame is too long for its other end, just as if its ring were full."""
+    net.ip(net.node, "link", "set", "eth0", "mtu", "1280")
+
+    async def scenario(machine: Machine) -> None:
+        await machine.start(SITE, NAMES)
+        watched = Watched(machine, size=1400)
+        await watched.until(lambda: watched.codes)
+        assert (watched.codes, watched.path) == (["overload"], REDIRECTED)
+        assert watched.feature._totals["private", "queue_full"] >= 20
+
+    run_scenario(net, scenario)
+
+
+def test_the_drops_of_a_qdisc_are_counted_in_tc(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lost_frames, "STATISTICS_MS", 1_000)
+    run("tc", "-n", net.balancer, "qdisc", "add", "dev", "private", "root", "pfifo", "limit", "10")
+
+    async def scenario(machine: Machine) -> None:
+        machine.file = replace(machine.file, hook="tc")
+        await machine.start(SITE, NAMES)
+        run("tc", "qdisc", "change", "dev", "private", "root", "pfifo", "limit", "0")
+        watched = Watched(machine)
+        await watched.until(lambda: watched.codes)
+        assert (watched.codes, list(watched.feature._totals)) == (["overload"], [("private", "dropped")])
+
+    run_scenario(net, scenario)
+
+
+def test_losses_in_another_namespace_are_not_counted(net: Network) -> None:
+    with ExitStack() as stack:
+        counters = {}
+        for name in (net.balancer, net.node):
+            with namespace(name):
+                counters[name] = stack.enter_context(closing(LossCounters()))
+                counters[name].trace(load_tracer())
+        stack.enter_context(closing(started(net, SETTINGS4)))
+        net.offload(net.node, "gro", "off")
+        client = stack.enter_context(net.datagrams(net.client, "0.0.0.0"))
+        for _ in range(7):
+            client.sendto(b"lost", (PUBLIC, DNS))
+        lost = Counter()
+        with namespace(net.balancer):
+            eventually(lambda: lost.update(counters[net.balancer].traced()) or lost == {("private", "refused"): 7})
+        assert counters[net.node]._tracer.maps["lost_frames"].items() == []
