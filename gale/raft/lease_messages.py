@@ -27,8 +27,14 @@ TEXT_MAX = 200
 REQUEST_FORMAT = struct.Struct(">BQQQ")
 GRANT_FORMAT = LAGGING_FORMAT = struct.Struct(">BQQQQ")
 LINK_REPORT_FORMAT = struct.Struct(">BQ?")
-_FORMATS = {REQUEST: REQUEST_FORMAT, GRANT: GRANT_FORMAT, LAGGING: LAGGING_FORMAT, LINK_REPORT: LINK_REPORT_FORMAT}
-_FORMATS[SWAP_REPORT] = struct.Struct(">BQBQ")
+SWAP_REPORT_FORMAT = struct.Struct(">BQBQ")
+_FORMATS = {
+    REQUEST: REQUEST_FORMAT,
+    GRANT: GRANT_FORMAT,
+    LAGGING: LAGGING_FORMAT,
+    LINK_REPORT: LINK_REPORT_FORMAT,
+    SWAP_REPORT: SWAP_REPORT_FORMAT,
+}
 INDEX_BYTES = 8
 
 LeaseMessage = LeaseRequest | LeaseGrant | LinkReport | SwapReport
@@ -46,7 +52,7 @@ def encode_datagram(key: bytes, message: LeaseMessage) -> bytes:
         for index in message.assignments:
             content += index.to_bytes(INDEX_BYTES)
     elif isinstance(message, SwapReport):
-        content = _FORMATS[SWAP_REPORT].pack(SWAP_REPORT, *message)
+        content = SWAP_REPORT_FORMAT.pack(SWAP_REPORT, *message)
     else:
         content = LINK_REPORT_FORMAT.pack(LINK_REPORT, message.sent_ms, message.has_contact) + message.reach
     return compute_mac(key, content) + content
@@ -61,8 +67,10 @@ def decode_datagram(key: bytes, datagram: bytes) -> LeaseMessage | None:
     if len(content) < layout.size:
         return None
     values, rest = layout.unpack_from(content), content[layout.size :]
-    if content[0] in (LINK_REPORT, SWAP_REPORT):
-        return LinkReport(values[1], values[2], rest) if content[0] == LINK_REPORT else SwapReport(*values[1:])
+    if content[0] == SWAP_REPORT:
+        return SwapReport(*values[1:])
+    if content[0] == LINK_REPORT:
+        return LinkReport(values[1], values[2], rest)
     if content[0] != GRANT:
         return LeaseRequest(values[1], values[2], values[3], rest.decode(errors="replace") if rest else "", *values[4:])
     if len(rest) % INDEX_BYTES:

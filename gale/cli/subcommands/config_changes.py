@@ -338,7 +338,9 @@ async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str, s
 
 async def pending_load_balancers(session: Session) -> dict[str, str]:
     """Wait for a change to reach every kernel. Return the load balancers that lack it, each with the reason."""
-    started_s, first, busy_s = time.monotonic(), None, 0.0
+    started_s = time.monotonic()
+    first = None
+    writing_s = 0.0  # A load balancer may fall silent after that, if new programs reset its link.
     while True:
         try:
             status = await session.cluster_status()
@@ -346,8 +348,9 @@ async def pending_load_balancers(session: Session) -> dict[str, str]:
             return {"the cluster": str(error)}
         first = first or status
         pending = {lb["address"]: reason for lb in status["load_balancers"] if (reason := _why_pending(lb, first))}
-        busy_s = time.monotonic() - started_s if WRITING in pending.values() else busy_s  # A link reset may follow.
-        limits_s = {WRITING: session.timeout_s, SILENT: min(busy_s + session.patience_s, session.timeout_s)}
+        if WRITING in pending.values():
+            writing_s = time.monotonic() - started_s
+        limits_s = {WRITING: session.timeout_s, SILENT: min(writing_s + session.patience_s, session.timeout_s)}
         if all(time.monotonic() - started_s >= limits_s.get(reason, 0) for reason in pending.values()):
             return pending
         await asyncio.sleep(POLL_S)

@@ -22,38 +22,53 @@ class SwapTurns(Feature):
 
     def __init__(self, controller: Controller, floating: FloatingAddresses, manager: DataplaneManager) -> None:
         super().__init__(controller.clock)
-        self._controller, self._floating, self._manager = controller, floating, manager
-        self._leases, self._swapped_ms, self._was_out = controller.consensus.leases, -TURN_MS, False
+        self._controller = controller
+        self._floating = floating
+        self._manager = manager
+        self._leases = controller.consensus.leases
+        self._swapped_ms = -TURN_MS
+        self._was_unavailable = False  # It has lost its link or its quorum since the swap.
 
     def step(self, state: ClusterState) -> None:
-        controller, status, now_ms = self._controller, self._controller.consensus.status(), self._clock.monotonic_ms()
-        is_done = self._manager.settled and not self._manager.awaits_secret and controller.reconciler.written is state
-        stage = PREPARING if not is_done and self._takes_turns() else IDLE
-        self._swapped_ms = now_ms if self._manager.is_swapping else self._swapped_ms
-        if now_ms - self._swapped_ms < TURN_MS:
-            is_out = not status.quorum or any(condition.blocks_addresses for condition in controller.conditions)
-            self._was_out |= is_out
-            recovers = self._was_out and (self._floating.situation().is_cut_off or self._floating.exchange.lacking())
-            stage = SWAPPING if is_out or recovers or now_ms - self._swapped_ms < SETTLE_MS else stage
-        self._leases.report_swap(SwapReport(now_ms, stage, status.applied_index))
+        controller, manager, now_ms = self._controller, self._manager, self._clock.monotonic_ms()
+        if manager.is_swapping:
+            self._swapped_ms = now_ms
+        is_current = manager.settled and not manager.awaits_secret and controller.reconciler.written is state
+        stage = SWAPPING if self._has_turn(now_ms) else PREPARING if not is_current and self._takes_turns() else IDLE
+        self._leases.report_swap(SwapReport(now_ms, stage, controller.consensus.status().applied_index))
         if stage != IDLE:
             controller.hurry()
+
+    def _has_turn(self, now_ms: int) -> bool:
+        """Return whether the last swap may still keep this load balancer from taking over for another one."""
+        if now_ms - self._swapped_ms >= TURN_MS:
+            return False
+        is_ineligible = any(condition.blocks_addresses for condition in self._controller.conditions)
+        if is_ineligible or not self._controller.consensus.status().quorum:
+            self._was_unavailable = True
+            return True
+        if self._was_unavailable and (self._floating.situation().is_cut_off or self._floating.exchange.lacking()):
+            return True
+        return now_ms - self._swapped_ms < SETTLE_MS
 
     def _takes_turns(self) -> bool:
         """Return whether a swap may reset a link, and the programs still serve clients whom a wait would protect."""
         programs, own, wanted = self._manager.inspection, self._manager.settings.floating, self._state.shared.floating
-        is_dead = programs.interface_recreated or (own and wanted and not any(a.same(b) for a in own for b in wanted))
-        return programs.attachment is not None and programs.attachment.public_mode == "native" and not is_dead
+        all_addresses_changed = own and wanted and not any(old.same(new) for old in own for new in wanted)
+        is_native = programs.attachment is not None and programs.attachment.public_mode == "native"
+        return is_native and not programs.interface_recreated and not all_addresses_changed
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
         """Wait for the peers that go first. The turn outlasts the block."""
         me, reports, now_ms = self._controller.address, self._leases.swap_reports, self._clock.monotonic_ms
-        began, served, logged = reports[me], {address.name for address in self._manager.settings.floating}, ""
-        while self._takes_turns() and (peer := awaited(self._state, served, me, began, reports, now_ms())):
+        own, served = reports[me], {address.name for address in self._manager.settings.floating}
+        logged = ""
+        while self._takes_turns() and (peer := awaited(self._state, served, me, own, reports, now_ms())):
             if peer != logged:
-                log.info("the new programs wait for another load balancer", load_balancer=(logged := peer))
+                log.info("the new programs wait for another load balancer", load_balancer=peer)
+                logged = peer
             await self._controller.stepped()
-        self._swapped_ms, self._was_out = now_ms(), False
+        self._swapped_ms, self._was_unavailable = now_ms(), False
         self.step(self._state)  # The report has to leave before the link goes down.
         yield
