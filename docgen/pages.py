@@ -16,6 +16,7 @@ SECTIONS: Sections = {
     **monitoring.SECTIONS,
     **troubleshooting.SECTIONS,
 }
+PAGES = *sorted(REFERENCE.glob("*.md")), drivers.PAGE
 MARKED = re.compile(r"(<!-- generated: (.+?) -->\n).*?(<!-- end -->\n)", re.DOTALL)
 
 
@@ -31,5 +32,5 @@ def filled(text: str) -> str:
 
 def outdated() -> dict[Path, str]:
     """Return the text that each outdated page should have."""
-    pages = {page: page.read_text() for page in (*sorted(REFERENCE.glob("*.md")), drivers.PAGE)}
+    pages = {page: page.read_text() for page in PAGES}
     return {page: wanted for page, text in pages.items() if (wanted := filled(text)) != text}

@@ -30,7 +30,7 @@ def test_an_outdated_page_would_be_found():
 
 
 def test_every_generated_section_is_on_one_page():
-    names = [name for page in REFERENCE.glob("*.md") for _, name, _ in pages.MARKED.findall(page.read_text())]
+    names = [name for page in pages.PAGES for _, name, _ in pages.MARKED.findall(page.read_text())]
     assert sorted(names) == sorted(pages.SECTIONS)
 
 
