@@ -25,7 +25,7 @@ TRACEPOINTS = {
     "gale_lost_tx": "xdp_exception",
 }
 """This maps each program of bpf/output/lost_frames.c to its tracepoint."""
-_OFFSETS = {
+OFFSETS = {
     "IFINDEX_OFFSET": "net_device.ifindex",
     "NAMESPACE_OFFSET": "net_device.nd_net",
     "COOKIE_OFFSET": "net.net_cookie",
@@ -37,7 +37,7 @@ _CAUSES |= dict.fromkeys((errno.ENXIO, errno.EOPNOTSUPP, errno.EINVAL), REFUSED)
 
 def load_tracer() -> Program:
     """Load the programs for the tracepoints. Raises GaleError or OSError."""
-    constants = dict(zip(_OFFSETS, field_offsets(*_OFFSETS.values()), strict=True), NAMESPACE_COOKIE=cookie())
+    constants = dict(zip(OFFSETS, field_offsets(*OFFSETS.values()), strict=True), NAMESPACE_COOKIE=cookie())
     programs = dict.fromkeys(TRACEPOINTS, "tracepoint")
     return load_source(source("output/lost_frames.c"), [], programs, load_constants=constants)
 

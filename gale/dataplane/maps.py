@@ -183,7 +183,8 @@ class Maps:
         self._zero("service_traffic", number)
 
     def _zero(self, name: str, number: int) -> None:
-        self._maps[name].update(number, bytes(self._maps[name].value_size))
+        if number < self._maps[name].max_entries:  # Higher numbers get their counters with the next programs.
+            self._maps[name].update(number, bytes(self._maps[name].value_size))
 
     def set_link(self, index: int, ifindex: int) -> None:
         """Put an interface into the map `links` at this index."""

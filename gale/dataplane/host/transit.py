@@ -8,6 +8,11 @@ public interface instead. The firewall and NAT then treat them like packets for 
     N: iif wg0 to ADDRESS lookup SERVICES+1                     it has a route while another machine holds the address
     N: to PREFIX lookup local                                   N is just below the priorities of all other rules
 
+The kernel gives a rule without a priority one less than the second rule, so only one rule can stay before those of
+other programs. That must be `local`, which therefore lets gale's packets pass on to rules with an ordinary priority.
+The cost is that `local` can name only one prefix and one interface, and that a newer rule can take those packets while
+gale-lb is stopped. Removing the rules at a stop would break connections at every restart, and not help after a crash.
+
 The reverse path filter follows the same rules, so it accepts the replies. Rules and routes have the protocol `kernel`,
 which network managers leave alone. The numbers of the tables identify them, so they need no record in the undo log.
 """

@@ -91,8 +91,6 @@ class BpfMap:
 
     def update(self, key: object, value: object) -> None:
         """Write a whole entry. The value may be bytes, a ctypes object or a number."""
-        if self.layout.kind == PERCPU_ARRAY and isinstance(key, int) and key >= self.max_entries:
-            return  # A counter that does not exist needs no reset, and `totals` leaves it out.
         raw_key, raw_value = self._key(key), self._value(value)
         try:
             bpf(MAP_UPDATE_ELEM, self._element(raw_key, raw_value))

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from gale.dataplane.lost_frames import OFFSETS
 from gale.dataplane.programs.program import Secrets, load_time_constants
 from gale.dataplane.settings import LOG
 from gale.errors import DataplaneError
@@ -73,7 +74,7 @@ def test_a_load_constant_without_a_value_is_an_error() -> None:
 
 
 def test_every_load_constant_has_a_unique_placeholder_and_a_value() -> None:
-    values = load_time_constants(SETTINGS, Secrets(1, 2))
+    values = load_time_constants(SETTINGS, Secrets(1, 2)) | dict.fromkeys((*OFFSETS, "NAMESPACE_COOKIE"), 0)
     assert values.keys() == placeholders().keys()
     assert len(set(placeholders().values())) == len(values) > 1
 
