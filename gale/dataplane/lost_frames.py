@@ -64,13 +64,17 @@ class LossCounters:
     def traced(self) -> Counter[Key]:
         """Return what the tracepoints have seen. A port's losses count for its bond."""
         lost = Counter[Key]()
-        for loss, total in self._tracer.maps["lost_frames"].entries() if self._tracer else ():
-            frames = self._increase((loss.ifindex, loss.error), int.from_bytes(total, sys.byteorder), start=0)
-            if frames and (link := dumps.interface(loss.ifindex, self._kernel)):
+        for (index, error), total in self._traced_totals().items():
+            frames = self._increase((index, error), total, start=0)
+            if frames and (link := dumps.interface(index, self._kernel)):
                 master = dumps.interface(link.master, self._kernel) if link.master else None
                 name = master.name if master and master.kind in ("bond", "") else link.name
-                lost[name, _CAUSES.get(loss.error, QUEUE_FULL)] += frames
+                lost[name, _CAUSES.get(error, QUEUE_FULL)] += frames
         return lost
+
+    def _traced_totals(self) -> dict[tuple[int, int], int]:
+        entries = self._tracer.maps["lost_frames"].entries() if self._tracer else ()
+        return {(loss.ifindex, loss.error): int.from_bytes(total, sys.byteorder) for loss, total in entries}
 
     def dropped(self, public: str, others: Collection[str]) -> Counter[Key]:
         """Return what the statistics of these interfaces show. The detour counts as part of the public interface.
@@ -81,8 +85,10 @@ class LossCounters:
         owners = {detour.near: public, detour.far: public}
         with closing(NetlinkSocket()) as kernel:
             links = {link.index: link for name in (public, *others, *owners) if (link := dumps.interface(name, kernel))}
-            for index, total in transmit_drops(kernel, links).items():
-                lost[owners.get(links[index].name, links[index].name), DROPPED] += self._increase(index, total)
+            drops, traced = transmit_drops(kernel, links), self._traced_totals()
+        for index, link in links.items():
+            repeated = traced.get((index, 0), 0) if link.kind == "veth" else 0  # Its statistics include these.
+            lost[owners.get(link.name, link.name), DROPPED] += self._increase(index, drops[index] - repeated)
         for link in (link for link in links.values() if link.name == public and "native" in link.xdp):
             for card, driver in card_of(link).drivers:
                 total = ethtool.statistic(card.name, driver.lost_statistic) if driver.lost_statistic else 0

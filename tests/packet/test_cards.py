@@ -223,7 +223,8 @@ def test_a_full_queue_is_reported_and_changes_nothing(net: Network) -> None:
         watched = Watched(machine, size=1400)
         await watched.until(lambda: watched.codes)
         assert (watched.codes, watched.path) == (["overload"], REDIRECTED)
-        assert watched.feature._totals["private", "queue_full"] >= 20
+        await watched.feature._read_statistics()
+        assert list(watched.feature._totals) == [("private", "queue_full")], "no frame may be counted twice"
 
     run_scenario(net, scenario)
 

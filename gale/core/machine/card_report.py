@@ -24,9 +24,12 @@ def card_lines(setting: str, present: str | None, public: Card, mtu: int, others
         gets_program = may_reset or (mode == "native" and not resets_link(card))
         obstacle = why_through_tc(_with_program(card) if gets_program else card, mode, card is public)
         if card is public:
-            hook, how = f"clients' packets arrive in {_HOOKS[mode]}, because {reason}", "by XDP_TX"
+            hook, how = (
+                f"clients' packets arrive in {_HOOKS[mode]}, because {reason}",
+                "by XDP_TX, because they arrive here",
+            )
         else:
-            hook, how = "nodes' replies arrive in TC", "by XDP redirect"
+            hook, how = "nodes' replies arrive in TC", "by XDP redirect, because the driver takes them"
         if obstacle:
             how = "through TC" if mode == "tc" and card is public else f"through TC, because {obstacle}"
         resets = may_reset and resets_link(card) and (not card.program if card is public else needs_program(card))

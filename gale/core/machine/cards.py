@@ -80,7 +80,7 @@ def why_through_tc(card: Card, mode: str, is_public: bool) -> str:
     if is_public and card.kind not in ("bond", "veth"):
         return ""
     if needs_program(card) and resets_link(card):
-        return f"{card.name} needs an XDP program, which gale attaches only at its first start, as that resets the link"
+        return f"{card.name} needs an XDP program, which would reset its link (gale-lb tries after a boot or --detach)"
     accepts = card.program and has_native_xdp(card) if card.accepts_redirects is None else card.accepts_redirects
     if (obstacle := _lasting_obstacle(card)) or (accepts and not needs_program(card)):
         return obstacle

@@ -59,7 +59,7 @@ TABLE = (
     Driver(("qede",), redirects=Redirects.WITH_PROGRAM, obstacle=_RESETS),
     Driver(("atlantic",), obstacle="keeps running an XDP program that was replaced"),
     Driver(("sfc", "vif"), resets_link=False, obstacle="ignores that XDP has changed the length of a frame"),
-    Driver(("e1000", "e1000e"), Native.NO, Redirects.NO, resets_link=False, was_run=True),
-    Driver(("iavf", "igbvf", "tg3", "bnx2x", "r8169", "r8152", "be2net"), Native.NO, Redirects.NO, resets_link=False),
+    Driver(("e1000", "e1000e"), Native.NO, Redirects.NO, was_run=True),
+    Driver(("iavf", "igbvf", "tg3", "bnx2x", "r8169", "r8152", "be2net"), Native.NO, Redirects.NO),
 )
 DRIVERS = {name: driver for driver in TABLE for name in driver.names}

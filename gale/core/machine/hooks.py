@@ -8,7 +8,6 @@ makes it undo all that, while TC takes the packet as it is.
 from dataclasses import dataclass
 
 from gale.core.machine.cards import Card, has_native_xdp, resets_link, why_avoid_native
-from gale.core.machine.drivers import DRIVERS
 from gale.core.machine.interface_checks import STACKED
 
 HOOKS = ("auto", "xdp", "tc")
@@ -52,7 +51,7 @@ def choose_hook(setting: str, card: Card, present: str | None = None, may_reset:
         return HookChoice(("tc", *xdp), f"{name} runs only generic XDP, and TC is cheaper than that")
     if fault:
         return HookChoice(("tc", *xdp), fault)
-    if has_native_xdp(card) is False and card.driver in (*DRIVERS, "bonding"):
+    if kind == "bond" and has_native_xdp(card) is False:  # An attempt would reset the ports before the one that fails.
         return HookChoice(("tc", *xdp), _why_not_native(card))
     if present == "tc" and not may_reset and not card.program and resets_link(card):
         return HookChoice(("tc", *xdp), f"{name} has no XDP program yet, and gets one only when gale-lb starts")

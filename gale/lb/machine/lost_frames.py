@@ -46,8 +46,9 @@ class LostFrames(Feature):
         self._follow(self._counters.traced())
 
     async def _read_statistics(self) -> None:
-        public, others = self._dataplane.settings.public_interface, self._dataplane.inspection.nodes.node_interfaces
-        self._follow(await asyncio.to_thread(self._counters.dropped, public, others))
+        settings = self._dataplane.settings
+        others = {settings.private_interface, *self._dataplane.inspection.nodes.node_interfaces}
+        self._follow(await asyncio.to_thread(self._counters.dropped, settings.public_interface, others))
 
     def _follow(self, lost: Counter[Key]) -> None:
         self._totals += lost

@@ -83,12 +83,12 @@ def test_the_lines_of_a_check() -> None:
     public, private = nic("i40e", program=False), nic("ixgbe", "eth1", program=False)
     assert list(card_lines("auto", None, public, 1500, [private])) == [
         "card eth0: driver i40e; clients' packets arrive in native XDP, because the driver of eth0 runs XDP; frames"
-        " leave by XDP_TX; the first start may reset its link once",
-        "card eth1: driver ixgbe; nodes' replies arrive in TC; frames leave by XDP redirect; the first start may reset"
-        " its link once",
+        " leave by XDP_TX, because they arrive here; the first start may reset its link once",
+        "card eth1: driver ixgbe; nodes' replies arrive in TC; frames leave by XDP redirect, because the driver takes"
+        " them; the first start may reset its link once",
     ]
     first, second = card_lines("auto", "native", nic("i40e"), 1500, [private])
-    assert first.endswith("frames leave by XDP_TX")
+    assert first.endswith("frames leave by XDP_TX, because they arrive here")
     assert "frames leave through TC, because eth1 needs an XDP program" in second
     assert "if the driver refuses the MTU of 9000, gale uses TC" in next(card_lines("auto", None, public, 9000, []))
 

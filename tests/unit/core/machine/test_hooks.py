@@ -21,4 +21,4 @@ from gale.core.machine.hooks import choose_hook
     ],
 )
 def test_the_order_of_attempts(setting: str, kind: str, present: str | None, modes: str) -> None:
-    assert choose_hook(setting, Card("eth0", kind), present).modes == tuple(modes.split())
+    assert choose_hook(setting, Card("eth0", kind, bond_mode="802.3ad"), present).modes == tuple(modes.split())
