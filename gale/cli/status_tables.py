@@ -10,7 +10,6 @@ from rich.text import Text
 
 from gale.cli.tables import members_cell, node_table
 from gale.cli.wording import Wording
-from gale.core.machine.interface_checks import REDIRECTED
 from gale.core.status.terms import shown_role
 from gale.core.text.host_port import host_of, with_port
 from gale.core.text.listing import counted, join_some
@@ -130,7 +129,7 @@ def _forwarding(status: Plain) -> Iterator[RenderableType]:
     table = Table("load balancer", "interface to nodes", "how", box=None)
     for lb in status["load_balancers"]:
         for interface, how in lb["node_interfaces"].items():
-            is_same_card = how == REDIRECTED and lb["attachments"].get(interface, "tc") != "tc"
+            is_same_card = how.startswith("XDP") and lb["attachments"].get(interface, "tc") != "tc"
             table.add_row(lb["name"], escape(interface), "XDP_TX" if is_same_card else escape(how))
     if table.row_count:
         yield from (table, "")

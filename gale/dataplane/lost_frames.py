@@ -87,8 +87,10 @@ class LossCounters:
             links = {link.index: link for name in (public, *others, *owners) if (link := dumps.interface(name, kernel))}
             drops, traced = transmit_drops(kernel, links), self._traced_totals()
         for index, link in links.items():
-            repeated = traced.get((index, 0), 0) if link.kind == "veth" else 0  # Its statistics include these.
-            lost[owners.get(link.name, link.name), DROPPED] += self._increase(index, drops[index] - repeated)
+            total = drops[index]
+            if link.kind == "veth":  # Its statistics include the traced frames, which were read a moment later.
+                total = max(total - traced.get((index, 0), 0), self._totals.get(index, 0))
+            lost[owners.get(link.name, link.name), DROPPED] += self._increase(index, total)
         for link in (link for link in links.values() if link.name == public and "native" in link.xdp):
             for card, driver in card_of(link).drivers:
                 total = ethtool.statistic(card.name, driver.lost_statistic) if driver.lost_statistic else 0

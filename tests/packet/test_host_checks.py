@@ -50,7 +50,21 @@ def check(folder: Path, more: str = TWO_INTERFACES, node: str = NODE, code: int 
     """Return the warnings or the error of --check. test_kernel_check.py tests its line about the kernel."""
     result = CliRunner().invoke(gale_lb, ["--config", str(written(folder, more, node)), "--check"])
     assert result.exit_code == code, result.output
-    return "".join(line for line in result.stderr.splitlines(keepends=True) if not line.startswith("kernel: "))
+    lines = result.stderr.splitlines(keepends=True)
+    return "".join(line for line in lines if not line.startswith(("kernel: ", "card ")))
+
+
+def test_each_card_gets_a_line(net: Network, tmp_path: Path) -> None:
+    net.offload(net.node, "gro", "off")
+    result = CliRunner().invoke(gale_lb, ["--config", str(written(tmp_path)), "--check"])
+    assert "card public: driver veth; clients' packets arrive in TC, because public is a veth" in result.stderr
+    file = written(tmp_path)
+    file.write_text(file.read_text().replace("clients_port", 'hook = "xdp"\nclients_port'))
+    public, private, _ = CliRunner().invoke(gale_lb, ["--config", str(file), "--check"]).stderr.splitlines()
+    assert "arrive in native XDP, because public_interface.hook is xdp; frames leave by XDP_TX" in public
+    assert private.startswith(
+        "card private: driver veth; nodes' replies arrive in TC; frames leave through TC, because"
+    )
 
 
 def test_ports_of_the_machine(tmp_path: Path) -> None:

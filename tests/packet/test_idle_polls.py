@@ -122,8 +122,8 @@ def both(pair: Pair) -> Iterator[tuple[BpfDataplane, BpfDataplane]]:
 
 
 def test_an_idle_data_plane_asks_only_for_what_causes_no_event(pair: Pair, both: tuple[BpfDataplane, ...]) -> None:
-    """That is the list of added MAC addresses of each side, and the XDP features of the private interface."""
-    eventually(lambda: requests_of(both[0].refresh_neighbours) <= 3, WITHIN_S)
+    """That is the list of added MAC addresses and the XDP features of each side."""
+    eventually(lambda: requests_of(both[0].refresh_neighbours) <= 4, WITHIN_S)
     eventually(lambda: requests_of(lambda: mirror_between(*both)) == 0, WITHIN_S)
     permanent = "lladdr", MAC, "dev", "private", "nud", "permanent"
     pair.first.ip(pair.first.balancer, "neigh", "replace", SECOND_PRIVATE, *permanent)
