@@ -18,6 +18,7 @@ from gale.dataplane.next_hops.tracker import NextHopTracker
 from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
+from gale.linux.netlink.cards import outgoing_card
 from gale.linux.netlink.interfaces import EgressInterface
 from gale.types import NextHopStatus
 
@@ -45,11 +46,13 @@ class NodeEntries:
         self._settings = settings
         self._public = takeover.indexes[0]
         self._required_mtus = required_mtus(settings.listeners)
-        self._targets = EgressTargets(self._public, takeover.pins, self._reread_link, takeover.hook.why_handover)
-        self._targets.native = takeover.hook.expects_native
+        self.targets = EgressTargets(
+            self._public, takeover.pins, self._reread_link, takeover.hook.why_handover, self._may_reset
+        )
+        self.targets.native = takeover.hook.expects_native
         own = tuple(filter(None, (settings.source_address, settings.source_address6)))
         self.tracker = NextHopTracker(
-            self._write_node, resolver=Resolver(self._targets, settings.private_interface, own)
+            self._write_node, resolver=Resolver(self.targets, settings.private_interface, own)
         )
         self._link_slots = LinkSlots(
             self._public, self._maps.set_link, lambda index: self.tracker.link(index) is not None
@@ -90,20 +93,16 @@ class NodeEntries:
         self.tracker.set_native(native)
         self.choose_reply_path()
 
-    @property
-    def refusing(self) -> Mapping[str, str]:
-        return self._targets.refusing
-
     def fall_back(self, refusing: Mapping[str, str]) -> None:
         """Send through TC to these interfaces, each for its reason, and no longer to any others."""
-        if refusing != self._targets.refusing:
-            self._targets.refusing = refusing
-            self.set_native(self._targets.native)
+        if refusing != self.targets.refusing:
+            self.targets.refusing = refusing
+            self.set_native(self.targets.native)
 
     def choose_reply_path(self) -> None:
         """Make gale's own replies to clients leave through TC while XDP_TX does not work on the public interface."""
         public = self.tracker.link(self._public)
-        reason = self._targets.obstacle(public) if public else ""
+        reason = self.targets.obstacle(public) if public else ""
         if reason:
             self._takeover.filters.require_handover()
         self._maps.send_replies_through_tc(bool(reason))
@@ -111,7 +110,7 @@ class NodeEntries:
 
     def detach_unused(self) -> None:
         """Detach gale's programs from the interfaces that no longer lead to any node."""
-        self._targets.detach_unused([name for name, handover in self.tracker.interfaces().items() if not handover])
+        self.targets.detach_unused([name for name, handover in self.tracker.interfaces().items() if not handover])
         self._takeover.filters.keep_answers(self.tracker.other_interfaces())
 
     @property
@@ -157,6 +156,11 @@ class NodeEntries:
 
     def _is_tunnelled(self, address: str) -> bool:
         return any(entry.mode == "l3" and entry.address == address for entry in self._maps.directory.entries.values())
+
+    def _may_reset(self, name: str) -> bool:
+        """Allow a reset before the first programs forward, but not of the private card, which already carries Raft."""
+        private = outgoing_card(self._settings.private_interface) if self._takeover.hook.is_first_start else None
+        return private is not None and private.name != name
 
     def _reread_link(self, index: int) -> EgressInterface | None:
         """Read an interface from the kernel again, after a program was attached to it."""

@@ -12,6 +12,7 @@ import pytest
 from gale.clock import SystemClock
 from gale.core.config.service import Service
 from gale.core.config.shared_config import FloatingAddress
+from gale.core.forwarding.plan import SetNode
 from gale.core.machine.cards import Card
 from gale.core.machine.interface_checks import REDIRECTED
 from gale.core.state.cluster_state import ClusterState
@@ -147,6 +148,31 @@ def test_a_restart_under_traffic_attaches_nothing_to_the_private_card(net: Netwo
         assert "private needs an XDP program" in second.nodes.node_interfaces["private"]
         assert_new_connections_work(net)
     assert [name for name, _ in resets] == ["public", "public"]
+
+
+def test_a_further_card_gets_its_program_only_before_the_first_programs_forward(net: Network, imitate, resets) -> None:
+    for number, name in enumerate(("early", "late"), 2):
+        net.add_link(name, (f"10.77.{number}.1",), net.node, name, (f"10.77.{number}.2",))
+        imitate(name, "ixgbe", accepts_redirects=None)
+    with closing(loaded(net, SETTINGS4)) as dataplane, namespace(net.balancer):
+        dataplane.perform(SetNode(2, "10.77.2.2", ""))
+        dataplane.attach()
+        dataplane.perform(SetNode(3, "10.77.3.2", ""))
+        eventually(lambda: reachable(dataplane))
+        assert dataplane.nodes.node_interfaces["early"] == REDIRECTED
+        assert "late needs an XDP program" in dataplane.nodes.node_interfaces["late"]
+    assert resets == [("early", "first"), ("public", "first")]
+
+
+def test_the_status_has_the_reason_why_the_private_card_refuses_a_program(net: Network, imitate) -> None:
+    imitate("private", "igb", accepts_redirects=None)
+    net.offload(net.node, "tso", "off")
+    net.ip(net.node, "link", "set", "eth0", "mtu", "9000")
+    with closing(loaded(net, SETTINGS4)) as dataplane, namespace(net.balancer):
+        dataplane.prepare_cards()
+        dataplane.attach()
+        eventually(lambda: reachable(dataplane) and "MTU is too large" in dataplane.nodes.node_interfaces["private"])
+        assert_new_connections_work(net)
 
 
 def test_a_start_waits_for_a_link_that_it_has_reset(net: Network) -> None:

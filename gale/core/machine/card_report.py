@@ -10,31 +10,29 @@ _HOOKS = {"native": "native XDP", "generic": "generic XDP", "tc": "TC"}
 _XDP_MTU = 1500  # Each driver has a limit of its own, and none is lower than this.
 
 
-def card_lines(setting: str, present: str | None, public: Card, mtu: int, others: Iterable[Card]) -> Iterator[str]:
-    """Yield a line for the public card, which has this MTU, and one for each other card that leads to nodes.
+def card_lines(setting: str, present: str | None, public: Card, others: Iterable[Card]) -> Iterator[str]:
+    """Yield a line for the public card, and one for each other card that leads to nodes.
 
     `setting` and `present` are as in `choose_hook`.
     """
     mode, reason = expected_mode(choose_hook(setting, public, present), public)
-    if mode == "native" and not public.program and (mtu > _XDP_MTU or has_native_xdp(public) is None):
-        doubt = f"the MTU of {mtu}" if mtu > _XDP_MTU else "it"
-        reason += f" (if the driver refuses {doubt}, gale uses {'TC' if setting == 'auto' else 'generic XDP'})"
+    is_first = mode == "native" and present != "native"
     for card in (public, *others):
-        may_reset = mode == "native" and present != "native"
-        gets_program = may_reset or (mode == "native" and not resets_link(card))
-        obstacle = why_through_tc(_with_program(card) if gets_program else card, mode, card is public)
         if card is public:
-            hook, how = (
-                f"clients' packets arrive in {_HOOKS[mode]}, because {reason}",
-                "by XDP_TX, because they arrive here",
-            )
+            hook, how = f"clients' packets arrive in {_HOOKS[mode]}, because {reason}", "by XDP_TX, as they arrive here"
+            gets_program = is_first and not card.program
         else:
             hook, how = "nodes' replies arrive in TC", "by XDP redirect, because the driver takes them"
-        if obstacle:
+            gets_program = mode == "native" and needs_program(card) and (is_first or not resets_link(card))
+        if obstacle := why_through_tc(_with_program(card) if gets_program else card, mode, card is public):
             how = "through TC" if mode == "tc" and card is public else f"through TC, because {obstacle}"
-        resets = may_reset and resets_link(card) and (not card.program if card is public else needs_program(card))
-        note = "; the first start may reset its link once" if resets else ""
-        yield f"card {card.name}: driver {_driver(card)}; {hook}; frames leave {how}{note}"
+        parts = [f"card {card.name}: driver {_driver(card)}", hook, f"frames leave {how}"]
+        if gets_program and (card.mtu > _XDP_MTU or has_native_xdp(card) is None):
+            instead = "generic XDP" if card is public and setting == "xdp" else "TC"
+            parts.append(f"if the driver refuses XDP at an MTU of {card.mtu}, gale uses {instead}")
+        if resets_link(card) and (gets_program or (card is public and present == "native" and mode == "tc")):
+            parts.append("the next start may reset its link once")
+        yield "; ".join(parts)
 
 
 def _with_program(card: Card) -> Card:

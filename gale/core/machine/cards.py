@@ -24,6 +24,7 @@ class Card:
     program: bool = False  # The driver runs an XDP program, whether gale's or someone else's.
     queues: int = 0  # This is the "combined" count of `ethtool -l`.
     processors: int = 1  # This is one more than the highest number of a processor that is online.
+    mtu: int = 1500
     carrier_changes: int = 0
     bond_mode: str = ""
     ports: tuple["Card", ...] = ()  # These are the ports of a bond, or the virtual function below hv_netvsc.

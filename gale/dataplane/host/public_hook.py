@@ -78,6 +78,11 @@ class PublicHook:
             self._reason = running._reason
 
     @property
+    def is_first_start(self) -> bool:
+        """Return whether no programs of gale forward on this machine yet."""
+        return self.previous is None and self._mode is None
+
+    @property
     def expects_native(self) -> bool:
         """Return whether the programs will run in the driver, unless it refuses them."""
         return self.previous == "native" or (self.previous != "generic" and not self.in_tc)
@@ -93,7 +98,7 @@ class PublicHook:
         if self.in_tc or (self._mode is None and self.previous == "tc"):
             return "gale receives client packets in TC"
         # A driver may still refuse XDP. Handing over works in every hook, whereas redirects would be lost in TC.
-        is_open = self._mode is None and self.previous is None and "tc" in self._choice.modes
+        is_open = self.is_first_start and "tc" in self._choice.modes
         return "gale may have to receive client packets in TC" if is_open else ""
 
     def swap(self, attach_filters: Callable[[], None]) -> str:

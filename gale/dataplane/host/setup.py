@@ -69,21 +69,23 @@ class HostSetup:
         self._reconcile(keep=lambda change: True, is_attached=False)
         self._disable_large_receive_offload()
 
-    def prepare_cards(self) -> None:
-        """Make the changes that may reset a link, and wait until it is back.
+    def prepare_cards(self) -> dict[tuple[str, int], str]:
+        """Make the changes that may reset a link, and wait until it is back. Return the refusals by name and MTU.
 
         gale-lb calls this before it joins Raft. Otherwise, the first commit would reset all load balancers' links.
         """
         cards = [card for name in (self._public, self._private) if (card := outgoing_card(name))]
         names = {self._public, self._private, *(nic.name for card in cards for nic in (card, *card.ports))}
         attach_pass_program = partial(egress.attach_pass_program, self._pins)
+        refusals = {}
         with egress.awaiting_links(names):
             self._disable_large_receive_offload()
             is_first = self._hook.prepare(attach_pass_program)
             for card in cards[1:] if is_first else ():
                 is_needed = card.name != self._public and needs_program(card) and resets_link(card)
                 if is_needed and (refusal := attach_pass_program(card.name)):
-                    log.warning("frames for nodes will leave through TC", reason=refusal)
+                    refusals[card.name, card.mtu] = refusal
+        return refusals
 
     def _disable_large_receive_offload(self) -> None:
         for side in {self._public, self._private} if self.settings.has_l4 else {self._public}:
@@ -175,7 +177,8 @@ class HostSetup:
         host = HostState(self._undo_log)
         needed = {requirement.key for requirement in (*self._requirements(host), *self.filters.requirements())}
         _remove_public_side(previous_public, previous_log, needed)
-        _remove_rest(previous_public, previous_log, pins, needed)
+        private = outgoing_card(self._private)
+        _remove_rest(previous_public, previous_log, pins, needed, private.name if private else "")
         for change in previous_log.read():
             self._undo_log.record(change.provisional(host.recorded.get(change.key)))
         pins.remove()
@@ -214,14 +217,14 @@ def _remove_public_side(public: str, undo_log: UndoLog, needed: Container[Key] =
     attach.detach_xdp(public, PUBLIC_PROGRAM)
 
 
-def _remove_rest(public: str, undo_log: UndoLog, pins: Pins, needed: Container[Key] = ()) -> None:
-    """Revert the remaining changes, and detach the programs that let other interfaces accept redirected frames."""
+def _remove_rest(public: str, undo_log: UndoLog, pins: Pins, needed: Container[Key] = (), used_card: str = "") -> None:
+    """Revert the remaining changes, and detach the passing programs from all cards but the one that stays in use."""
 
     def keep(change: HostChange) -> bool:
         return change.key in needed or (change.key == ACCEPT_LOCAL.key and _has_other_hairpin(public))
 
     reconcile((), HostState(undo_log), keep)
-    for interface in egress.programs(pins):
+    for interface in set(egress.programs(pins)) - {used_card}:
         egress.detach_pass_program(pins, interface)
 
 

@@ -1,8 +1,8 @@
 """Prepares network cards for frames from XDP, and says when TC must send them instead (gale/core/machine/cards.py).
 
 Many drivers accept redirected frames only while they run an XDP program themselves, so gale attaches one that passes
-every packet. Most of them reset their link for their first program. Those cards get it before gale-lb joins Raft, and
-keep it until `gale-lb --detach`.
+every packet. Most of them reset their link for their first program. Those cards get it only before gale first forwards
+on this machine, and keep it until `gale-lb --detach`.
 """
 
 import os
@@ -45,18 +45,21 @@ class EgressTargets:
         pins: Pins | None = None,
         reread_link: Callable[[int], EgressInterface | None] = lambda _: None,
         why_always_handover: Callable[[], str] = str,
+        may_reset: Callable[[str], bool] = lambda name: False,
     ) -> None:
         """`pins` belong to the public interface. Without them, no programs are attached.
 
         `reread_link` reads an interface from the kernel again. `why_always_handover` returns a reason while XDP must
-        not redirect to any interface.
+        not redirect to any interface. `may_reset` says whether an interface's link may be reset now.
         """
         self._public = public
         self._pins = pins
         self._reread_link = reread_link
         self._why_always_handover = why_always_handover
-        self._refused: dict[tuple[int, int], str] = {}  # index and MTU of an interface -> why it refused the program
+        self._may_reset = may_reset
         self._unused: dict[str, float] = {}  # interface -> since when it has led to no node
+        self.without_program: dict[tuple[str, int], str] = {}
+        """This says why an interface has refused the passing program at an MTU."""
         self.native = False
         """This is true if XDP runs in the driver of the public interface, or is about to."""
         self.refusing: Mapping[str, str] = {}
@@ -64,23 +67,23 @@ class EgressTargets:
 
     def why_handover(self, link: EgressInterface) -> str:
         """Return why packets for nodes must leave this interface through TC, or an empty string if XDP sends them."""
+        key, card = (link.name, link.mtu), link.card
+        wants_program = self.native and link.index != self._public and needs_program(card)
+        may_attach = key not in self.without_program and (not resets_link(card) or self._may_reset(link.name))
+        if wants_program and may_attach and self._pins:
+            if refusal := attach_pass_program(self._pins, link.name):
+                self.without_program[key] = refusal
+            link = self._reread_link(link.index) or link
         if not link.without_ethernet and (reason := self._why_always_handover()):
             return reason
-        if self.native and link.index != self._public and needs_program(link.card) and not resets_link(link.card):
-            self._attach(link)
-            link = self._reread_link(link.index) or link
-        reason, refusal = self.obstacle(link), self._refused.get((link.index, link.mtu))
-        return f"{reason}: {refusal}" if reason and refusal else reason
+        if wants_program and key in self.without_program:
+            return f"{link.name} takes no frames from XDP: {self.without_program[key]}"
+        return self.obstacle(link)
 
     def obstacle(self, link: EgressInterface) -> str:
         """Return why XDP cannot send through this interface as it is now, or an empty string if it can."""
         mode = "native" if self.native else "generic"
         return why_through_tc(link.card, mode, link.index == self._public) or self.refusing.get(link.name, "")
-
-    def _attach(self, link: EgressInterface) -> None:
-        key = link.index, link.mtu
-        if self._pins and key not in self._refused and (refusal := attach_pass_program(self._pins, link.name)):
-            self._refused[key] = refusal
 
     def detach_unused(self, used: Collection[str], now: float | None = None) -> None:
         """Detach the programs from interfaces that have led to no node for a while, unless that resets the link."""

@@ -21,8 +21,8 @@ PORTION_MAX = 1_024
 
 def for_swap(running: DataplaneSettings, goal: DataplaneSettings) -> DataplaneSettings:
     """Return the settings of programs that take over the running listeners, and have room for those of the goal."""
-    spare = goal.features & {PROXY} | required_features(goal.listeners)
-    return replace(goal, listeners=running.listeners, spare_features=spare)
+    proxy = replace(goal, spare_features=frozenset()).features & {PROXY}  # Only the goal's own listeners count.
+    return replace(goal, listeners=running.listeners, spare_features=proxy | required_features(goal.listeners))
 
 
 def next_goal(running: DataplaneSettings, wanted: DataplaneSettings) -> DataplaneSettings:

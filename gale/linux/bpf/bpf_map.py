@@ -41,6 +41,7 @@ _BATCH = struct.Struct("=4Q2I2Q")
 _WORD = 8
 _BATCH_BYTES = 4 << 20
 _BATCH_ENTRIES = 1 << 16
+_CLOSED = 0x7FFFFFFF  # No descriptor has this number.
 
 
 class BpfMap:
@@ -58,7 +59,12 @@ class BpfMap:
         """This is the distance in bytes between values in an array, and between the copies of a per-CPU value."""
         self.value_size = self.stride * self.copies if self.copies > 1 else layout.value_size
         self._fields: dict[str, memoryview] = {}
-        self.close = weakref.finalize(self, _close, descriptor, self._fields)
+        self._close = weakref.finalize(self, _close, descriptor, self._fields)
+
+    def close(self) -> None:
+        """Close the descriptor. Later calls fail, and cannot reach another map that gets its number."""
+        self._close()
+        self.fd = _CLOSED
 
     @cached_property
     def id(self) -> int:

@@ -8,7 +8,7 @@ import pytest
 from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.listeners import Directory, assign_numbers, with_changed_services
 from gale.dataplane.replacing import stages
-from gale.dataplane.settings import DataplaneSettings, Listener
+from gale.dataplane.settings import PROXY, DataplaneSettings, Listener, ListenerOption
 
 VIP = "192.0.2.1"
 WEB = Listener("web", VIP, 80, "tcp", 80)
@@ -69,3 +69,11 @@ def test_a_service_leaves_l4_before_its_address_floats_without_a_source() -> Non
     assert first == replace(wanted, floating=())
     assert stages.for_swap(PLAIN, first).features == {"l2", "l4"}
     assert stages.next_goal(first, wanted) is wanted
+
+
+def test_the_room_for_the_proxy_protocol_goes_with_its_last_service() -> None:
+    """Programs without mode l4 cannot have that room, so asking for it would replace them for ever."""
+    proxied = replace(PLAIN, listeners=(replace(PLAIN.listeners[0], options=ListenerOption.PROXY_PROTOCOL),))
+    running = stages.for_swap(PLAIN, proxied)
+    assert PROXY in running.features
+    assert PROXY not in stages.for_swap(running, running).features

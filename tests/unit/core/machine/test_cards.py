@@ -81,16 +81,18 @@ def test_a_running_load_balancer_leaves_tc_only_without_a_reset() -> None:
 
 def test_the_lines_of_a_check() -> None:
     public, private = nic("i40e", program=False), nic("ixgbe", "eth1", program=False)
-    assert list(card_lines("auto", None, public, 1500, [private])) == [
+    assert list(card_lines("auto", None, public, [private])) == [
         "card eth0: driver i40e; clients' packets arrive in native XDP, because the driver of eth0 runs XDP; frames"
-        " leave by XDP_TX, because they arrive here; the first start may reset its link once",
+        " leave by XDP_TX, as they arrive here; the next start may reset its link once",
         "card eth1: driver ixgbe; nodes' replies arrive in TC; frames leave by XDP redirect, because the driver takes"
-        " them; the first start may reset its link once",
+        " them; the next start may reset its link once",
     ]
-    first, second = card_lines("auto", "native", nic("i40e"), 1500, [private])
-    assert first.endswith("frames leave by XDP_TX, because they arrive here")
+    first, second = card_lines("auto", "native", nic("i40e"), [private])
+    assert first.endswith("frames leave by XDP_TX, as they arrive here")
     assert "frames leave through TC, because eth1 needs an XDP program" in second
-    assert "if the driver refuses the MTU of 9000, gale uses TC" in next(card_lines("auto", None, public, 9000, []))
+    for line in card_lines("auto", None, replace(public, mtu=9000), [replace(private, mtu=9000)]):
+        assert "if the driver refuses XDP at an MTU of 9000, gale uses TC" in line
+    assert next(card_lines("auto", "native", nic("igc"), [])).endswith("the next start may reset its link once")
 
 
 @pytest.mark.parametrize(
@@ -99,11 +101,11 @@ def test_the_lines_of_a_check() -> None:
         ("auto", nic("igc"), "in TC, because igc, the driver of eth0, resets the card for each new XDP program"),
         ("auto", nic("e1000e"), "in TC, because eth0 has no native XDP; frames leave through TC"),
         ("xdp", nic("e1000e"), "in generic XDP, because eth0 has no native XDP; frames leave by XDP_TX"),
-        ("auto", nic("new", program=False), "(if the driver refuses it, gale uses TC)"),
+        ("auto", nic("new", program=False), "if the driver refuses XDP at an MTU of 1500, gale uses TC"),
         ("auto", bond("balance-alb", nic("igb")), "bonding balance-alb over eth0 (igb); clients' packets arrive in TC"),
         ("auto", bond("802.3ad", FEW_QUEUES), "frames leave through TC, because mlx5_core needs a queue"),
     ],
 )
 def test_a_check_gives_the_reason(setting: str, card: Card, text: str) -> None:
-    (line,) = card_lines(setting, None, card, 1500, [])
+    (line,) = card_lines(setting, None, card, [])
     assert text in line
