@@ -16,6 +16,14 @@
  * waits, because an entry that is being rewritten no longer holds the flow that it is looking for.
  *
  * The hashes are keyed with random secrets (SECRET_0, SECRET_1), so that an attacker cannot aim at one set.
+ *
+ * These savings were rejected:
+ *
+ * - With fewer possible entries for each flow, more flows are evicted, and new ones become only slightly cheaper.
+ * - In a smaller `returns`, the ports of different nodes collide, and a failover from an older release cuts flows off.
+ * - Shorter entries for IPv4 need two layouts everywhere, to save about a tenth of a packet's time and some memory.
+ * - Marking the sets that have overflowed would shorten the search. But the state word has no bit left, and every
+ *   release that takes over the tables would have to maintain the mark.
  */
 #pragma once
 #include "abi.h"
