@@ -54,9 +54,9 @@ long only_looks_like_reply(struct call call) {
 static __always_inline enum verdict private_verdict(struct __sk_buff *skb) {
     pull_headers(skb);
 
-    const void *frame = FRAME(skb);
+    void *frame = FRAME(skb);
 
-    if (frame + ETH_ALEN <= FRAME_END(skb) && !for_this_machine_tc(skb, frame))
+    if (frame + ETH_ALEN <= FRAME_END(skb) && !accept_frame(frame, PRIVATE_SIDE) && skb->pkt_type != PACKET_HOST)
         return OTHER_HOST;
 
     struct packet_meta *meta = new_meta();

@@ -266,7 +266,7 @@ static __always_inline long public_usual(struct xdp_md *ctx) {
 static __always_inline long public_fast(struct xdp_md *ctx) {
     struct packet packet = {.data = FRAME(ctx), .end = FRAME_END(ctx)};
 
-    if (unlikely(packet.data + ETH_HLEN + sizeof(struct iphdr) > packet.end || !for_this_machine(packet.data)))
+    if (unlikely(packet.data + ETH_HLEN + sizeof(struct iphdr) > packet.end || !accept_frame(packet.data, PUBLIC_SIDE)))
         return NO_ACTION;
     if (likely(is_usual_frame(packet.data)))
         return public_usual(ctx);

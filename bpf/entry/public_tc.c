@@ -61,7 +61,7 @@ static __always_inline int finish_unrelated(struct __sk_buff *skb, enum verdict 
 static __always_inline int at_public_interface(struct __sk_buff *skb, const struct detour *pair) {
     pull_only_headers(skb);
 
-    const void *frame = FRAME(skb);
+    void *frame = FRAME(skb);
     struct packet_meta *meta = new_meta();
 
     if (!meta || frame + ETH_HLEN > FRAME_END(skb))
@@ -69,7 +69,7 @@ static __always_inline int at_public_interface(struct __sk_buff *skb, const stru
     if (is_between_macvlans(frame, FRAME_END(skb), PUBLIC_SIDE))
         return finish_tc(OTHER_HOST);
 
-    bool foreign = !for_this_machine(frame), has_inner_tag = is_tag(frame_protocol(frame));
+    bool foreign = !accept_frame(frame, PUBLIC_SIDE), has_inner_tag = is_tag(frame_protocol(frame));
     enum verdict verdict = foreign && !is_multicast_frame(frame, FRAME_END(skb)) ? OTHER_HOST : classify_tc(skb, meta);
 
     /* Further tags may hide a client's packet, which hides_behind_priority_tags() finds out in XDP. */

@@ -25,6 +25,18 @@ static __always_inline bool for_this_machine(const void *frame) {
     return likely(mac == own) || !own || is_local_mac(mac, PUBLIC_SIDE);
 }
 
+#define BOND_PORT_MAC 2 /* In `local_macs`, this marks a port of a bond in mode balance-alb. */
+
+/* This is for_this_machine(), but it replaces a bond port's address, because replies may leave by another port. */
+static __always_inline bool accept_frame(void *frame, const enum side side) {
+    __u64 mac = mac_number(frame), own = side == PUBLIC_SIDE ? UPLINK->mac : UPLINK->private;
+    const __u8 *kind = likely(mac == own) ? NULL : local_macs.lookup(&(__u64){(__u64)side << 48 | mac});
+
+    if (kind && *kind == BOND_PORT_MAC)
+        write_mac(frame, own);
+    return likely(mac == own) || kind || !UPLINK->mac;
+}
+
 /*
  * Return true for a frame between two macvlans of this machine. The kernel passes those through the TC hook of their
  * parent, from which a reply could only go out to the wire. hairpin.c handles them on the macvlan instead.

@@ -59,6 +59,16 @@ def test_frames_for_other_hosts_are_passed(known: Balancer, builder: FrameBuilde
 
 
 @every_builder
+def test_replies_do_not_come_from_the_address_of_a_bond_port(known: Balancer, builder: FrameBuilder) -> None:
+    """A bond does not correct the source of what leaves by its active port, so the switch would learn a wrong port."""
+    set_macs(known.program.maps, [mac(PUBLIC_MAC)], [mac(PRIVATE_MAC)], ports=[[mac(VIRTUAL)], []])
+    assert known.public(to(VIRTUAL, builder.from_client("S"))).verdict == "forwarded"
+    reply = known.private(builder.from_node("SA"))
+    assert (reply.verdict, reply.packet[6:12]) == ("returned", mac(PUBLIC_MAC))
+    assert known.private(to(VIRTUAL, builder.from_node("SA"))).verdict == "other_host"
+
+
+@every_builder
 def test_a_virtual_address_is_ours(known: Balancer, builder: FrameBuilder) -> None:
     assert known.public(to(VIRTUAL, builder.from_client())).verdict == "forwarded"
     assert known.private(to(VIRTUAL, builder.from_node("SA"))).verdict == "returned"
