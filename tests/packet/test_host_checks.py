@@ -15,6 +15,7 @@ from gale.cli.lb import main as gale_lb
 from gale.config import load_lb
 from gale.core.config.service import Service
 from gale.core.health.checks.heartbeat_refusals import HeartbeatRefusals
+from gale.core.machine.interface_checks import LayeredInterface
 from gale.core.state.cluster_state import ClusterState, NodeInfo, Reference
 from gale.dataplane.interface_lock import lock_interfaces
 from gale.errors import HostError
@@ -22,6 +23,7 @@ from gale.lb.machine.findings import await_interfaces
 from gale.systemd import ServiceManager
 from tests.packet import needs
 from tests.packet.network import CLIENT, NODE, PRIVATE, PUBLIC, Network, namespace, network, run
+from tests.packet.two_balancers import FLOATING, SOURCE
 
 pytestmark = [
     pytest.mark.thorough("it loads programs of its own"),
@@ -52,6 +54,16 @@ def check(folder: Path, more: str = TWO_INTERFACES, node: str = NODE, code: int 
     assert result.exit_code == code, result.output
     lines = result.stderr.splitlines(keepends=True)
     return "".join(line for line in lines if not line.startswith(("kernel: ", "card ")))
+
+
+@pytest.mark.parametrize("mode", ["balance-alb", "balance-tlb", "802.3ad"])
+def test_floating_addresses_on_a_bond(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
+    """The veth stands in for the bond."""
+    bond = LayeredInterface("public", kind="bond", bond_mode=mode)
+    monkeypatch.setattr("gale.lb.machine.findings.read_interface_stack", lambda _: {"public": bond})
+    assert not check(tmp_path)
+    floating = f'{TWO_INTERFACES}[[floating_address]]\npublic = ["{FLOATING}"]\nsource = ["{SOURCE}"]\n'
+    assert (f"{FAILS}public is a bond in mode {mode}" in check(tmp_path, floating)) == (mode != "802.3ad")
 
 
 def test_each_card_gets_a_line(net: Network, tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from gale.config import LbConfig
 from gale.core.machine.card_report import card_lines
 from gale.core.machine.filter_order import FILTER_REMEDY, Obstacle, describe_obstacles
 from gale.core.machine.hooks import choose_hook
+from gale.core.machine.interface_checks import bond_warnings
 from gale.core.machine.readiness import not_on_load_balancer
 from gale.core.state.cluster_state import ClusterState
 from gale.core.text.host_port import host_of
@@ -40,6 +41,7 @@ from gale.linux.netlink.attach import PASS_PROGRAM
 from gale.linux.netlink.cards import card_of, outgoing_card
 from gale.linux.netlink.firewall import find_input_filter
 from gale.linux.netlink.interfaces import interface_addresses
+from gale.linux.netlink.offloads import read_interface_stack
 from gale.systemd import ServiceManager
 
 BOOT_S = 120.0  # After this time since the boot, a missing interface or address is an error at once.
@@ -100,7 +102,8 @@ def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
     servers = servers_of(nodes, config.shared, settings)
     yield from ((True, line) for line in loopback_only_warnings(servers))
     yield from ((place.is_further and not place.interface, line) for line, place in settings.misplaced.items())
-    yield from ((False, line) for line in cautions(settings, servers))
+    bonds = _unsuitable_bonds(settings)
+    yield from ((line in bonds, line) for line in cautions(settings, servers))
     yield from ((False, f"{line}: {FILTER_REMEDY}") for line in describe_obstacles(_filter_obstacles(settings)))
     if not config.wireguard:
         yield from _node_findings(config, settings)
@@ -165,11 +168,20 @@ def cautions(settings: DataplaneSettings, servers: Collection[Endpoint] = ()) ->
             yield f"public_interface.net_interface_public: there is no interface {name}: gale serves it once it exists"
         if direct := next((listener for listener in settings.listeners if listener.mode != "l4"), None):
             yield f"service {direct.service}: mode {direct.mode} serves only clients on {settings.public_interface}"
+    yield from _unsuitable_bonds(settings)
     if where := find_input_filter():
         yield (
             f"this machine's firewall ({where}) does not protect services: gale forwards packets before it sees them;"
             " block clients with a service's allow and deny, or gale-ctl client ban"
         )
+
+
+def _unsuitable_bonds(settings: DataplaneSettings) -> tuple[str, ...]:
+    """Return a line for each bond on which floating addresses cannot move safely. gale-lb still starts there."""
+    if not any(address.source or not address.routed for address in settings.floating):
+        return ()
+    sides = settings.public_interface, settings.private_interface
+    return bond_warnings(sides, read_interface_stack(settings.public_interface))
 
 
 def routes_to(addresses: Iterable[str], settings: DataplaneSettings) -> dict[str, NextHop]:

@@ -8,7 +8,6 @@ from gale.core.machine.interface_checks import (
     STACKED,
     Interfaces,
     LayeredInterface,
-    bond_warnings,
     interfaces_below,
     merging_below,
     refusal,
@@ -37,7 +36,7 @@ def read_interface_stack(name: str) -> Interfaces:
 def check_interfaces(
     public: str, private: str = "", bridged: Collection[str] = (), sources: Collection[str] = (), hook: str = "xdp"
 ) -> tuple[str, ...]:
-    """Return warnings about the interfaces. There are none if the public one does not exist.
+    """Return warnings about the public interface. There are none if it does not exist.
 
     `bridged` names the services in mode l2, and `sources` are the private addresses that move between load balancers.
     Raises ConfigError if XDP cannot parse packets on the public interface, or if the private interface cannot support
@@ -54,8 +53,7 @@ def check_interfaces(
         raise ConfigError(reason)
     card = next(card_of(link) for link in dumps.interfaces().values() if link.name == public)
     in_tc = expected_mode(choose_hook(hook, card), card)[0] == "tc"
-    bonds = bond_warnings((public, private) if sources else (), interfaces)
-    return warnings(interfaces[public], interfaces, in_tc) + bonds
+    return warnings(interfaces[public], interfaces, in_tc)
 
 
 def merging_offloads_below(name: str) -> dict[str, tuple[str, ...]]:
