@@ -30,11 +30,15 @@ static __always_inline bool for_this_machine(const void *frame) {
 /* This is for_this_machine(), but it replaces a bond port's address, because replies may leave by another port. */
 static __always_inline bool accept_frame(void *frame, const enum side side) {
     __u64 mac = mac_number(frame), own = side == PUBLIC_SIDE ? UPLINK->mac : UPLINK->private;
-    const __u8 *kind = likely(mac == own) ? NULL : local_macs.lookup(&(__u64){(__u64)side << 48 | mac});
+
+    if (likely(mac == own) || !UPLINK->mac)
+        return true;
+
+    const __u8 *kind = local_macs.lookup(&(__u64){(__u64)side << 48 | mac});
 
     if (kind && *kind == BOND_PORT_MAC)
         write_mac(frame, own);
-    return likely(mac == own) || kind || !UPLINK->mac;
+    return kind;
 }
 
 /*
