@@ -249,9 +249,11 @@ static __always_inline __u64 source_fingerprint(const union address *source) {
  * by 0.2.0, RETURN_STEP_MASK is 0, so return_index() uses that release's step of 1. Some of their flows would collide
  * under another rule. A new rule needs a new value of PLACEMENT (gale/dataplane/programs/program.py).
  */
-static __always_inline __u64 return_base(__u64 node, __be16 node_port, __u8 protocol) {
-    return hash_mix(SECRET_1 ^ node ^ (__u64)node_port << 32 ^ (__u64)protocol << 48);
+static __always_inline __u64 keyed_return_base(__u64 secret, __u64 node, __be16 node_port, __u8 protocol) {
+    return hash_mix(secret ^ node ^ (__u64)node_port << 32 ^ (__u64)protocol << 48);
 }
+/* A function that is short of stack calls keyed_return_base() with SECRET_1 instead, which gives the same result. */
+#define return_base(node, node_port, protocol) keyed_return_base(MOVABLE_SECRET_1, node, node_port, protocol)
 
 /* Return the index of a SNAT port in `returns`, given the result of return_base(). */
 static __always_inline __u32 return_index(__u64 base, __be16 source_port) {
