@@ -5,7 +5,7 @@
     lagging: ... | how far the sender's copies of flows lag behind | why it is ineligible
     grant:   ... | how long ago a majority confirmed the leader | assignments, 8 bytes each
 
-The reports of link_check.py and, since 0.9.0, of swap_turns.py travel in the same way, between all load balancers:
+The reports of link_check.py and, since 0.9.0, of swap_turns.py travel like that too, between all load balancers:
 
     MAC (16 bytes) | kind | the sender's time | whether it has contact | its Reach (since 0.7.0)
     MAC (16 bytes) | kind | the sender's time | its stage | the last entry that it has applied

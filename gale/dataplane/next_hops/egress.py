@@ -69,8 +69,8 @@ class EgressTargets:
         """Return why packets for nodes must leave this interface through TC, or an empty string if XDP sends them."""
         key, card = (link.name, link.mtu), link.card
         wants_program = self.native and link.index != self._public and needs_program(card)
-        may_attach = key not in self.without_program and (not resets_link(card) or self._may_reset(link.name))
-        if wants_program and may_attach and self._pins:
+        is_untried = wants_program and key not in self.without_program
+        if is_untried and self._pins and (not resets_link(card) or self._may_reset(link.name)):
             if refusal := attach_pass_program(self._pins, link.name):
                 self.without_program[key] = refusal
             link = self._reread_link(link.index) or link
