@@ -247,6 +247,7 @@ def test_a_full_queue_is_reported_and_changes_nothing(net: Network) -> None:
     async def scenario(machine: Machine) -> None:
         await machine.start(SITE, NAMES)
         watched = Watched(machine, size=1400)
+        await watched.feature._read_tracepoints()  # Frames that are lost before that count as dropped.
         await watched.until(lambda: watched.codes)
         assert (watched.codes, watched.path) == (["overload"], REDIRECTED)
         await watched.feature._read_statistics()
