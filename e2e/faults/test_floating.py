@@ -236,6 +236,7 @@ def preference(lab: Lab) -> Iterator[None]:
 
 
 @pytest.mark.release
+@pytest.mark.fresh_lab  # The preference does not undo an operator's move, which another test may have made.
 @pytest.mark.usefixtures("preference")
 def test_the_address_returns_to_the_load_balancer_that_it_prefers(lab: Lab, results: Results, count: int) -> None:
     until(lambda: None if holder(lab) == "lb-0" else "lb-0 to hold the address", within_s=100, pause_s=POLL_S)
