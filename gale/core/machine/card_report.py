@@ -1,4 +1,4 @@
-"""Words for `gale-lb --check` what gale will do with each network card, and why."""
+"""Describes for `gale-lb --check` what gale will do with each network card, and why."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 REFUSED, QUEUE_FULL, LINK_DOWN, TOO_BIG, DROPPED = "refused", "queue_full", "link_down", "too_big", "dropped"
 """These are the causes. The last one stands for the kernel's statistics of an interface, which cover all senders."""
 
-LASTING_MS = 900  # Losses last if they were seen this far apart, which takes two polls.
-FORGOTTEN_MS = 30_000
+LASTING_MS = 900  # Losses count as lasting once they were seen this far apart, which takes two polls.
+FORGOTTEN_MS = 30_000  # A streak ends after this long without a loss, unless it has caused a fallback.
 REPORTED_PER_S = 10  # Fewer losses than this, other than refusals, are only counted.
 
 Key = tuple[str, str]  # an interface and a cause
