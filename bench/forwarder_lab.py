@@ -17,6 +17,7 @@ from gale_lab.topology import NODE_HTTP_PORT, Instance
 
 LOAD_CORE, FORWARDER_CORE = 0, 1
 WITHIN_S = 10.0
+NAPI_TRIES = 3
 FEATURES = re.compile(r"^(tcp-segmentation-offload|generic-receive-offload): (on|off)", re.MULTILINE)
 
 
@@ -130,19 +131,27 @@ def wait_listening(lab: Lab, instance: Instance, port: int, process: processes.P
 
 def _pin_receive_work(namespace: str, interface: str, core: int) -> None:
     """Make one core process everything that an interface receives. Raises HostError if the kernel cannot do that."""
-    _inside(namespace, f"ethtool -K {interface} gro on; ethtool -K {interface} tso off")
-    features = dict(FEATURES.findall(_inside(namespace, f"ethtool -k {interface}")))
+    shell(namespace, f"ethtool -K {interface} gro on; ethtool -K {interface} tso off")
+    features = dict(FEATURES.findall(shell(namespace, f"ethtool -k {interface}")))
     if features != {"generic-receive-offload": "on", "tcp-segmentation-offload": "off"}:
         raise HostError(f"{interface} in {namespace}: {features}; GRO on and TSO off are needed")
+    os.sched_setaffinity(start_napi_thread(namespace, interface), {core})
+
+
+def start_napi_thread(namespace: str, interface: str) -> int:
+    """Give an interface a new NAPI thread, and return its pid. Raises HostError if the kernel cannot do that.
+
+    The thread's name does not tell its namespace, so this is repeated if another lab starts one at the same moment.
+    """
     threaded = f"/sys/class/net/{interface}/threaded"
-    _inside(namespace, f"echo 0 >{threaded}")
-    before = _napi_threads(interface)
-    _inside(namespace, f"echo 1 >{threaded}")
-    threads = _napi_threads(interface) - before
-    if not threads:
-        raise HostError(f"{interface} in {namespace}: no NAPI thread has started; Linux 5.12 or newer is needed")
-    for pid in threads:
-        os.sched_setaffinity(pid, {core})
+    for _ in range(NAPI_TRIES):
+        shell(namespace, f"echo 0 >{threaded}")
+        before = _napi_threads(interface)
+        shell(namespace, f"echo 1 >{threaded}")
+        threads = _napi_threads(interface) - before
+        if len(threads) == 1:
+            return threads.pop()
+    raise HostError(f"{interface} in {namespace}: {len(threads)} NAPI threads have started instead of one")
 
 
 def _napi_threads(interface: str) -> set[int]:
@@ -154,7 +163,7 @@ def _napi_threads(interface: str) -> set[int]:
     return threads
 
 
-def _inside(namespace: str, script: str) -> str:
+def shell(namespace: str, script: str) -> str:
     """Run a shell script with `ip netns exec`, which shows the namespace's own /sys."""
     return _run(["ip", "netns", "exec", namespace, "sh", "-ec", script])
 

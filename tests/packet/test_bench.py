@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from bench.capacity import RandomClients
 from bench.growth import compare_loads, compare_pairs, growth, many_flows, open_flows, revision_of_figures, tree_of
 from bench.packet import CAPACITY
 from bench.packet_rig import NODES, node_addresses
 from bench.packet_slots import change_slots_ns
 from bench.page import RESULTS
+from bench.table_occupancy import RandomClients
 
 pytestmark = pytest.mark.release
 

@@ -1,4 +1,4 @@
-"""Counts the l4 flows that tables of the default size refuse or evict. Run `python -m bench.capacity` as root.
+"""Counts the l4 flows that tables of the default size refuse or evict. Run `python -m bench.table_occupancy` as root.
 
 Clients with random addresses and ports each send a SYN, so that all connections are half open at once. Then each sends
 its next packet.

@@ -1,0 +1,59 @@
+"""Places threads on the two cores, and measures their CPU time."""
+
+import os
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from enum import IntEnum
+
+from bench.forwarder_lab import FORWARDER_CORE, LOAD_CORE
+from gale_lab.processes import PROC
+
+
+class Priority(IntEnum):
+    """A Priority is a real-time priority on the load's core. All of them go before the carousel, which never sleeps.
+
+    The reflector alone can fill that core. gale's daemons must go before it, as they would have their own machines.
+    Otherwise the standbys would stall, and the holder would lose its lease.
+    """
+
+    REFLECTOR = 1
+    DAEMON = 2
+    WAITING_MACHINE = 3
+    BENCHMARK = 4
+
+
+def run_on_test_core(pids: Iterable[int]) -> None:
+    _place(pids, FORWARDER_CORE, os.SCHED_OTHER, 0)
+
+
+def run_on_load_core(pids: Iterable[int], priority: Priority) -> None:
+    _place(pids, LOAD_CORE, os.SCHED_RR | os.SCHED_RESET_ON_FORK, priority)
+
+
+def _place(pids: Iterable[int], core: int, policy: int, priority: int) -> None:
+    for pid in pids:
+        for task in (PROC / str(pid)).glob("task/*"):
+            with suppress(ProcessLookupError):
+                os.sched_setscheduler(int(task.name), policy, os.sched_param(priority))
+                os.sched_setaffinity(int(task.name), {core})
+
+
+@contextmanager
+def punctual() -> Iterator[None]:
+    """Let this thread go before everything else on its core, so that it reads the clock and the counters together."""
+    os.sched_setscheduler(0, os.SCHED_RR | os.SCHED_RESET_ON_FORK, os.sched_param(Priority.BENCHMARK))
+    try:
+        yield
+    finally:
+        os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+
+
+def cpu_s(pids: Iterable[int]) -> float:
+    """Return the CPU time of these processes with all their threads. Raises OSError if one of them has ended."""
+    return sum(time.clock_gettime(_cpu_clock(pid)) for pid in pids)
+
+
+def _cpu_clock(pid: int) -> int:
+    """Return what clock_getcpuclockid(3) would, which Python lacks."""
+    return ~pid << 3 | 2

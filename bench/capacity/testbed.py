@@ -1,0 +1,88 @@
+"""Builds the lab in which the contestants take turns."""
+
+import compileall
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from bench.capacity import cores
+from bench.capacity.cases import GALE, Case
+from bench.capacity.cluster import MACHINES, Gale
+from bench.capacity.contestant import Contestant
+from bench.capacity.machines import build_carousel, route_to_clients
+from bench.capacity.reflector import Reflector
+from bench.capacity.rivals import RIVALS
+from bench.clusters import RECOMMENDED, stopped_lab
+from bench.forwarder_lab import on_load_core
+from bench.growth import tree_of
+from gale_lab.cluster import Lab
+
+SERVERS = 10
+OPTIONS = replace(
+    RECOMMENDED,
+    load_balancers=MACHINES + len(RIVALS),
+    members=MACHINES,
+    nodes=SERVERS,
+    modes=("l4", "l2", "l3"),
+    ipv6=True,
+    udp=True,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Testbed:
+    """A Testbed is a running lab with its reflector, and with the contestants by name."""
+
+    lab: Lab
+    reflector: Reflector
+    contestants: dict[str, Contestant]
+
+    @contextmanager
+    def serving(self, contestant: Contestant, case: Case) -> Iterator[None]:
+        """Give the test's core to a contestant, and let the reflector send to it."""
+        machine = contestant.machine
+        machine.take_test_core()
+        self.reflector.aim(contestant.route(case))
+        try:
+            with cores.punctual(), self.reflector.running(self.lab.topology.switch_namespace):
+                yield
+        finally:
+            machine.leave_test_core()
+
+    def settle(self) -> None:
+        """Wait for all contestants, because those that wait for their turn share the reflector's core."""
+        for contestant in self.contestants.values():
+            contestant.settle()
+
+
+@contextmanager
+def built_testbed(prefix: str, names: Collection[str], hook: str = "xdp", source: str = "") -> Iterator[Testbed]:
+    """Start the named contestants. `source` is another checkout or revision for gale's daemons."""
+    reflector = Reflector()
+    with ExitStack() as stack:
+        stack.enter_context(on_load_core())
+        tree = stack.enter_context(_tree(source)) if source else None
+        lab = stack.enter_context(stopped_lab(prefix, replace(OPTIONS, hook=hook)))
+        topology = lab.topology
+        if tree:
+            with lab.edit_record() as record:
+                record.environments = {lb.name: {"PYTHONPATH": str(tree)} for lb in topology.lbs}
+        for instance in topology.lbs:
+            route_to_clients(topology, instance)
+        build_carousel(topology.switch_namespace, reflector)
+        contestants: dict[str, Contestant] = {GALE: Gale(lab, reflector)} if GALE in names else {}
+        for (name, rival), instance in zip(RIVALS.items(), topology.lbs[MACHINES:], strict=True):
+            if name in names:
+                contestants[name] = rival(lab, instance, reflector)
+        yield Testbed(lab, reflector, contestants)
+
+
+@contextmanager
+def _tree(source: str) -> Iterator[Path]:
+    if Path(source, "gale").is_dir():
+        yield Path(source).resolve()
+        return
+    with tree_of(source) as tree:
+        compileall.compile_dir(tree / "gale", quiet=1)
+        yield tree
