@@ -51,12 +51,6 @@ union progress {
     __u64 idle_ms;            /* This is for UDP. */
 };
 
-/* This is a flow in gale-lb's stream. Messages carry its progress separately. */
-struct streamed_flow {
-    struct shared_flow flow;
-    union progress progress;
-};
-
 /* This identifies a TCP connection that has ended, by the key of its return path. */
 struct flow_end {
     __u64 node;

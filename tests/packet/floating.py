@@ -17,7 +17,7 @@ from gale.dataplane.settings import DataplaneSettings
 from gale.linux.bpf import jiffies
 from gale.types import SharedFlows
 from tests.packet.balancer import SETTINGS, Balancer, clear_globals, hold_for_ever
-from tests.packet.packets import SIX, VIP, FrameBuilder
+from tests.packet.packets import SIX, SPORT, VIP, FrameBuilder
 
 SOURCE, SOURCE6 = "10.0.0.50", "2001:db8:1::50"
 FLOATING = replace(
@@ -89,6 +89,13 @@ OTHERS = replace(FLOATING, listeners=FLOATING.listeners[::-1], source_address="1
 
 def source_of(builder: FrameBuilder) -> str:
     return SOURCE if builder.version == 4 else SOURCE6
+
+
+def establish(balancer: Balancer, builder: FrameBuilder, client_port: int = SPORT) -> None:
+    reply = builder.from_node("SA", to=source_of(builder), dport=client_port, seq=9, ack=2)
+    assert balancer.public(builder.from_client("S", sport=client_port, seq=1)).verdict == "opened"
+    assert balancer.private(reply).verdict == "returned"
+    assert balancer.public(builder.from_client("A", sport=client_port, seq=2, ack=10)).verdict == "forwarded"
 
 
 def move(old: SyncingBalancer, new: SyncingBalancer) -> None:

@@ -6,7 +6,7 @@ from gale.core.changes.validation import FLOATING_MAX
 from gale.core.config.config_change import SERVICES_MAX
 from gale.core.config.endpoints import LISTENERS_MAX, ROUTED_LISTENERS_MAX
 from gale.dataplane.directory_map import CHAIN_MAX
-from gale.dataplane.flows.sharing import FLOATING_NUMBERS
+from gale.dataplane.flows.sharing import BATCH_FLOWS, FLOATING_NUMBERS
 from gale.linux.bpf.headers import BPF_DIRECTORY, VERDICT_SLOTS, Action, verdicts
 from tests.packet.balancer import Balancer
 
@@ -29,6 +29,10 @@ def test_each_action_is_used() -> None:
 def test_the_limit_of_a_listener_chain_is_the_same_in_c_and_python() -> None:
     text = (BPF_DIRECTORY / "lookup/listeners.c").read_text()
     assert f"#define CHAIN_MAX {CHAIN_MAX} " in text
+
+
+def test_the_size_of_a_batch_of_flows_is_the_same_in_c_and_python() -> None:
+    assert f"#define BATCH_FLOWS {BATCH_FLOWS} " in (BPF_DIRECTORY / "failover/flow_batch.h").read_text()
 
 
 def test_the_maps_have_capacity_for_everything_that_the_cluster_accepts() -> None:

@@ -20,7 +20,7 @@ from gale.errors import DataplaneError
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage, SharedFlows
 from tests.packet import needs
-from tests.packet.balancer import NUMBERS, Balancer
+from tests.packet.balancer import NUMBERS
 from tests.packet.floating import (
     FLOATING,
     SOURCE,
@@ -28,6 +28,7 @@ from tests.packet.floating import (
     TCP6,
     SyncingBalancer,
     adopt,
+    establish,
     flow_admin,
     source_of,
 )
@@ -45,13 +46,6 @@ every_builder = pytest.mark.parametrize("builder", [TCP4, TCP6, UDP4], ids=["TCP
 @pytest.fixture
 def pair(floating_pair: tuple[SyncingBalancer, SyncingBalancer]) -> tuple[SyncingBalancer, SyncingBalancer]:
     return floating_pair
-
-
-def establish(balancer: Balancer, builder: FrameBuilder, client_port: int = SPORT) -> None:
-    reply = builder.from_node("SA", to=source_of(builder), dport=client_port, seq=9, ack=2)
-    assert balancer.public(builder.from_client("S", sport=client_port, seq=1)).verdict == "opened"
-    assert balancer.private(reply).verdict == "returned"
-    assert balancer.public(builder.from_client("A", sport=client_port, seq=2, ack=10)).verdict == "forwarded"
 
 
 @every_builder
@@ -419,7 +413,7 @@ def test_a_change_during_a_late_lease_is_sent_afterwards(pair: tuple[SyncingBala
 @pytest.mark.parametrize(
     "capacity",
     [
-        pytest.param(64, id="more flows than a frame holds"),
+        pytest.param(64, id="nearly full sets"),
         pytest.param(1 << 21, id="more sets than marks", marks=pytest.mark.release("its tables take 900 MB")),
     ],
 )

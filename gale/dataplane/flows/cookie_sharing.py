@@ -15,7 +15,7 @@ from gale.types import SHARED_COOKIE_SIZE, SharedFlows
 
 VALID_S = 125  # Linux accepts a cookie for at most two minutes.
 _IN_MESSAGE, _IN_FRAME = 2_048, 128  # A message and a frame each hold at most this many cookies.
-_FRAME_HEAD = bytes(14 + 16)  # This is an Ethernet header and `struct sync_header` of bpf/failover/flow_sync.c.
+_FRAME_HEAD = bytes(14 + 20)  # This is an Ethernet header and `struct sync_header` of bpf/failover/flow_sync.c.
 _SEEN = struct.Struct("=12xI")  # This reads the time in a `struct cookie`.
 
 
