@@ -111,7 +111,7 @@ def _build_switch(topology: Topology) -> None:
                         # A frame that XDP redirects into a veth is lost unless the other end uses NAPI, which GRO
                         # enables.
                         _ethtool(port, ETHTOOL_SGRO, 1)
-                        if link.segment is layout.front:
+                        if link.segment is layout.front or layout.xdp:
                             # Any machine can be a client, and XDP needs complete checksums, as on a physical link.
                             _ethtool(port, ETHTOOL_STXCSUM, 0)
             finally:
@@ -139,6 +139,8 @@ def _configure(topology: Topology, instance: Instance) -> None:
                 host_prefix_length = 32 if version == 4 else 128
                 route.addr("add", index=1, family=FAMILIES[version], address=served, prefixlen=host_prefix_length)
     set_routes(topology.routes(instance))
+    if instance.role is InstanceRole.LOAD_BALANCER and topology.layout.xdp and not topology.layout.wireguard:
+        _ethtool(Segment.PRIVATE, ETHTOOL_SGRO, 1)  # gale then forwards replies in XDP, as it does on a real card.
     if instance.role is InstanceRole.CLIENT:
         # Clients compute checksums in software, because an XDP redirect loses the request to offload them.
         for link in instance.links:

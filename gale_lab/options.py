@@ -137,6 +137,7 @@ class LabOptions:
             self.nodes_mtu,
             self.wireguard,
             self.site,
+            self.hook == "xdp",
         )
 
     def topology(self, prefix: str) -> Topology:

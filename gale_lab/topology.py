@@ -158,6 +158,8 @@ class NetworkLayout:
     wireguard: bool = False
     # The clients `east` and `west` are behind `router-0` and `router-1`. Load balancers have a management interface.
     site: bool = False
+    # Load balancers may receive in XDP on their private links too, so frames arrive there with complete checksums.
+    xdp: bool = False
 
     @property
     def versions(self) -> tuple[int, ...]:

@@ -2,7 +2,7 @@
 /*
  * This file is the TC program of the private side, which handles the replies of nodes in mode l4. It parses a frame,
  * looks up its return path, and sends it to the client. Like public.c, it has a fast path for plain packets and a full
- * path for all others.
+ * path for all others. Where the cards allow it, private_xdp.c has already forwarded most of the plain ones.
  */
 
 /* A packet for a floating address gets one of these verdicts if its flow may exist, but is not known here. */
@@ -191,13 +191,6 @@ static __always_inline int finish_private(const struct __sk_buff *skb, enum verd
     return unlikely(is_among(verdict, PASSED)) && is_shared_interface(skb) ? TC_ACT_UNSPEC : finish_tc(verdict);
 }
 
-/* Forward a plain reply. A RST/ACK may be refusing a connection, so it is left to the full path (retry.c). */
-static __always_inline enum verdict private_plain(struct __sk_buff *skb, struct packet *packet, const int version) {
-    if (!parse_plain(packet, skb->len - ETH_HLEN, version) || unlikely(packet->tcp_flags == (TCP_RST | TCP_ACK)))
-        return UNDECIDED;
-    return nat_return(skb, packet, version, false);
-}
-
 #define MIRROR_MESSAGE (NO_ACTION + 1) /* The fast path returns this for a message of flow_mirror.c. */
 
 /*
@@ -214,9 +207,9 @@ long private_fast(struct __sk_buff *skb) {
     if (unlikely(frame + ETH_HLEN > packet.end || !for_this_machine_tc(skb, frame)))
         return NO_ACTION;
     if (likely(frame_protocol(frame) == bpf_htons(ETH_P_IP)))
-        verdict = private_plain(skb, &packet, 4);
+        verdict = return_plain(skb, &packet, skb->len - ETH_HLEN, 4);
     else if (frame_protocol(frame) == bpf_htons(ETH_P_IPV6) && SERVES_IPV6)
-        verdict = private_plain(skb, &packet, 6);
+        verdict = return_plain(skb, &packet, skb->len - ETH_HLEN, 6);
     if (likely(verdict == RETURNED))
         return finish_tc(RETURNED); /* The compiler reduces this to a counter and a constant. */
     if (verdict == UNDECIDED || verdict == TOO_BIG || (WITH_FLOATING && is_among(verdict, MISSING_FLOW)))

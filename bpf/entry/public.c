@@ -6,8 +6,8 @@
  * The fast path forwards most plain packets, and those of open flows within a single function. It leaves all others
  * unchanged to the full path, which consists of global functions and can handle every packet.
  *
- * A packet that is not for a service is passed to the kernel unchanged. An ICMP error goes to the sender of the packet
- * that it quotes.
+ * A packet that is not for a service is passed to the kernel unchanged, unless it is a node's reply (private_xdp.c). An
+ * ICMP error goes to the sender of the packet that it quotes.
  */
 
 /* Return true if the frame's destination MAC address is not one of this machine's. The hairpin is exempt. */
@@ -342,6 +342,10 @@ int gale_public(struct xdp_md *ctx) {
     union fast_result result = {unknown_to_verifier(public_fast(ctx))};
     long action = likely(result.action <= NO_ACTION) ? result.action : run_fast_step(ctx, &result.args);
 
+    if (likely(action == XDP_TX || action == XDP_REDIRECT))
+        return action;
+    if (action == XDP_PASS)
+        return return_in_xdp(ctx, PUBLIC_CARD);
     return action != NO_ACTION ? action : JUMP(public_full, ctx);
 }
 #endif

@@ -94,6 +94,7 @@ struct packet {
     void *transport;   /* This is the TCP, UDP or ICMP header, or the data of a non-first fragment. */
     __u32 index;       /* The fast path leaves an index in `flows` here for its next step. */
     bool on_fast_path; /* This is set for plain packets, and the compiler knows its value. */
+    bool in_xdp;       /* This is set likewise for a node's reply that is handled in XDP instead of TC. */
 };
 
 /* Return true if the packet is an ICMP error that belongs to a flow. */

@@ -393,7 +393,7 @@ static __always_inline bool load_packet(struct packet *packet, const struct pack
     if (!meta)
         return false;
     packet->meta = *meta;
-    packet->on_fast_path = false;
+    packet->on_fast_path = packet->in_xdp = false;
     if (version == 4) { /* This lets the compiler know three quarters of each address. */
         packet->source = address4(meta->source.words[3]);
         packet->destination = address4(meta->destination.words[3]);

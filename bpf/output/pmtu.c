@@ -47,12 +47,12 @@ enum verdict send_too_big(struct call call) {
 #define ALWAYS_FITS IPV6_MINIMUM_MTU /* The MTU is not checked for replies up to this size. */
 
 /* Return the public interface's MTU if a node's packet exceeds it, and otherwise 0. */
-static __always_inline __u16 exceeded_public_mtu(struct __sk_buff *skb, const struct packet *packet) {
+static __always_inline __u16 exceeded_public_mtu(void *ctx, const struct packet *packet) {
     __u32 mtu = 0;
 
-    if (likely(packet->length <= ALWAYS_FITS) || bpf_check_mtu(skb, PUBLIC_IFINDEX, &mtu, 0, 0) < 0)
+    if (likely(packet->length <= ALWAYS_FITS) || bpf_check_mtu(ctx, PUBLIC_IFINDEX, &mtu, 0, 0) < 0)
         return 0;
-    return wire_length(skb, packet) > mtu ? mtu : 0;
+    return (packet->in_xdp ? packet->length : wire_length(ctx, packet)) > mtu ? mtu : 0;
 }
 
 /* Turn an oversized packet in TC into an ICMP error, and send that back out of the same interface. */

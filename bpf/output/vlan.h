@@ -4,7 +4,7 @@
  * tag says which network a frame is in, so the tags that the frame arrived with are always removed.
  *
  * In XDP the tags are part of the frame, so its start has to move when their number changes. In TC the outer tag is
- * usually stored outside the frame, and only helpers may change it (send_to_client() in nat_return.c).
+ * usually stored outside the frame, and only helpers may change it (send_to_client() in to_client.c).
  *
  * Writing this header is the last step for a packet, because it invalidates the packet's pointers.
  */

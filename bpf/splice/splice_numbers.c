@@ -145,16 +145,30 @@ long renumber_for_client(struct call call) {
     return change + (at & 1 ? __builtin_bswap16(stamp_change) : stamp_change);
 }
 
-/* Do what renumber_for_client() does. The fast path needs no call if the first option is the timestamps. */
+/* Return true if a node's segment has the timestamps as its first option, or no room for them. */
+static __always_inline bool has_usual_options(const struct packet *packet) {
+    const struct tcphdr *tcp = packet->transport;
+    const __be32 *words = (const __be32 *)(tcp + 1);
+
+    return (void *)words <= packet->end &&
+           (tcp->doff < STAMPED_HEADER_WORDS || ((void *)(words + 3) <= packet->end && words[0] == TIMESTAMPS));
+}
+
+/* Do what renumber_for_client() does. The fast path needs no call for the usual options, and XDP gets no others. */
 static __always_inline __u64 renumber_reply(struct __sk_buff *skb, const struct packet *packet, __u32 index) {
+    if (!packet->in_xdp && !(packet->on_fast_path && likely(has_usual_options(packet))))
+        return CALL_ON(renumber_for_client, skb, (&(struct spliced_reply){index, transport_frame_offset(packet)}));
+
+    const struct splice *splice = splices.lookup(&index);
     struct tcphdr *tcp = packet->transport;
     __be32 *words = (__be32 *)(tcp + 1);
 
-    if (packet->on_fast_path && (void *)(words + 3) <= packet->end && tcp->doff >= STAMPED_HEADER_WORDS &&
-        likely(words[0] == TIMESTAMPS)) {
-        const struct splice *splice = splices.lookup(&index);
+    if (!splice || (void *)words > packet->end)
+        return 0;
 
-        return splice ? renumber_node_header(tcp, splice) + add_to_field(words + 1, -splice->stamp_delta) : 0;
-    }
-    return CALL_ON(renumber_for_client, skb, (&(struct spliced_reply){index, transport_frame_offset(packet)}));
+    __u64 change = renumber_node_header(tcp, splice);
+
+    if (tcp->doff < STAMPED_HEADER_WORDS || (void *)(words + 3) > packet->end)
+        return change;
+    return change + add_to_field(words + 1, -splice->stamp_delta);
 }

@@ -18,6 +18,7 @@ from gale.dataplane.next_hops.tracker import NextHopTracker
 from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
+from gale.linux.netlink.attach import PASS_PROGRAM
 from gale.linux.netlink.cards import outgoing_card
 from gale.linux.netlink.interfaces import EgressInterface
 from gale.types import NextHopStatus
@@ -47,7 +48,12 @@ class NodeEntries:
         self._public = takeover.indexes[0]
         self._required_mtus = required_mtus(settings.listeners)
         self.targets = EgressTargets(
-            self._public, takeover.pins, self._reread_link, takeover.hook.why_handover, self._may_reset
+            self._public,
+            takeover.pins,
+            self._program.fds[PASS_PROGRAM],
+            self._reread_link,
+            takeover.hook.why_handover,
+            self._may_reset,
         )
         self.targets.native = takeover.hook.expects_native
         own = tuple(filter(None, (settings.source_address, settings.source_address6)))
@@ -96,7 +102,8 @@ class NodeEntries:
     def fall_back(self, refusing: Mapping[str, str]) -> None:
         """Send through TC to these interfaces, each for its reason, and no longer to any others."""
         if refusing != self.targets.refusing:
-            self.targets.refusing = refusing
+            self.targets.refusing = self._takeover.replies.refusing = refusing
+            self._takeover.replies.update()
             self.set_native(self.targets.native)
 
     def choose_reply_path(self) -> None:
@@ -110,7 +117,8 @@ class NodeEntries:
 
     def detach_unused(self) -> None:
         """Detach gale's programs from the interfaces that no longer lead to any node."""
-        self.targets.detach_unused([name for name, handover in self.tracker.interfaces().items() if not handover])
+        redirected = [name for name, handover in self.tracker.interfaces().items() if not handover]
+        self.targets.detach_unused([*redirected, self._takeover.replies.card])
         self._takeover.filters.keep_answers(self.tracker.other_interfaces())
 
     @property

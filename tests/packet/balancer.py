@@ -20,14 +20,15 @@ from gale.dataplane.address import unpacked
 from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags, flags_of, generation_of
 from gale.dataplane.flows.migration import index_program
-from gale.dataplane.links import NO_HOP, Hop
+from gale.dataplane.host.reply_hook import ReplyCard, forward_replies
+from gale.dataplane.links import NO_HOP, PUBLIC_LINK, Hop
 from gale.dataplane.maps import Maps
-from gale.dataplane.programs.program import Program, Secrets, load, load_source
+from gale.dataplane.programs.program import PUBLIC_PROGRAM, REPLIES_PROGRAM, Program, Secrets, load, load_source
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.headers import Action, verdicts
-from gale.linux.bpf.test_run import run_program
+from gale.linux.bpf.test_run import ProgramRun, run_program
 from tests.packet.packets import (
     HEADER,
     NODE_A,
@@ -232,7 +233,8 @@ class Balancer:
         """Write the maps as a start of gale-lb with these settings would."""
         self.settings = settings
         self.maps = Maps(self.program, settings, directory)
-        self.maps.set_link(PRIVATE_LINK, LO)
+        for link in (PUBLIC_LINK, PRIVATE_LINK):
+            self.maps.set_link(link, LO)
         self.reset_nodes()
         for service in settings.services:
             self.set_slots(NODE_A, service)
@@ -256,6 +258,28 @@ class Balancer:
         assert program_fd is not None
         return self._run(program_fd, TC_ACTIONS, bytes(packet))
 
+    def private_in_xdp(
+        self, packet: Packet | bytes, card: ReplyCard = ReplyCard.OTHER, vlan: int = 0
+    ) -> Outcome | None:
+        """Run a node's frame through XDP on this card. Return None if it is passed to TC, which must leave no trace."""
+        forward_replies(self.program, card, vlan)
+        program_fd = self.program.fds[REPLIES_PROGRAM if card is ReplyCard.OTHER else PUBLIC_PROGRAM]
+        actions = {Action.REDIRECT: XDP_ACTIONS[Action.REDIRECT if card is ReplyCard.OTHER else Action.REPLY]}
+        before, traffic_before = self.counters(), self.traffic()
+        self._share_interface(card is ReplyCard.PUBLIC)
+        run = run_program(program_fd, bytes(packet))
+        self._share_interface(False)
+        forward_replies(self.program, ReplyCard.NONE)
+        if run.returned != XDP_ACTIONS[Action.PASS]:
+            return self._outcome(run, actions, bytes(packet), before, traffic_before)
+        assert (run.packet, self.counters(), self.traffic()) == (bytes(packet), before, traffic_before)
+        return None
+
+    def _share_interface(self, is_shared: bool) -> None:
+        uplink = self.table("uplink")[0]
+        uplink.shared = is_shared
+        self.table("uplink").update(0, uplink)
+
     @cached_property
     def _verified(self) -> Program:
         verified = load_source(VERIFIED, [], {"verified_private": "tc"})
@@ -264,7 +288,16 @@ class Balancer:
 
     def _run(self, program_fd: int, actions: Mapping[Action, int], packet: bytes) -> Outcome:
         before, traffic_before = self.counters(), self.traffic()
-        run = run_program(program_fd, packet)
+        return self._outcome(run_program(program_fd, packet), actions, packet, before, traffic_before)
+
+    def _outcome(
+        self,
+        run: ProgramRun,
+        actions: Mapping[Action, int],
+        packet: bytes,
+        before: Mapping[str, int],
+        traffic_before: Mapping[str, tuple[int, ...]],
+    ) -> Outcome:
         moved = {name: count - before[name] for name, count in self.counters().items() if count != before[name]}
         assert list(moved.values()) == [1], f"counters moved: {moved}"
         (verdict,) = moved

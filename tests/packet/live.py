@@ -1,5 +1,6 @@
 """Start a data plane in a network of namespaces, and send traffic through it with real sockets."""
 
+import re
 import socket
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -8,7 +9,7 @@ from dataclasses import replace
 from gale.core.forwarding.plan import ClearNode, SetNode, SetSlots
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.settings import DataplaneSettings, Listener
-from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, PUBLIC, PUBLIC6, Network, eventually, namespace
+from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, PUBLIC, PUBLIC6, Network, eventually, namespace, run
 from tests.support.timeouts import WAIT_S
 
 WEB, WEB_ON_NODES, DNS, DNS_ON_NODES, SLOTS = 80, 8080, 53, 5353, 64
@@ -131,3 +132,23 @@ def datagrams(net: Network, service: str, count: int, size: int, at_once: int = 
                 node.sendto(got, peer)
             back += sum(client.recv(1 << 16) == data for data in sent)
     return back
+
+
+def with_private_card(net: Network) -> Network:
+    """Make the private veth behave like a card, on which frames arrive with complete checksums."""
+    net.offload(net.node, "tx", "off")
+    net.offload(net.balancer, "gro", "on", interface="private")
+    return net
+
+
+def sent_by_xdp(net: Network, interface: str = "private") -> int:
+    """Return how many of the frames that have arrived on a veth were sent on by XDP."""
+    statistics = run("ip", "netns", "exec", net.balancer, "ethtool", "-S", interface)
+    return sum(map(int, re.findall(r"rx_queue_\d+_xdp_(?:redirect|tx): (\d+)", statistics)))
+
+
+def replies_use_xdp(net: Network) -> bool:
+    """Exchange datagrams, which must all return, and tell whether XDP has forwarded the replies."""
+    before = sent_by_xdp(net)
+    assert datagrams(net, PUBLIC, 32, 100) == 32
+    return sent_by_xdp(net) > before

@@ -53,6 +53,7 @@ def fuzzed(scenario: str, epochs: int, part: int = 0) -> Fuzzer:
     for number in range(epochs):
         failure = fuzzer.epoch(number)
         assert not failure, f"{failure}\n{repeat_command(scenario, seed, number)}"
+    assert fuzzer.harness.returned_in_xdp or "private" not in fuzzer.harness.sides
     return fuzzer
 
 

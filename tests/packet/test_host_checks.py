@@ -74,9 +74,8 @@ def test_each_card_gets_a_line(net: Network, tmp_path: Path) -> None:
     file.write_text(file.read_text().replace("clients_port", 'hook = "xdp"\nclients_port'))
     public, private, _ = CliRunner().invoke(gale_lb, ["--config", str(file), "--check"]).stderr.splitlines()
     assert "arrive in native XDP, because public_interface.hook is xdp; frames leave by XDP_TX" in public
-    assert private.startswith(
-        "card private: driver veth; nodes' replies arrive in TC; frames leave through TC, because"
-    )
+    assert private.startswith("card private: driver veth; nodes' replies arrive in TC, because private is a veth")
+    assert "; frames leave through TC, because" in private
 
 
 def test_ports_of_the_machine(tmp_path: Path) -> None:

@@ -120,7 +120,7 @@ def test_frames_are_redirected_once_a_driver_has_accepted_xdp(net: Network, monk
     monkeypatch.setattr("gale.dataplane.host.public_hook.choose_hook", lambda *_, **__: for_nic)
     with closing(loaded(net, AUTO)) as dataplane, namespace(net.balancer):
         dataplane.attach()
-        assert (dataplane.attachments["public"], dataplane.hook_reason) == ("native", for_nic.reason)
+        assert (dataplane.attachments["public"], dataplane.hook_reason.split("; ")[0]) == ("native", for_nic.reason)
         assert_new_connections_work(net)
         eventually(lambda: reachable(dataplane) and dataplane.nodes.node_interfaces["private"] == REDIRECTED)
         assert_new_connections_work(net)

@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from tests.packet import needs
-from tests.packet.live import SETTINGS4, started
-from tests.packet.network import Network
+from tests.packet.live import SETTINGS4, replies_use_xdp, started, with_private_card
+from tests.packet.network import Network, eventually
 from tests.packet.restarts import assert_new_connections_work, continuous_traffic
 from tests.support import released
+from tests.support.about import ROOT
 
 pytestmark = [
     pytest.mark.release("it compiles the released builds"),
@@ -67,6 +68,25 @@ def test_verdicts_are_counted_under_their_names_across_an_upgrade_and_a_downgrad
     dataplane.close()
     assert start_release()["opened"] == 0
     assert_new_connections_work(net)
+
+
+@pytest.mark.parametrize("version", ["0.7.0", "0.8.0"])
+def test_a_downgrade_without_detaching_ends_the_forwarding_of_replies_in_xdp(
+    net: Network, tmp_path: Path, version: str
+) -> None:
+    """The older release does not know that program, which would otherwise go on with maps that nobody updates."""
+    released.unpack(tmp_path, version)
+    with_private_card(net)
+
+    def start(folder: Path) -> None:
+        command = [sys.executable, "-c", START, net.client, net.balancer, net.node]
+        subprocess.run(command, cwd=folder, env={"PYTHONPATH": str(folder)}, check=True)
+
+    start(tmp_path)
+    for folder in (ROOT, tmp_path, ROOT):
+        with ExitStack() as sockets, continuous_traffic(net, sockets):
+            start(folder)
+        eventually(lambda: replies_use_xdp(net) == (folder == ROOT))  # noqa: B023
 
 
 def test_while_packets_are_forwarded_through_tc(net: Network) -> None:

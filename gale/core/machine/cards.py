@@ -4,7 +4,7 @@ XDP_TX sends a frame back through the card on which it arrived, and every driver
 processor. A redirect to another card needs more from that card's driver. TC is slower, but works with every interface.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from gale.core.machine.drivers import DRIVERS, Driver, Native, Redirects
 
@@ -24,6 +24,7 @@ class Card:
     program: bool = False  # The driver runs an XDP program, whether gale's or someone else's.
     queues: int = 0  # This is the "combined" count of `ethtool -l`.
     processors: int = 1  # This is one more than the highest number of a processor that is online.
+    has_gro: bool = False  # Generic receive offload is on. This is read only for a veth.
     mtu: int = 1500
     carrier_changes: int = 0
     bond_mode: str = ""
@@ -66,6 +67,11 @@ def needs_program(card: Card) -> bool:
     if card.program or card.kind == "veth" or _lasting_obstacle(card) or not has_native_xdp(card):
         return False
     return not card.accepts_redirects or any(driver.redirects is Redirects.WITH_PROGRAM for _, driver in card.drivers)
+
+
+def with_program(card: Card) -> Card:
+    """Return the card as it will be once it has got the program that it needs, if any."""
+    return replace(card, program=True, accepts_redirects=True) if needs_program(card) else card
 
 
 def why_through_tc(card: Card, mode: str, is_public: bool) -> str:

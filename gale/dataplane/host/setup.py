@@ -7,6 +7,7 @@ import structlog
 
 from gale.core.machine.cards import needs_program, resets_link
 from gale.core.machine.interface_checks import LARGE_RECEIVE_OFFLOAD
+from gale.core.machine.reply_path import why_replies_in_tc
 from gale.dataplane import own_ports
 from gale.dataplane.address import canonical
 from gale.dataplane.hairpin.hairpin import ACCEPT_LOCAL, Hairpin
@@ -28,6 +29,7 @@ from gale.linux.host.reconcile import BestEffort, HostState, Requirement, apply_
 from gale.linux.host.routing import LOOPBACK, LocalRouteMtu, LoopbackAddress
 from gale.linux.host.sysctls import Sysctl
 from gale.linux.netlink import attach, ethtool, offloads
+from gale.linux.netlink.attach import PASS_PROGRAM
 from gale.linux.netlink.cards import outgoing_card
 from gale.linux.netlink.interfaces import interface_index
 
@@ -45,6 +47,7 @@ class HostSetup:
         self._floating = _floating_addresses(settings)
         self._hook = hook
         self._pins = pins
+        self._pass_program = program.fds[PASS_PROGRAM]
         self._public = settings.public_interface
         self._private = settings.private_interface
         self._undo_log = PinnedUndoLog(pins, self._public, self._private)
@@ -76,13 +79,14 @@ class HostSetup:
         """
         cards = [card for name in (self._public, self._private) if (card := outgoing_card(name))]
         names = {self._public, self._private, *(nic.name for card in cards for nic in (card, *card.ports))}
-        attach_pass_program = partial(egress.attach_pass_program, self._pins)
+        attach_pass_program = partial(egress.attach_pass_program, self._pins, self._pass_program)
         refusals = {}
         with egress.awaiting_links(names):
             self._disable_large_receive_offload()
             is_first = self._hook.prepare(attach_pass_program)
             for card in cards[1:] if is_first else ():
-                is_needed = card.name != self._public and needs_program(card) and resets_link(card)
+                has_use = needs_program(card) or not why_replies_in_tc(self.settings.hook, cards[0], card)
+                is_needed = card.name != self._public and has_use and not card.program and resets_link(card)
                 if is_needed and (refusal := attach_pass_program(card.name)):
                     refusals[card.name, card.mtu] = refusal
         return refusals

@@ -1,14 +1,13 @@
 """Prepares network cards for frames from XDP, and says when TC must send them instead (gale/core/machine/cards.py).
 
-Many drivers accept redirected frames only while they run an XDP program themselves, so gale attaches one that passes
-every packet. Most of them reset their link for their first program. Those cards get it only before gale first forwards
-on this machine, and keep it until `gale-lb --detach`.
+Many drivers accept redirected frames only while they run an XDP program themselves, so gale attaches gale_pass
+(bpf/entry/private_xdp.c). Most of them reset their link for their first program. Those cards get it only before
+gale first forwards on this machine, and keep it until `gale-lb --detach`.
 """
 
-import os
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import structlog
@@ -17,7 +16,7 @@ from gale.core.machine.cards import needs_program, resets_link, why_through_tc
 from gale.dataplane.programs.pins import Pins
 from gale.errors import DataplaneError, HostError
 from gale.linux.bpf.by_id import PROGRAMS, find_pins
-from gale.linux.bpf.syscall import load_program, pin
+from gale.linux.bpf.syscall import pin
 from gale.linux.netlink import attach, dumps
 from gale.linux.netlink import constants as nl
 from gale.linux.netlink.attach import PASS_PROGRAM
@@ -26,9 +25,8 @@ from gale.linux.netlink.interfaces import EgressInterface
 
 log = structlog.get_logger()
 
-_PASS = bytes.fromhex("b7000000020000009500000000000000")  # r0 = XDP_PASS; exit
-_TARGETS = "targets"
-"""The passing programs are pinned in this folder, beside the maps (programs/pins.py)."""
+_TARGETS, _NEXT_TARGET = "targets", "next-target"
+"""The passing programs are pinned in the first folder, beside the maps (programs/pins.py)."""
 
 UNUSED_S = 60.0
 """A program stays on an interface for this long after its last node."""
@@ -43,17 +41,20 @@ class EgressTargets:
         self,
         public: int = 0,
         pins: Pins | None = None,
+        pass_program: int = -1,
         reread_link: Callable[[int], EgressInterface | None] = lambda _: None,
         why_always_handover: Callable[[], str] = str,
         may_reset: Callable[[str], bool] = lambda name: False,
     ) -> None:
-        """`pins` belong to the public interface. Without them, no programs are attached.
+        """`pins` belong to the public interface. Without them, the program with the descriptor `pass_program` is not
+        attached anywhere.
 
         `reread_link` reads an interface from the kernel again. `why_always_handover` returns a reason while XDP must
         not redirect to any interface. `may_reset` says whether an interface's link may be reset now.
         """
         self._public = public
         self._pins = pins
+        self._pass_program = pass_program
         self._reread_link = reread_link
         self._why_always_handover = why_always_handover
         self._may_reset = may_reset
@@ -71,7 +72,7 @@ class EgressTargets:
         wants_program = self.native and link.index != self._public and needs_program(card)
         is_untried = wants_program and key not in self.without_program
         if is_untried and self._pins and (not resets_link(card) or self._may_reset(link.name)):
-            if refusal := attach_pass_program(self._pins, link.name):
+            if refusal := attach_pass_program(self._pins, self._pass_program, link.name):
                 self.without_program[key] = refusal
             link = self._reread_link(link.index) or link
         if not link.without_ethernet and (reason := self._why_always_handover()):
@@ -122,22 +123,25 @@ def awaiting_links(names: Collection[str]) -> Iterator[None]:
         time.sleep(0.1)
 
 
-def attach_pass_program(pins: Pins, interface: str) -> str:
-    """Attach the passing program to an interface. Return why that has failed, or an empty string."""
+def attach_pass_program(pins: Pins, descriptor: int, interface: str) -> str:
+    """Attach gale_pass to an interface, in place of any earlier one. Return why that has failed, or an empty string.
+
+    Both programs are pinned meanwhile, because gale-lb recognises only pinned ones as its own.
+    """
     name = _folder(pins) / _escaped(interface)
+    staged = pins.folder / _NEXT_TARGET / PROGRAMS / name.name
     try:
-        with ExitStack() as stack:
-            descriptor = load_program(PASS_PROGRAM, "xdp", _PASS)
-            stack.callback(os.close, descriptor)
-            pins.create()
-            name.parent.mkdir(parents=True, exist_ok=True)
-            name.unlink(missing_ok=True)
-            pin(descriptor, str(name))
-            attach.attach_xdp(interface, descriptor, PASS_PROGRAM, ["native"])
+        pins.create()
+        for path in (name, staged):
+            path.parent.mkdir(parents=True, exist_ok=True)
+        staged.unlink(missing_ok=True)
+        pin(descriptor, str(staged))
+        attach.attach_xdp(interface, descriptor, PASS_PROGRAM, ["native"])
+        staged.replace(name)
     except (DataplaneError, HostError, OSError) as error:
-        name.unlink(missing_ok=True)
+        staged.unlink(missing_ok=True)
         return str(error)
-    log.info("attached a program that passes all packets, to prepare the card for XDP", interface=interface)
+    log.info("attached a program that prepares the card for XDP", interface=interface)
     return ""
 
 

@@ -66,6 +66,7 @@ REUSED_MAPS = (
     "source_holders",
     "aliases",
     "container_ports",
+    "reply_program",
 )
 """New programs reuse these maps of the previous ones. Their names must not change between releases."""
 

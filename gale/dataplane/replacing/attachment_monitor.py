@@ -96,6 +96,7 @@ class AttachmentMonitor:
             repairs += tuple(self.order.restore(self._start.filters.in_use()))
         except (DataplaneError, HostError, OSError) as error:
             failure = DataplaneError(str(error))
+        self._start.replies.update()
         modes = _attachment_modes(self._attached_programs())
         return MonitorResult(failure or self._link_error(), modes, repairs, interface_recreated)
 

@@ -121,7 +121,9 @@ def describe_cards(config: LbConfig) -> Iterator[str]:
     others = {card.name: card for card in map(outgoing_card, dict.fromkeys(names)) if card and card.name != public.name}
     # Only root can see whose program is attached.
     present = present_mode(public.name) if os.geteuid() == 0 else next(iter(public.xdp), None)
-    yield from card_lines(config.file.public_interface.hook, present, card_of(public), others.values())
+    setting, private = config.file.public_interface.hook, outgoing_card(config.private_interface)
+    qdiscs = dumps.qdiscs_of(public.index)
+    yield from card_lines(setting, present, card_of(public), others.values(), private.name if private else "", qdiscs)
 
 
 def detect_settings(config: LbConfig) -> DataplaneSettings:

@@ -9,11 +9,13 @@ import time
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_address
 from pathlib import Path
+from zlib import crc32
 
 from gale.core.flows.splice_offers import TcpOptions
 from gale.dataplane import links as kernel
 from gale.dataplane.explain import explainers
 from gale.dataplane.flows.sources import numbers_of, write_sources
+from gale.dataplane.host.reply_hook import ReplyCard, forward_replies
 from gale.dataplane.local_addresses import mac_number, set_macs
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import Program, Secrets, load
@@ -187,7 +189,9 @@ class Harness:
         shared = patched_source(text, [*TIMELESS, SHARED_COUNTERS, REPEATABLE, STOPPABLE_CLOCKS, PROBES])
         self.program = load(settings, shared, secrets=Secrets(0x5EED, 0xFEED))
         self.maps = Maps(self.program, settings)
-        self.maps.set_link(LINK, 1)
+        for link in (kernel.PUBLIC_LINK, LINK):
+            self.maps.set_link(link, 1)
+        forward_replies(self.program, ReplyCard.OTHER)
         set_macs(self.program.maps, sorted(PUBLIC_MACS, reverse=True), sorted(PRIVATE_MACS, reverse=True))
         if "sources" in self.program.maps:
             write_sources(self.program.maps["sources"], settings, None)
@@ -211,6 +215,8 @@ class Harness:
         self._handover = self.sides["public"].handover = Handover(self.program, counters, counted)
         if "gale_private" in fds:
             self.sides["private"] = Side(fds["gale_private"], TC_ACTIONS, counters, counted)
+            self._replies = Side(fds["gale_replies"], XDP_ACTIONS, counters, counted)
+        self.returned_in_xdp = 0
         self._explain_program = explainers(self.program, shared) if explain else None
         self._explainers = self._explain_program and {
             side: Side(self._explain_program.fds[f"gale_explain_{side}"], ACTIONS[side], counters, counted)
@@ -246,14 +252,27 @@ class Harness:
         struct.pack_into("=q2Q", self._clocks, 0, -1, ticks, boot_ns)
 
     def run(self, side: str, frame: bytes) -> Result:
-        """Run a frame on one side. If the program sends copies, they come before the frame in the result."""
+        """Run a frame on one side. If the program sends copies, they come before the frame in the result.
+
+        Half of the private side's frames pass XDP first, so the model checks both hooks and any mixture of the two.
+        """
         for number in self._arrived:  # An address counts as new for two seconds only.
             self._write_lease(number, True, ago_s=0)
+        if side == "private" and crc32(frame) % 2 and (result := self._run_in_xdp(frame)):
+            return result
         verdict, left = self.sides[side].run(frame)
         if size := self.probes.copied:
             self.probes.copied = 0
             return verdict, ctypes.string_at(self.probes.copies, size) + left
         return verdict, left
+
+    def _run_in_xdp(self, frame: bytes) -> Result | None:
+        """Run a node's frame through XDP, and return None if that passes it to TC unchanged."""
+        result = self._replies.run(frame)
+        if result == (f"returned {XDP_ACTIONS[Action.PASS]} without a verdict", frame):
+            return None
+        self.returned_in_xdp += 1
+        return result
 
     def _write_lease(self, number: int, is_held: bool, ago_s: int) -> None:
         since_ns = (time.monotonic_ns() - ago_s * 10**9) % (1 << 64)

@@ -7,6 +7,7 @@ import pytest
 from gale.core.machine.card_report import card_lines
 from gale.core.machine.cards import Card, needs_program, why_through_tc
 from gale.core.machine.hooks import choose_hook
+from gale.core.machine.reply_path import why_replies_in_tc
 
 
 def nic(driver: str, name: str = "eth0", **facts) -> Card:
@@ -81,15 +82,15 @@ def test_a_running_load_balancer_leaves_tc_only_without_a_reset() -> None:
 
 def test_the_lines_of_a_check() -> None:
     public, private = nic("i40e", program=False), nic("ixgbe", "eth1", program=False)
-    assert list(card_lines("auto", None, public, [private])) == [
+    assert list(card_lines("auto", None, public, [private], "eth1")) == [
         "card eth0: driver i40e; clients' packets arrive in native XDP, because the driver of eth0 runs XDP; frames"
         " leave by XDP_TX, as they arrive here; the next start may reset its link once",
-        "card eth1: driver ixgbe; nodes' replies arrive in TC; frames leave by XDP redirect, because the driver takes"
-        " them; the next start may reset its link once",
+        "card eth1: driver ixgbe; nodes' replies arrive in native XDP; frames leave by XDP redirect, because the driver"
+        " takes them; the next start may reset its link once",
     ]
-    first, second = card_lines("auto", "native", nic("i40e"), [private])
+    first, second = card_lines("auto", "native", nic("i40e"), [private], "eth1")
     assert first.endswith("frames leave by XDP_TX, as they arrive here")
-    assert "frames leave through TC, because eth1 needs an XDP program" in second
+    assert "replies arrive in TC; frames leave through TC, because eth1 needs an XDP program" in second
     for line in card_lines("auto", None, replace(public, mtu=9000), [replace(private, mtu=9000)]):
         assert "if the driver refuses XDP at an MTU of 9000, gale uses TC" in line
     assert next(card_lines("auto", "native", nic("igc"), [])).endswith("the next start may reset its link once")
@@ -109,3 +110,38 @@ def test_the_lines_of_a_check() -> None:
 def test_a_check_gives_the_reason(setting: str, card: Card, text: str) -> None:
     (line,) = card_lines(setting, None, card, [])
     assert text in line
+
+
+@pytest.mark.parametrize(
+    ("public", "private", "reason"),
+    [
+        (nic("ixgbe"), nic("ixgbe", "eth1"), ""),
+        (nic("virtio_net", program=False), nic("virtio_net", "eth1", program=False), ""),
+        (nic("mlx4_en"), nic("mlx4_en"), ""),
+        (FEW_QUEUES, FEW_QUEUES, ""),
+        (nic("igb"), bond("802.3ad", nic("ice", "eth1")), ""),
+        (FEW_QUEUES, nic("igb", "eth1"), "mlx5_core needs a queue"),
+        (nic("mlx4_en"), nic("igb", "eth1"), "eth0 takes no frames from XDP"),
+        (nic("igb"), nic("ixgbevf", "eth1"), "eth1 takes no frames from XDP"),
+        (nic("igb"), nic("igc", "eth1"), "resets the card for each new XDP program"),
+        (nic("igb"), nic("e1000e", "eth1"), "eth1 has no native XDP"),
+        (nic("igb"), Card("wg0", "wireguard", ethernet=False), "wg0 has no native XDP"),
+        (nic("igb"), Card("br0", "bridge"), "br0 runs only generic XDP"),
+        (nic("igb"), Card("eth1", "veth", **REPORTED), "eth1 is a veth"),
+    ],
+)
+def test_replies_use_xdp_only_between_suitable_cards(public: Card, private: Card, reason: str) -> None:
+    found = why_replies_in_tc("auto", public, private, ["mq", "fq_codel", "clsact"])
+    assert reason in found
+    assert bool(found) == bool(reason)
+
+
+def test_a_veth_forwards_replies_in_xdp_only_if_it_is_set_up_for_that() -> None:
+    veth = Card("eth1", "veth", **REPORTED)
+    assert "without GRO" in why_replies_in_tc("xdp", nic("igb"), veth)
+    assert not why_replies_in_tc("xdp", nic("igb"), replace(veth, has_gro=True))
+
+
+def test_replies_do_not_bypass_traffic_shaping() -> None:
+    (line,) = card_lines("auto", None, nic("igb"), [], "eth0", ["htb", "fq_codel"])
+    assert "nodes' replies arrive in TC, because XDP would bypass the qdisc htb of eth0" in line

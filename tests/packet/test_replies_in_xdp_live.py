@@ -1,0 +1,144 @@
+"""Test with real sockets that replies are forwarded in XDP where the cards allow it, and in TC everywhere else."""
+
+import os
+from contextlib import ExitStack, closing
+from dataclasses import replace
+
+import pytest
+
+from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.host.setup import detach
+from gale.dataplane.programs.program import load_source
+from gale.errors import DataplaneError
+from gale.linux.netlink import attach
+from tests.packet import needs
+from tests.packet.live import (
+    SETTINGS,
+    SETTINGS4,
+    SIDES,
+    WEB,
+    WEB_ON_NODES,
+    datagrams,
+    exchange,
+    loaded,
+    receive,
+    replies_use_xdp,
+    sent_by_xdp,
+    started,
+    with_private_card,
+)
+from tests.packet.network import Network, namespace, one_arm, run
+from tests.packet.restarts import continuous_traffic, restarted, start_of
+
+pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.thorough("loads the programs many times")]
+
+DATA = os.urandom(300_000)
+IN_XDP = "the nodes' replies are forwarded in XDP"
+
+
+@pytest.fixture
+def net(net: Network) -> Network:
+    return with_private_card(net)
+
+
+def checked(net: Network, dataplane: BpfDataplane) -> str:
+    with namespace(net.balancer):
+        dataplane.monitor.checked_s = float("-inf")
+        dataplane.monitor.poll()
+    return dataplane.hook_reason
+
+
+def test_two_cards(net: Network) -> None:
+    with closing(started(net)) as dataplane:
+        assert dataplane.hook_reason.endswith(IN_XDP)
+        for service in SIDES:
+            assert exchange(net, DATA, service)[:2] == (DATA, DATA)
+            assert datagrams(net, service, 64, 1000) == 64
+        assert sent_by_xdp(net) > 0.98 * dataplane.verdicts()["returned"] > 500
+
+
+def test_one_card(bpf: None) -> None:
+    settings = replace(SETTINGS, public_interface="arm", private_interface="arm")
+    with one_arm() as net, closing(started(net, settings)) as dataplane:
+        assert dataplane.hook_reason.endswith(IN_XDP)
+        for service in SIDES:
+            assert exchange(net, DATA, service)[:2] == (DATA, DATA)
+        counted = dataplane.verdicts()
+        assert sent_by_xdp(net, "arm") > counted["forwarded"] + 0.9 * counted["returned"]
+        assert counted["no_service"] == 0
+
+
+def test_a_node_that_leaves_its_checksums_to_the_card_gets_tc(net: Network) -> None:
+    net.offload(net.node, "tx", "on")
+    with closing(started(net)):
+        for service in SIDES:
+            assert exchange(net, DATA, service)[:2] == (DATA, DATA)
+        assert not replies_use_xdp(net)
+        assert sent_by_xdp(net) == 0
+
+
+def test_a_reply_beyond_the_public_mtu_gets_an_icmp_error(net: Network) -> None:
+    net.ip(net.balancer, "link", "set", "public", "mtu", "1400")
+    with (
+        closing(started(net, SETTINGS4)) as dataplane,
+        net.listen(WEB_ON_NODES) as listening,
+        net.connect(WEB) as client,
+    ):
+        with listening.accept()[0] as node:
+            node.sendall(DATA[:10_000])
+            assert receive(client, 10_000) == DATA[:10_000]
+        assert dataplane.verdicts()["too_big"] > 0
+
+
+def test_restarts_lose_nothing_and_leave_the_private_cards_program_alone(net: Network) -> None:
+    dataplane = started(net, SETTINGS4)
+    with namespace(net.balancer):
+        first = attach.xdp_program_id("private")
+    with ExitStack() as stack, continuous_traffic(net, stack):
+        for changed in ({}, {"flows": 1 << 13}, {"hook": "tc"}, {}):
+            dataplane = restarted(net, dataplane, replace(SETTINGS4, **changed))
+    dataplane.close()
+    assert replies_use_xdp(net), "the kernel forwards without gale-lb"
+    with namespace(net.balancer):
+        assert attach.xdp_program_id("private") == first
+        detach("public", "private")
+        assert attach.xdp_program_id("private") is None
+
+
+def test_replies_follow_traffic_shaping_and_refusals(net: Network) -> None:
+    with closing(started(net, SETTINGS4)) as dataplane:
+        run("tc", "-n", net.balancer, "qdisc", "add", "dev", "public", "root", "htb")
+        assert checked(net, dataplane).endswith("through TC: XDP would bypass the qdisc htb of public")
+        assert not replies_use_xdp(net)
+        run("tc", "-n", net.balancer, "qdisc", "del", "dev", "public", "root")
+        assert checked(net, dataplane).endswith(IN_XDP)
+        for refusing in ({"public": "the driver refuses"}, {}):
+            with namespace(net.balancer):
+                dataplane.nodes.fall_back(refusing)
+            assert replies_use_xdp(net) == (not refusing)
+
+
+def test_a_removed_program_is_attached_again_but_a_foreign_one_stays(net: Network) -> None:
+    foreign = load_source(b"int foreign(struct xdp_md *ctx) { return 2; }", [], {"foreign": "xdp"})
+    with closing(started(net, SETTINGS4)) as dataplane:
+        net.ip(net.balancer, "link", "set", "private", "xdp", "off")
+        assert not replies_use_xdp(net)
+        assert checked(net, dataplane).endswith(IN_XDP)
+        assert replies_use_xdp(net)
+        with namespace(net.balancer):
+            attach.attach_xdp("private", foreign.fds["foreign"], "foreign")
+        assert "through TC: private: another XDP program is attached, 'foreign'" in checked(net, dataplane)
+        assert not replies_use_xdp(net)
+
+
+def test_a_failed_takeover_gives_the_replies_back(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(attach_filters: object) -> str:
+        raise DataplaneError("refused")
+
+    with closing(started(net, SETTINGS4)) as first, closing(loaded(net, SETTINGS4)) as second:
+        monkeypatch.setattr(start_of(second).hook, "swap", refuse)
+        with namespace(net.balancer), pytest.raises(DataplaneError):
+            second.attach()
+        assert not replies_use_xdp(net)
+        assert checked(net, first).endswith(IN_XDP)
+        assert replies_use_xdp(net)
