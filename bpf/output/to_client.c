@@ -104,19 +104,29 @@ static __always_inline void write_return_macs(const struct packet *packet, const
 /*
  * Return true if a packet's checksum is only the sum of its pseudo header. A sender on the same host leaves it like
  * that, and a virtual card may pass it on. XDP would send such a packet without anybody completing the checksum.
+ *
+ * One complete checksum in 65,536 has the same value by chance. Those are verified, because a packet that took the
+ * path through TC would be overtaken by the following ones, and its sender would slow down.
  */
-static __always_inline bool may_have_partial_checksum(const struct packet *packet, const int version) {
+static __always_inline bool has_partial_checksum(struct xdp_md *ctx, const struct packet *packet, const int version) {
     const __be16 *check = packet->transport + (packet->protocol == IPPROTO_UDP ? UDP_CHECK : TCP_CHECK);
     const __u32 *addresses = version == 4 ? &packet->ip->saddr : packet->ip6->saddr.in6_u.u6_addr32;
-    /* In one's complement arithmetic, a shift by eight bits gives network byte order. */
-    __u64 sum = (__u64)(packet->length - packet->transport_offset + packet->protocol) << 8;
+    __u32 size = packet->length - packet->transport_offset;
+    __u64 pseudo = (__u64)(size + packet->protocol) << 8; /* In such a sum, the shift gives network byte order. */
 
 #pragma unroll
     for (int word = 0; word < (version == 4 ? 2 : 8); word++) {
-        sum += addresses[word];
-        asm volatile("" : "+r"(sum) : : "memory"); /* LLVM would load all words first, and keep them on the stack. */
+        pseudo += addresses[word];
+        asm volatile("" : "+r"(pseudo) : : "memory"); /* LLVM would load all words first, and keep them on the stack. */
     }
-    return (void *)(check + 1) > packet->end || *check == csum_fold(sum);
+    if ((void *)(check + 1) > packet->end)
+        return true;
+    if (likely(*check != csum_fold(pseudo)))
+        return false;
+
+    struct frame_range range = {transport_frame_offset(packet), size, {*check}};
+
+    return !has_valid_checksum(ctx, &range);
 }
 
 /* Return true if a reply's route leads out of the public card, to a known next hop, with at most an ordinary tag. */

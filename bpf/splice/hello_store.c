@@ -267,6 +267,13 @@ long sum_frame_part(struct call call) {
     return sum_part(call, false);
 }
 
+/* Return true if a range of a frame, together with the sum that it starts with, has a valid checksum. */
+static __always_inline bool has_valid_checksum(struct xdp_md *ctx, struct frame_range *range) {
+    for (int i = 0; i < SEGMENT_MAX / SUMMED_PART && CALL_ON(sum_frame_part, ctx, range); i++)
+        ;
+    return !range->size && csum_fold(range->sum) == 0xffff;
+}
+
 /* Copy the next piece of a range to its entry, and remove it from the range. Return true if there is more to do. */
 long copy_frame_piece(struct call call) {
     struct frame_range *range = call.values;
@@ -345,9 +352,7 @@ long keep_segment(struct call call) {
 
     struct frame_range range = {segment->offset, segment->header + segment->size, {segment->pseudo}, segment->ticket};
 
-    for (int i = 0; i < SEGMENT_MAX / SUMMED_PART && CALL_ON(sum_frame_part, call.ctx, &range); i++)
-        ;
-    if (range.size || csum_fold(range.sum) != 0xffff)
+    if (!has_valid_checksum(call.ctx, &range))
         return SEGMENT_DAMAGED;
 
     struct hello *hello = hello_entry(segment->ticket);

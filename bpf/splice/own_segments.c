@@ -227,7 +227,7 @@ long sum_packet_part(struct call call) {
 
 /*
  * Give a segment its checksum, and return false on failure. The kernel's helper writes it, for the reason given in
- * nat_return.c.
+ * output/to_client.c.
  */
 long finish_own_segment(struct call call) {
     struct __sk_buff *skb = call.ctx;

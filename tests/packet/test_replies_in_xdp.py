@@ -133,6 +133,23 @@ def test_a_checksum_that_was_left_to_the_card_is_left_to_tc(
 
 
 @every_builder
+@pytest.mark.parametrize("size", [2, 333, 1400])
+def test_a_complete_checksum_that_looks_like_that_by_chance_keeps_its_place_in_the_flow(
+    balancer: Balancer, builder: FrameBuilder, size: int
+) -> None:
+    established(balancer, builder)
+    payload = bytes(2) + Random(size).randbytes(size - 2)
+    reply = builder.from_node(seq=1, payload=payload)
+    complete, wanted = (
+        frame.lastlayer().underlayer.chksum for frame in (Ether(bytes(reply)), with_partial_checksum(reply))
+    )
+    payload = ((complete - wanted) % 0xFFFF).to_bytes(2) + payload[2:]
+    reply = builder.from_node(seq=1, payload=payload)
+    assert bytes(reply) == bytes(with_partial_checksum(reply))
+    balancer.private_in_xdp(reply).must_be("returned", builder.to_client(seq=1, payload=payload))
+
+
+@every_builder
 @pytest.mark.parametrize("card", CARDS, ids=lambda card: card.name)
 def test_tc_decides_about_every_packet_that_is_not_forwarded(balancer: Balancer, builder: FrameBuilder, card) -> None:
     established(balancer, builder)
