@@ -60,8 +60,8 @@ bench-packet: ## Measure nanoseconds per packet for every mode, IP version, prot
 fuzz: ## Check random frames against the model of the packet path: make fuzz SEED=1 INPUTS=10000000
 	.venv/bin/python -m tests.packet.fuzz --seed $(or $(SEED),1) --inputs $(or $(INPUTS),10000000)
 
-bench-peers: ## Compare gale with HAProxy, keepalived, nftables and plain routing.
-	.venv/bin/python -m bench failover cpu idle
+bench-peers: ## Compare gale with HAProxy, keepalived, nginx, nftables and bare XDP.
+	.venv/bin/python -m bench capacity failover idle
 
 bench-control: ## Measure the cluster's decisions, and the checks of ten thousand nodes.
 	.venv/bin/python -m bench control scale

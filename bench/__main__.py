@@ -16,8 +16,8 @@ from tempfile import TemporaryDirectory
 from tests.support.about import RESULTS, ROOT, about, is_quiet
 
 PARTS = {
+    "capacity": 520,
     "failover": 420,
-    "cpu": 550,
     "dns": 350,
     "idle": 170,
     "packet": 340,
@@ -29,8 +29,8 @@ PARTS = {
 """PARTS maps each benchmark's module to its usual duration in seconds on two cores.
 
 Every benchmark is a program that accepts `--json FILE` and `--quick`. growth.py, idle_growth.py, idle_failover.py,
-quiet_flows.py, capacity.py and false_alarms.py are tools for tuning, whose results are not stored. The other modules of
-bench/ build labs, generate load, or turn the stored results into tables (page.py).
+quiet_flows.py, table_occupancy.py and false_alarms.py are tools for tuning, whose results are not stored. The other
+modules of bench/ build labs, generate load, or turn the stored results into tables and a chart (page.py).
 """
 TRIALS = ROOT / "build/bench"
 STORED = "stored"

@@ -18,7 +18,7 @@ from gale.core.health.checks.tally import usual_interval_s
 from gale_lab import processes
 from gale_lab.cluster import Lab
 from gale_lab.faults import Faults
-from gale_lab.options import IPERF, IPERF_NODE, LabOptions
+from gale_lab.options import LabOptions
 from tests.support import haproxy
 from tests.support.ctl import Ctl
 from tests.support.floating import holder, is_leader, wait_for_holder
@@ -164,7 +164,6 @@ class HAProxyCluster(Cluster):
     """HAProxy runs in master-worker mode, like Debian's service. keepalived checks that its master process exists."""
 
     restart_delay_s = 0.1
-    missed_advertisements = 3  # A backup takes the address after this many, as VRRP prescribes.
 
     def start(self, name: str) -> None:
         pid_file, probe = (self._file(name, suffix) for suffix in ("pid", "sh"))
@@ -173,7 +172,7 @@ class HAProxyCluster(Cluster):
             until(lambda: None if len(self._named(name, "haproxy")) > 1 else "a master and a worker", within_s=10)
         if not self._named(name, "keepalived"):
             probe.write_text(f"read pid <{pid_file} && kill -0 $pid\n")
-            start_keepalived(self.lab, name, f"/bin/sh {probe}", self.missed_advertisements)
+            start_keepalived(self.lab, name, f"/bin/sh {probe}")
 
     def wait_ready(self) -> str:
         def missing() -> str | None:
@@ -225,7 +224,7 @@ class HAProxyCluster(Cluster):
         return self.lab.store.config(f"{name}-haproxy").with_suffix(f".{suffix}")
 
     def _configuration(self, name: str) -> str:
-        """Return the lab's services for HAProxy. iperf3 is not checked, because it would take a check for a client."""
+        """Return the lab's services for HAProxy."""
         topology = self.lab.topology
         check = f"check inter {round(1_000 * usual_interval_s(HealthPolicy()))}ms"
         text = f"""\
@@ -243,9 +242,8 @@ defaults
 """
         for service in self.lab.options.services:
             text += f"listen {service.name}\n    bind :{service.port} backlog 4096\n"
-            is_bulk = service.name.startswith(IPERF)
-            for node in [topology.instance(IPERF_NODE)] if is_bulk else topology.node_instances:
-                text += f"    server {node.name} {node.private}:{service.target_port} {'' if is_bulk else check}\n"
+            for node in topology.node_instances:
+                text += f"    server {node.name} {node.private}:{service.target_port} {check}\n"
         return text
 
 

@@ -1,4 +1,11 @@
-"""Builds the lab in which all contestants are compared. The forwarder's work runs on a core of its own."""
+"""Divides a lab between two cores, so that the load balancer under test, the forwarder, has one of its own.
+
+      client ── switch ── public [the forwarder] private ── switch ── nodes
+      └────── core 0 ──────┘     └─── core 1 ──┘     └────── core 0 ──────┘
+
+The core that sends into a veth normally also does the receiver's work. With threaded NAPI, a kernel thread does it
+instead, and that thread can be pinned to a core. So both ends of the forwarder's two links use NAPI threads.
+"""
 
 import os
 import re
@@ -11,9 +18,8 @@ from pathlib import Path
 from gale.errors import HostError
 from gale_lab import processes
 from gale_lab.cluster import Lab
-from gale_lab.options import IPERF, LabOptions
 from gale_lab.processes import namespace_command
-from gale_lab.topology import NODE_HTTP_PORT, Instance
+from gale_lab.topology import Instance
 
 LOAD_CORE, FORWARDER_CORE = 0, 1
 WITHIN_S = 10.0
@@ -21,54 +27,19 @@ NAPI_TRIES = 3
 FEATURES = re.compile(r"^(tcp-segmentation-offload|generic-receive-offload): (on|off)", re.MULTILINE)
 
 
-class ForwarderLab:
-    """A ForwarderLab is a lab on whose load balancer machines, the forwarders, the contestants take turns."""
+def tune_links(lab: Lab) -> None:
+    """Give the packet work of all load balancers to the forwarder's core. Call it after their programs are attached.
 
-    def __init__(self, lab: Lab) -> None:
-        self.lab = lab
-        self.options = lab.options
-
-    def port(self, mode: str) -> int:
-        return self.options.service(mode).port
-
-    def bulk_port(self, mode: str) -> int:
-        return next(service.port for service in self.options.services if service.name == f"{IPERF}{mode}")
-
-    def tune_links(self) -> None:
-        """Configure the links as `forwarder_lab` describes. Repeat it after attaching or detaching a program."""
-        switch = self.lab.topology.switch_namespace
-        for lb in self.lab.topology.lbs:
-            # The client's frames have complete checksums, and the switch must not compute them again.
-            _run(namespace_command(switch, ["ethtool", "-K", f"{lb.name}-pub", "tx", "on"]))
-            for interface in ("public", "private"):
-                _pin_receive_work(lb.namespace, interface, FORWARDER_CORE)
-                _pin_receive_work(switch, f"{lb.name}-{interface[:3]}", LOAD_CORE)
-
-
-@contextmanager
-def forwarder_lab(prefix: str, options: LabOptions) -> Iterator[ForwarderLab]:
-    """Run the lab, with nginx on its nodes. Raises HostError unless cores 0 and 1 are available.
-
-      client ── switch ── public [lb-0: the forwarder] private ── switch ── node-0, node-1, node-2
-      └────── core 0 ──────┘     └────── core 1 ─────┘       └────────────── core 0 ─────────────┘
-
-    The core that sends into a veth normally also does the receiver's work. With threaded NAPI, a kernel thread does it
-    instead, and that thread can be pinned to a core. So both ends of the forwarder's two links use NAPI threads.
-
-    Like real links, they carry frames no larger than the MTU: no end has TSO, and each may merge what it receives
-    (GRO). If the lab has several load balancers, they all share the forwarder's core.
+    Like real links, theirs then carry frames no larger than the MTU: no end has TSO, and each may merge what it
+    receives (GRO).
     """
-    lab = Lab(prefix)
-    lab.down()
-    with on_load_core():
-        try:
-            lab.up(options)
-            lab.wait_routing(within_s=180)  # The first start has to compile the BPF programs.
-            for node in lab.topology.node_instances:
-                start_nginx(lab, node)
-            yield ForwarderLab(lab)
-        finally:
-            lab.down()
+    switch = lab.topology.switch_namespace
+    for lb in lab.topology.lbs:
+        # The client's frames have complete checksums, and the switch must not compute them again.
+        _run(namespace_command(switch, ["ethtool", "-K", f"{lb.name}-pub", "tx", "on"]))
+        for interface in ("public", "private"):
+            _pin_receive_work(lb.namespace, interface, FORWARDER_CORE)
+            _pin_receive_work(switch, f"{lb.name}-{interface[:3]}", LOAD_CORE)
 
 
 @contextmanager
@@ -91,33 +62,6 @@ def pin(pid: int, core: int) -> None:
     for task in Path(f"/proc/{pid}/task").iterdir():
         with suppress(ProcessLookupError):
             os.sched_setaffinity(int(task.name), {core})
-
-
-def start_nginx(lab: Lab, node: Instance) -> None:
-    """Replace a node's server with nginx."""
-    processes.kill([lab.running(node.name)["server"]])
-    ports = {NODE_HTTP_PORT, *(service.target_port for service in lab.options.services)}
-    ports -= {service.target_port for service in lab.options.services if service.name.startswith(IPERF)}
-    listens = " ".join(f"listen {port} backlog=4096;" for port in sorted(ports))
-    file = lab.store.config(f"{node.name}-nginx").with_suffix(".conf")
-    file.write_text(
-        f"{nginx_head(lab, node)} http {{ access_log off; keepalive_requests 1000000000;"
-        f' server {{ {listens} location / {{ return 200 "{node.name}\\n"; }} }} }}\n'
-    )
-    started = processes.spawn(node.namespace, ["nginx", "-c", str(file)], lab.store.log(f"{node.name}-nginx"))
-    with lab.edit_record() as record:
-        record.processes[node.name]["server"] = started
-    wait_listening(lab, node, NODE_HTTP_PORT, started)
-
-
-def nginx_head(lab: Lab, instance: Instance) -> str:
-    """Return the settings of every nginx in a lab: a single process in the foreground, with its own files."""
-    errors = lab.store.log(f"{instance.name}-nginx")
-    pid = lab.store.config(f"{instance.name}-nginx").with_suffix(".pid")
-    return (
-        f"daemon off; master_process off; pid {pid}; error_log {errors} warn;"
-        " events { worker_connections 16000; multi_accept on; }"
-    )
 
 
 def wait_listening(lab: Lab, instance: Instance, port: int, process: processes.Process) -> None:

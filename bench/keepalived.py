@@ -9,9 +9,9 @@ ADVERTISEMENT_S = 0.2
 """With this interval, keepalived replaces a master after about 0.7 seconds. Its default is five times as long."""
 
 
-def start_keepalived(lab: Lab, name: str, probe: str, missed_advertisements: int) -> processes.Process:
+def start_keepalived(lab: Lab, name: str, probe: str) -> processes.Process:
     """Start keepalived. It runs the command `probe` once a second, and gives up the address while that fails."""
-    _file(lab, name, "conf").write_text(_configuration(lab, name, probe, missed_advertisements))
+    _file(lab, name, "conf").write_text(_configuration(lab, name, probe))
     command = ["keepalived", "--dont-fork", "--log-console", "--no-syslog", f"--use-file={_file(lab, name, 'conf')}"]
     command += [f"--{option}={_file(lab, name, option)}" for option in ("pid", "vrrp_pid")]
     return processes.spawn(lab.topology.instance(name).namespace, command, lab.store.log(f"{name}-keepalived"))
@@ -21,7 +21,7 @@ def _file(lab: Lab, name: str, suffix: str) -> Path:
     return lab.store.config(name).with_suffix(f".{suffix}")
 
 
-def _configuration(lab: Lab, name: str, probe: str, missed_advertisements: int) -> str:
+def _configuration(lab: Lab, name: str, probe: str) -> str:
     """Give each machine its own priority. Backups with equal ones would both take the address for a moment."""
     priority = 200 - 50 * [lb.name for lb in lab.topology.lbs].index(name)
     addresses = dict(lab.topology.lbs[0].serves)
@@ -44,7 +44,6 @@ vrrp_instance clients {{
     priority {priority}
     nopreempt
     advert_int {ADVERTISEMENT_S}
-    down_timer_adverts {missed_advertisements}
     virtual_ipaddress {{
         {addresses[4]}/24
     }}

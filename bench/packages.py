@@ -20,8 +20,6 @@ PACKAGES = {
     "dnsmasq": "dnsmasq-base",
     "cc": "build-essential",
     "nft": "nftables",
-    "wrk": "wrk",
-    "iperf3": "iperf3",
     "ethtool": "ethtool",
     "ss": "iproute2",
     "sysctl": "procps",
@@ -62,13 +60,11 @@ def install() -> None:
 
 
 def versions() -> dict[str, str]:
-    """Return the versions of the programs that are measured or that generate load."""
+    """Return the versions of the load balancers that gale is compared with."""
     commands = {
         "haproxy": ["haproxy", "-v"],
         "keepalived": ["keepalived", "--version"],
         "nginx": ["nginx", "-v"],
-        "wrk": ["wrk", "-v"],
-        "iperf3": ["iperf3", "--version"],
     }
     programs = {}
     for name, command in commands.items():

@@ -1,4 +1,4 @@
-"""Writes the measured figures into the documents, between <!-- begin: NAME --> and <!-- end -->."""
+"""Draws the chart, and writes the figures into the documents, between <!-- begin: NAME --> and <!-- end -->."""
 
 import argparse
 import json
@@ -8,7 +8,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from bench import tables
+from bench import chart, tables
+from bench.capacity import cores_rule, summary
+from bench.capacity.results import Results as CapacityResults
 from bench.headline import headline
 from bench.sizing import sizing
 from bench.sustained.summary import event_rows, rate_rows, steady_rows
@@ -20,14 +22,27 @@ MARKED = re.compile(r"(<!-- begin: ([\w-]+) -->\n)(.*?)(<!-- end -->\n)", re.DOT
 Results = Mapping[str, Any]
 
 
+def _of_capacity(write: Callable[[CapacityResults], str]) -> Callable[[Results], str]:
+    return lambda results: write(CapacityResults.from_stored(results["capacity"]["results"]))
+
+
 SUMMARIES: dict[str, Callable[[Results], str]] = {
     "machine": lambda results: tables.machines({part: result["about"] for part, result in results.items()}),
     "headline": headline,
+    "chart": chart.image,
     "sizing": sizing,
+    "cores": _of_capacity(cores_rule.example),
+    "capacity-contestants": _of_capacity(summary.capacities),
+    "capacity-lasting": _of_capacity(summary.lasting),
+    "capacity-incident-count": _of_capacity(summary.incident_count),
+    "capacity-incidents": _of_capacity(summary.incidents),
     "sustained-rates": lambda results: tables.by_row(rate_rows(results["sustained"]["results"])),
     "sustained-events": lambda results: tables.by_row(event_rows(results["sustained"]["results"])),
 }
 TABLES: dict[str, Callable[[Any], str]] = {
+    "capacity": lambda stored: summary.comparison(CapacityResults.from_stored(stored)),
+    "failover": tables.failover,
+    "floods": tables.floods,
     "packet": tables.packets,
     "control": tables.control,
     "idle": tables.idle,
@@ -57,8 +72,9 @@ def filled(text: str, results: Results) -> str:
 
 
 def rendered(results: Results) -> dict[Path, str]:
-    """Return the text that each document should have with these results."""
-    return {document: filled(document.read_text(), results) for document in DOCUMENTS}
+    """Return the text that each document and the chart should have with these results."""
+    texts = {document: filled(document.read_text(), results) for document in DOCUMENTS}
+    return texts | {ROOT / chart.FILE: chart.svg(results)}
 
 
 def stale(results: Results) -> list[str]:

@@ -5,6 +5,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
+from bench.clusters import GALE, HAPROXY
+from bench.failover import PAUSE, column
+from bench.idle import CLUSTER_ROWS, MAPS
 from bench.packet import FLOWS, MODES, RANDOM_READ, SHUFFLED
 
 Figure = Mapping[str, Any]
@@ -86,7 +89,26 @@ def packets(figures: Sequence[Figure]) -> str:
 def idle(figures: Mapping[str, Figure]) -> str:
     """Return one table for the daemons and one for gale-ctl, whose rows have other columns."""
     commands = {name: row for name, row in figures.items() if name.startswith("gale-ctl")}
-    return by_row([{name: row for name, row in figures.items() if name not in commands}, commands])
+    daemons = {name: row for name, row in figures.items() if name not in commands}
+    ours, theirs = figures[CLUSTER_ROWS[GALE]], figures[CLUSTER_ROWS[HAPROXY]]
+    daemons["gale ÷ HAProxy, means of three"] = {key: short(ours[key] / theirs[key]) for key in ours if key != MAPS}
+    return by_row([daemons, commands])
+
+
+def failover(figures: Mapping[str, Figure]) -> str:
+    return by_row(_with_ratio(figures, "pause, gale ÷ HAProxy", column(GALE, PAUSE), column(HAPROXY, PAUSE)))
+
+
+def floods(figures: Mapping[str, Figure]) -> str:
+    return by_row(_with_ratio(figures, "medians, flooded ÷ control", "flooded: median, ms", "control: median, ms"))
+
+
+def _with_ratio(figures: Mapping[str, Figure], label: str, dividend: str, divisor: str) -> dict[str, Figure]:
+    """Add a column with the quotient of two others, in the rows that have both."""
+    return {
+        name: {**row, label: short(row[dividend] / row[divisor])} if row.get(divisor) else row
+        for name, row in figures.items()
+    }
 
 
 def control(figures: Mapping[str, Mapping[str, float]]) -> str:

@@ -1,6 +1,7 @@
 """Runs measurements of bench/ in their shortest form, and checks that their figures are plausible."""
 
 import os
+import re
 import signal
 import time
 from dataclasses import replace
@@ -9,45 +10,89 @@ from pathlib import Path
 
 import pytest
 
-from bench import cpu, failover, load_generators, packages
-from bench.clusters import HAProxyCluster, stopped_lab
-from bench.forwarder_lab import FORWARDER_CORE, LOAD_CORE, forwarder_lab
+from bench import failover, packages
+from bench.capacity.cases import CASES, CONTESTANTS, GALE, NFTABLES
+from bench.capacity.cluster import Gale
+from bench.capacity.lasting import measure_lasting
+from bench.capacity.reflector import CLIENTS
+from bench.capacity.testbed import built_testbed as capacity_testbed
+from bench.capacity.turns import measure_case
+from bench.clusters import GaleCluster, HAProxyCluster, stopped_lab
+from bench.forwarder_lab import FORWARDER_CORE, LOAD_CORE, shell
 from bench.large_lab import SimulatedNodes, large_lab, pid_of
 from bench.node_simulator import name_of
-from bench.records import Records
 from bench.sustained.measurement import Plan, apply_load, measure
 from bench.sustained.outcomes import POWER_CUT, STEADY
 from bench.sustained.rivals import start_nftables
 from bench.sustained.testbed import built_testbed
 from bench.sustained.workloads import WORKLOADS
 from gale_lab.options import LabOptions
+from tests.support.ctl import Ctl
 from tests.support.labs import lab_prefix
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.release
 needs_packages = pytest.mark.skipif(
-    bool(packages.missing()), reason=f"no {', '.join(packages.missing())}: bench.cpu installs it"
+    bool(packages.missing()), reason=f"no {', '.join(packages.missing())}: bench.capacity installs it"
 )
 needs_two_cores = pytest.mark.skipif(
     not {LOAD_CORE, FORWARDER_CORE} <= os.sched_getaffinity(0), reason="the forwarder needs a core of its own"
 )
-KEPT = "requests, kept"
 
 
 @needs_packages
 @needs_two_cores
-def test_gale_and_haproxy_are_measured_in_turn_on_one_testbed() -> None:
-    records = Records()
-    with forwarder_lab(lab_prefix("gale-bench"), cpu.OPTIONS) as testbed:
-        for product, kind in cpu.CLUSTERS.items():
-            cpu.take_turn(testbed, product, kind(testbed.lab), records, seconds=2)
-    kept = [record for record in records.all() if record["case"] == KEPT]
-    for product in cpu.CLUSTERS:
-        measured = {record["metric"]: record["median"] for record in kept if record["contestant"] == product}
-        assert measured["requests"] > 0, product
-        assert 0 < measured["p50"] <= measured["p99"] <= measured["p99.9"], product
-        cores = measured[load_generators.CPU] * 1e-6 * measured["requests"]
-        assert 0 < cores < 1.3, f"{product}: more than the forwarder's core"
+@pytest.mark.timeout(400)
+def test_every_contestant_carries_its_cases_undamaged_and_gale_survives_the_power_cut() -> None:
+    with capacity_testbed(lab_prefix("gale-bench"), CONTESTANTS) as testbed:
+        for case in CASES.values():
+            rounds = measure_case(testbed, replace(case, flows=min(case.flows, 2_000)), rounds=1, seconds=0.3)
+            assert tuple(rounds) == case.contestants
+            for name, (turn,) in rounds.items():
+                assert turn.rate > 0, (case.label, name)
+                assert 0 < turn.load < 1.1, (case.label, name)
+                assert not re.search("checksum|damaged|spliced", str(turn.incidents)), (case.label, name)
+        gale = testbed.contestants[GALE]
+        assert isinstance(gale, Gale)
+        (lasting,), cut = measure_lasting(testbed, gale, rounds=1, rate=1_000)
+    assert lasting.holder.rate == pytest.approx(1_000, rel=0.3)
+    assert cut.answered[-1] == cut.connections > 0
+
+
+DAMAGE = {
+    "tcp checksum set 0x1234": "had a wrong checksum",
+    "@th,480,8 set 0x55": "sampled payloads were damaged",
+    "numgen inc mod 10000 0 drop": "failed, while the virtual links lost",
+}
+"""DAMAGE maps a rule of nftables to the incident that it must cause."""
+
+
+@needs_packages
+@needs_two_cores
+def test_the_capacity_benchmark_reports_damaged_and_lost_packets() -> None:
+    with capacity_testbed(lab_prefix("gale-bench"), [NFTABLES]) as testbed:
+        namespace = testbed.contestants[NFTABLES].machine.namespace
+        shell(namespace, "nft 'add chain ip balancer faults { type filter hook forward priority 0; }'")
+        for rule, incident in DAMAGE.items():
+            shell(namespace, f"nft 'flush chain ip balancer faults; add rule ip balancer faults ip length 104 {rule}'")
+            (turn,) = measure_case(testbed, CASES["requests"], rounds=1, seconds=0.3)[NFTABLES]
+            assert incident in str(turn.incidents), rule
+
+
+@needs_packages
+@needs_two_cores
+def test_the_capacity_benchmark_reports_that_gale_moved_its_address_and_refused_clients() -> None:
+    with capacity_testbed(lab_prefix("gale-bench"), [GALE]) as testbed:
+        gale = testbed.contestants[GALE]
+        assert isinstance(gale, Gale)
+        GaleCluster(testbed.lab).move(gale.standbys[0].name)
+        (moved,) = measure_case(testbed, CASES["requests"], rounds=1, seconds=0.3)[GALE]
+        Ctl.of(testbed.lab)("client ban", CLIENTS[4])
+        (refused,) = measure_case(testbed, CASES["connections"], rounds=1, seconds=0.3)[GALE]
+    assert moved.rate > 0
+    assert "the address moved" in moved.incidents
+    assert refused.rate == 0
+    assert "`banned`" in str(refused.incidents)
 
 
 @needs_packages

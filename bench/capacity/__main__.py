@@ -20,6 +20,7 @@ from bench.capacity.results import Results, Rounds
 from bench.capacity.testbed import Testbed, built_testbed
 from bench.capacity.turns import measure_case
 from gale.errors import GaleError
+from tests.support.labs import lab_prefix
 
 ROUNDS, SECONDS = 5, 0.8
 QUICK_SECONDS = 0.3
@@ -49,12 +50,15 @@ def measure(testbed: Testbed, cases: Sequence[str], rounds: int, seconds: float,
 
 def _print_turns(case: str, rounds: Rounds) -> None:
     for name, turns in rounds.items():
-        figures = "  ".join(f"{turn.per_core:9.3g} at {turn.load:4.0%}{' !'[bool(turn.incidents)]}" for turn in turns)
+        figures = "  ".join(f"{turn.per_core:9.3g} at {turn.load:4.0%}" for turn in turns)
         click.echo(f"{case:14}{name:9}{figures}")
+        for number, turn in enumerate(turns, 1):
+            for incident in turn.incidents:
+                click.echo(f"{'':14}round {number}: {incident}")
 
 
 def _print_tables(results: Results) -> None:
-    tables = [summary.capacities(results), summary.ratios(results)] if results.cases else []
+    tables = [summary.capacities(results), summary.comparison(results)] if results.cases else []
     if results.lasting:
         tables.append(summary.lasting(results))
     click.echo("\n".join(["", *tables, summary.incidents(results)]).replace("**", ""))
@@ -78,7 +82,7 @@ def _print_tables(results: Results) -> None:
 @click.option(
     "--hook", type=click.Choice(["xdp", "tc"]), default="xdp", show_default=True, help="Run gale in this hook."
 )
-@click.option("--prefix", default="gale-capacity", show_default=True, help="Give the lab this name.")
+@click.option("--prefix", default="", help="Give the lab this name, instead of one that no other run uses.")
 @click.option("--quick", is_flag=True, help="Run one short round, as a trial.")
 @click.option("--json", "file", type=click.Path(path_type=Path), help="Also write every turn to this file.")
 def main(
@@ -100,7 +104,7 @@ def main(
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # The lab is then removed, as after Ctrl-C.
     try:
         packages.install()
-        with built_testbed(prefix, names, hook, source) as testbed:
+        with built_testbed(prefix or lab_prefix("gale-capacity"), names, hook, source) as testbed:
             results = measure(testbed, case_names, rounds, seconds, lasting_rate)
     except GaleError as error:
         raise click.ClickException(str(error)) from error

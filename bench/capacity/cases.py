@@ -23,10 +23,16 @@ class Case:
     version: int = 4
     is_udp: bool = False
     mode: str = "l4"
+    warm_up_s: float = 0.2
+    """The traffic runs this long before it is measured. New connections cause work that begins only later."""
 
     @property
     def is_bulk(self) -> bool:
         return self.activity is Activity.BULK
+
+    @property
+    def label_with_unit(self) -> str:
+        return f"{self.label}, Gbit" if self.is_bulk else self.label
 
     @property
     def needs_handshakes(self) -> bool:
@@ -38,8 +44,8 @@ CASES = {
     "requests": Case("requests", Activity.REQUEST),
     "requests-ipv6": Case("requests over IPv6", Activity.REQUEST, version=6),
     "requests-udp": Case("requests over UDP", Activity.REQUEST, (GALE, NFTABLES, NGINX, BARE), is_udp=True),
-    "upload": Case("upload, Gbit", Activity.BULK, flows=BULK_FLOWS),
-    "download": Case("download, Gbit", Activity.BULK, flows=BULK_FLOWS, sender=Side.SERVER),
+    "upload": Case("upload", Activity.BULK, flows=BULK_FLOWS),
+    "download": Case("download", Activity.BULK, flows=BULK_FLOWS, sender=Side.SERVER),
     "packets": Case("small packets to servers", Activity.STREAM, FORWARDERS),
     "packets-many": Case(f"small packets to servers, {FLOWS_MAX:,} flows", Activity.STREAM, FORWARDERS, FLOWS_MAX),
     "packets-l2": Case("small packets to servers, `l2`", Activity.STREAM, (GALE, BARE), mode="l2"),
@@ -48,6 +54,6 @@ CASES = {
     "replies-many": Case(
         f"small packets to clients, {FLOWS_MAX:,} flows", Activity.STREAM, FORWARDERS, FLOWS_MAX, Side.SERVER
     ),
-    "connections": Case("short connections", Activity.CONNECT, flows=0),
+    "connections": Case("short connections", Activity.CONNECT, flows=0, warm_up_s=1.5),
 }
 """CASES has the cases by name, in the order in which they run. New connections come last, as they fill the tables."""

@@ -8,8 +8,8 @@ from bench.capacity.machines import Machine
 from bench.capacity.reflector import Activity, Route, Side
 from gale_lab.topology import CLIENTS_PORT
 
-RING_WINDOW = 224
-"""RING_WINDOW frames may be in flight, which leaves some room in a veth's ring of 256."""
+RING_WINDOW = 192
+"""RING_WINDOW frames may be in flight, which leaves room in a veth's ring of 256 for the machine's own traffic."""
 HANDSHAKE_WINDOW = 64
 
 

@@ -14,13 +14,15 @@ class Priority(IntEnum):
     """A Priority is a real-time priority on the load's core. All of them go before the carousel, which never sleeps.
 
     The reflector alone can fill that core. gale's daemons must go before it, as they would have their own machines.
-    Otherwise the standbys would stall, and the holder would lose its lease.
+    Otherwise the standbys would stall, and the holder would lose its lease. New connections are the exception: they
+    leave the reflector time to spare, and its threads must keep up with the bursts in which gale replicates them.
     """
 
     REFLECTOR = 1
     DAEMON = 2
-    WAITING_MACHINE = 3
-    BENCHMARK = 4
+    CONNECTING_REFLECTOR = 3
+    WAITING_MACHINE = 4
+    BENCHMARK = 5
 
 
 def run_on_test_core(pids: Iterable[int]) -> None:

@@ -10,14 +10,13 @@ from bench.capacity.cases import Case
 from bench.capacity.cluster import Gale
 from bench.capacity.cores import cpu_s
 from bench.capacity.reflector import Activity, Flows, Side
-from bench.capacity.results import LastingRound, PowerCut
+from bench.capacity.results import LastingRound, PowerCut, rounded
 from bench.capacity.testbed import Testbed
 from bench.capacity.turns import damage, finish, observe
-from bench.records import rounded
 
 RATE = 25_000
-CASE = Case("lasting connections", Activity.OPEN, flows=100_000)
-WARM_UP_S = 7.0  # By then, connections end as fast as they begin, and the daemons know of it.
+CASE = Case("lasting connections", Activity.OPEN, flows=100_000, warm_up_s=7.0)
+"""After the warm-up, connections end as fast as they begin, and the daemons know of it."""
 ROUND_S = 3.0
 WINDOW = 32  # The rings also need room for the connections that close, and for replication.
 TRIES = 4
@@ -26,17 +25,17 @@ TRIES = 4
 def measure_lasting(testbed: Testbed, gale: Gale, rounds: int, rate: int) -> tuple[list[LastingRound], PowerCut]:
     """Return rounds that follow each other without a pause, and the power cut. gale then has one machine less."""
     reflector, flows = testbed.reflector, Flows(0, CASE.flows)
-    testbed.settle()
+    gale.settle()
     lost_before = gale.machine.lost_frames()
-    with testbed.serving(gale, CASE):
+    with testbed.serving(gale, CASE, Activity.OPEN):
         reflector.begin(Activity.OPEN, flows, window=WINDOW, rate=rate)
-        measured = [_measure_round(testbed, gale, WARM_UP_S if number == 0 else 0.0) for number in range(rounds)]
+        measured = [_measure_round(testbed, gale, CASE.warm_up_s if number == 0 else 0.0) for number in range(rounds)]
         last = measured[-1].holder
         incidents = [*last.incidents, *finish(reflector, gale.machine, lost_before), *damage(reflector)]
         measured[-1] = replace(measured[-1], holder=replace(last, incidents=incidents))
         flows = Flows(flows.number, min(flows.count, reflector.tally.recorded[Side.CLIENT]))
         gale.cut_power()
-    with testbed.serving(gale, CASE):
+    with testbed.serving(gale, CASE, Activity.REQUEST):
         answered = list(reflector.count_answered(flows, WINDOW, TRIES))
     return measured, PowerCut(flows.count, answered)
 

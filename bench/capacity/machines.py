@@ -46,9 +46,9 @@ class Machine:
         self._port_threads = [start_napi_thread(self._switch, port) for port in self._ports]
         self.leave_test_core()
 
-    def take_test_core(self) -> None:
+    def take_test_core(self, reflector_priority: Priority) -> None:
         cores.run_on_test_core([*self.packet_threads, *self.daemons])
-        cores.run_on_load_core(self._port_threads, Priority.REFLECTOR)
+        cores.run_on_load_core(self._port_threads, reflector_priority)
         self._poll_ports(POLL_NS, POLLS)
 
     def leave_test_core(self) -> None:

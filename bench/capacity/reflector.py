@@ -141,7 +141,7 @@ class Reflector:
         sender: Side = Side.CLIENT,
         limit: int = UNLIMITED,
         rate: int = 0,
-        patience_s: float = 0.25,
+        patience_s: float = 1.0,
     ) -> None:
         """Begin an activity with an empty tally. `struct plan` explains the arguments, and a rate of 0 is unlimited."""
         plan = self._state.plan
@@ -168,13 +168,13 @@ class Reflector:
     def finish(self) -> int:
         """Start no more work, and return how much of the activity's work has failed."""
         self._state.plan.limit = 0
-        self.wait(quiet_s=0.5)
+        self.wait(quiet_s=1.0)
         return max(0, int(self.tally.started - self.tally.done))
 
     def open(self, flows: Flows, window: int) -> Flows:
         """Open connections, and return those that succeeded. They are later used in a random order."""
         self.begin(Activity.OPEN, flows, window=window, limit=flows.count)
-        self.wait(quiet_s=1.0)
+        self.wait(quiet_s=1.5)
         self._state.plan.activity = Activity.IDLE
         opened = Flows(flows.number, min(*self.tally.recorded, flows.count))
         for side in Side:

@@ -81,6 +81,11 @@ class Results:
         return cls(cases, lasting, PowerCut(**stored["power_cut"]) if stored["power_cut"] else None)
 
 
+def rounded(value: float) -> float:
+    """Round to the four significant digits that are stored."""
+    return float(f"{value:.4g}")
+
+
 def capacity(turns: Sequence[Turn]) -> float:
     """Return the work that one core does in a second."""
     return median(turn.per_core for turn in turns)

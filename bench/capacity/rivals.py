@@ -10,7 +10,7 @@ from bench.capacity.cases import BARE, HAPROXY, NFTABLES, NGINX, Case
 from bench.capacity.contestant import Contestant
 from bench.capacity.machines import LINKS, Machine, add_neighbours, attach, ifindex
 from bench.capacity.reflector import Activity, Reflector, Side
-from bench.forwarder_lab import nginx_head, shell, wait_listening
+from bench.forwarder_lab import shell, wait_listening
 from gale_lab import processes
 from gale_lab.cluster import Lab
 from gale_lab.topology import CLIENTS_PORT, NODE_HTTP_PORT, Instance
@@ -160,7 +160,8 @@ class Nginx(Proxy):
         file = lab.store.config(instance.name).with_suffix(".conf")
         file.write_text(f"""\
 load_module /usr/lib/nginx/modules/ngx_stream_module.so;
-{nginx_head(lab, instance)}
+daemon off; master_process off; pid {file.with_suffix(".pid")}; error_log stderr warn;
+events {{ worker_connections 16000; multi_accept on; }}
 stream {{
     upstream ipv4 {{ {self._upstream(4)} }}
     upstream ipv6 {{ {self._upstream(6)} }}

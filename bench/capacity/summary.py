@@ -7,7 +7,7 @@ from bench.capacity.cases import CASES, CONTESTANTS, GALE
 from bench.capacity.results import Results, Rounds, Spread, Turn, capacity, is_extrapolated, ratio
 from bench.tables import grid, short
 
-EXTRAPOLATED = "†"
+EXTRAPOLATED, DASH = "†", "\N{EN DASH}"
 RIVALS = tuple(name for name in CONTESTANTS if name != GALE)
 
 
@@ -22,26 +22,27 @@ def capacity_cell(turns: Sequence[Turn]) -> str:
 
 
 def capacities(results: Results) -> str:
-    """Return the table of what one core carries. Beside each figure are the rate reached and the core's load."""
-
-    def cell(turns: Sequence[Turn]) -> str:
-        reached, load = median(turn.rate for turn in turns), median(turn.load for turn in turns)
-        return f"**{capacity_cell(turns)}** ({amount(reached)} at {100 * load:.0f} %)"
-
+    """Return the table of what one core of each contestant carries."""
     rows = (
-        [CASES[case].label, *(cell(rounds[name]) if name in rounds else "" for name in CONTESTANTS)]
+        [CASES[case].label_with_unit, *(_with_load(rounds[name]) if name in rounds else "" for name in CONTESTANTS)]
         for case, rounds in results.cases.items()
     )
-    return grid(["per second and core (reached, at this load)", *CONTESTANTS], rows)
+    return grid(["per second and core (rate reached, load)", *CONTESTANTS], rows)
 
 
-def ratios(results: Results) -> str:
-    """Return the table of gale's paired ratios, with their ranges."""
+def comparison(results: Results) -> str:
+    """Return the table of what one core of gale carries, with its paired ratios to the others and their ranges."""
     rows = (
-        [CASES[case].label.removesuffix(", Gbit"), *(_ratio_cell(rounds, name) for name in RIVALS)]
+        [CASES[case].label_with_unit, _with_load(rounds[GALE]), *(_ratio_cell(rounds, name) for name in RIVALS)]
         for case, rounds in results.cases.items()
+        if GALE in rounds
     )
-    return grid(["median (lowest to highest)", *(f"gale ÷ {name}" for name in RIVALS)], rows)
+    return grid(["per second and core", "gale (rate reached, load)", *(f"÷ {name}" for name in RIVALS)], rows)
+
+
+def _with_load(turns: Sequence[Turn]) -> str:
+    reached, load = median(turn.rate for turn in turns), median(turn.load for turn in turns)
+    return f"**{capacity_cell(turns)}** ({amount(reached)}, {100 * load:.0f} %)"
 
 
 def _ratio_cell(rounds: Rounds, rival: str) -> str:
@@ -52,7 +53,7 @@ def _ratio_cell(rounds: Rounds, rival: str) -> str:
 
 
 def _ranged(spread: Spread, mark: str = "") -> str:
-    return f"{short(spread.median)}{mark} ({short(spread.lowest)} to {short(spread.highest)})"
+    return f"{short(spread.median)}{mark} ({short(spread.lowest)}{DASH}{short(spread.highest)})"
 
 
 def lasting(results: Results) -> str:
@@ -72,21 +73,24 @@ def lasting(results: Results) -> str:
             ["connections lost in the power cut", f"{cut.connections - cut.answered[-1]:,} of {cut.connections:,}"]
         )
         rows.append(["those that had to repeat a request", f"{cut.answered[-1] - cut.answered[0]:,}"])
-    return grid(["lasting connections", "median (lowest to highest)"], rows)
+    return grid(["lasting connections", "median (range)"], rows)
+
+
+def incident_count(results: Results) -> str:
+    """Return a sentence that says how many of gale's turns had an incident."""
+    own = [turn for _, name, _, turn in _turns(results) if name == GALE]
+    spoiled = sum(bool(turn.incidents) for turn in own)
+    return f"In {spoiled} of its {len(own)} turns, packets through gale were lost or damaged, or its address moved.\n"
 
 
 def incidents(results: Results) -> str:
-    """Return how many of gale's turns had an incident, and a table of all incidents if there were any."""
-    turns = list(_turns(results))
-    own = [turn for _, name, _, turn in turns if name == GALE]
-    spoiled = sum(bool(turn.incidents) for turn in own)
-    text = (
-        f"gale dropped or damaged packets, failed clients or moved its address in {spoiled} of its {len(own)} turns.\n"
-    )
+    """Return a table of all contestants' incidents."""
     rows = [
-        [label, name, str(number), "; ".join(turn.incidents)] for label, name, number, turn in turns if turn.incidents
+        [label, name, str(number), "; ".join(turn.incidents)]
+        for label, name, number, turn in _turns(results)
+        if turn.incidents
     ]
-    return f"{text}\n{grid(['case', 'contestant', 'round', 'incident'], rows)}" if rows else text
+    return grid(["case", "contestant", "round", "incident"], rows) if rows else "No turn had an incident.\n"
 
 
 def _turns(results: Results) -> Iterator[tuple[str, str, int, Turn]]:

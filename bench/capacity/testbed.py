@@ -10,8 +10,9 @@ from bench.capacity import cores
 from bench.capacity.cases import GALE, Case
 from bench.capacity.cluster import MACHINES, Gale
 from bench.capacity.contestant import Contestant
+from bench.capacity.cores import Priority
 from bench.capacity.machines import build_carousel, route_to_clients
-from bench.capacity.reflector import Reflector
+from bench.capacity.reflector import Activity, Reflector
 from bench.capacity.rivals import RIVALS
 from bench.clusters import RECOMMENDED, stopped_lab
 from bench.forwarder_lab import on_load_core
@@ -39,21 +40,17 @@ class Testbed:
     contestants: dict[str, Contestant]
 
     @contextmanager
-    def serving(self, contestant: Contestant, case: Case) -> Iterator[None]:
-        """Give the test's core to a contestant, and let the reflector send to it."""
+    def serving(self, contestant: Contestant, case: Case, activity: Activity) -> Iterator[None]:
+        """Give the test's core to a contestant, and let the reflector send to it. `activity` is the main one."""
         machine = contestant.machine
-        machine.take_test_core()
+        connects = activity in (Activity.OPEN, Activity.CONNECT)
+        machine.take_test_core(Priority.CONNECTING_REFLECTOR if connects else Priority.REFLECTOR)
         self.reflector.aim(contestant.route(case))
         try:
             with cores.punctual(), self.reflector.running(self.lab.topology.switch_namespace):
                 yield
         finally:
             machine.leave_test_core()
-
-    def settle(self) -> None:
-        """Wait for all contestants, because those that wait for their turn share the reflector's core."""
-        for contestant in self.contestants.values():
-            contestant.settle()
 
 
 @contextmanager

@@ -9,13 +9,11 @@ from bench.capacity.cases import FEW, Case
 from bench.capacity.contestant import HANDSHAKE_WINDOW, Contestant
 from bench.capacity.cores import cpu_s
 from bench.capacity.machines import Machine
-from bench.capacity.reflector import Flows, Reflector, Side
-from bench.capacity.results import Turn
+from bench.capacity.reflector import Activity, Flows, Reflector, Side
+from bench.capacity.results import Turn, rounded
 from bench.capacity.testbed import Testbed
-from bench.records import rounded
 from gale.errors import LabError
 
-WARM_UP_S = 0.3
 GBIT_PER_BYTE = 8e-9
 
 
@@ -45,20 +43,21 @@ class _Runner:
     def take_turn(self, seconds: float, is_last: bool) -> Turn:
         testbed, contestant, case = self.testbed, self.contestant, self.case
         keeps_flows = case.flows > FEW
-        testbed.settle()
+        contestant.settle()
         with contestant.watched(case) as incidents:
             if keeps_flows and self.flows is None:
-                with testbed.serving(contestant, case):
+                with testbed.serving(contestant, case, Activity.OPEN):
                     self.flows = self._open(incidents)
-                testbed.settle()
+                contestant.settle()
             receiver = Side(1 - case.sender)
             needs_offload = case.is_bulk and not contestant.sends_xdp_frames(receiver)
             offload = contestant.machine.segmentation_offload(receiver) if needs_offload else nullcontext()
-            with offload, testbed.serving(contestant, case):
+            with offload, testbed.serving(contestant, case, case.activity):
                 flows = self.flows or self._open(incidents)
                 turn = self._measure(flows, seconds, incidents)
                 if case.needs_handshakes and (is_last or not keeps_flows):
                     self.reflector.reset(flows, HANDSHAKE_WINDOW)
+        contestant.settle()  # Its remaining work would otherwise slow the reflector down in the next turn.
         return replace(turn, incidents=incidents)
 
     def _open(self, incidents: list[str]) -> Flows:
@@ -76,7 +75,7 @@ class _Runner:
         reflector, case = self.reflector, self.case
         lost_before = self.contestant.machine.lost_frames()
         reflector.begin(case.activity, flows, window=self.contestant.window(case), sender=case.sender)
-        time.sleep(WARM_UP_S)
+        time.sleep(case.warm_up_s)
         turn = observe(reflector, self.contestant.machine, seconds, is_bulk=case.is_bulk)
         incidents += finish(reflector, self.contestant.machine, lost_before)
         incidents += damage(reflector)

@@ -214,7 +214,7 @@ STEPS = {
         apt="bird2 wireguard-go",
     ),
     "bench": _tests(
-        "e2e/test_bench.py tests/packet/test_bench.py",
+        "e2e/test_bench.py tests/packet/test_bench.py tests/packet/test_capacity_reflector.py",
         "bench/",
         apt=f"{_NGINX} build-essential dnsmasq-base haproxy keepalived",
     ),

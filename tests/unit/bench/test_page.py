@@ -2,11 +2,12 @@
 
 import re
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
 
 import gale
-from bench import failover, page
+from bench import chart, failover, page
 from bench.__main__ import PARTS
 from bench.check_costs import MANY_CASE
 from bench.scale import NOT_ROUTING
@@ -43,16 +44,16 @@ def test_a_changed_result_makes_a_page_stale() -> None:
         figure["median"] *= 2
     results["control"]["results"]["commands"]["per_s"] *= 2
     results["failover"]["results"][failover.DIES]["gale: connections lost, %"] += 1
-    assert set(page.stale(results)) >= {"README.md", "docs/PERFORMANCE.md", "bench/results/README.md"}
+    assert set(page.stale(results)) >= {"README.md", "docs/PERFORMANCE.md", "bench/results/README.md", chart.FILE}
 
 
-@pytest.mark.parametrize("name", ["cpu", "headline"])
+@pytest.mark.parametrize("name", ["capacity", "headline"])
 def test_a_trial_is_called_one(name: str) -> None:
     results = page.load()
     for result in results.values():
         result["about"]["trial"] = False
     assert TRIAL not in page.section(name, results)
-    results["cpu"]["about"]["trial"] = True
+    results["capacity"]["about"]["trial"] = True
     assert TRIAL in page.section(name, results)
 
 
@@ -68,13 +69,13 @@ def test_the_sizing_table_has_only_sizes_that_work(left_out: int, rows: int) -> 
     assert ("bench control" in text) == (not left_out)
 
 
-def test_the_readme_says_which_version_each_figure_is_from() -> None:
+def test_the_readme_names_the_versions_that_were_measured() -> None:
     results = page.load()
     for result in results.values():
         result["about"]["version"] = "1.0"
-    assert "| version 1.0, " in page.section("headline", results)
+    assert " measured with 1.0 |" in page.section("headline", results)
     results["failover"]["about"]["version"] = "1.1"
-    assert "| failovers of 1.1, costs of 1.0, " in page.section("headline", results)
+    assert " measured with 1.0 and 1.1 |" in page.section("headline", results)
 
 
 def test_results_have_no_aims_and_no_lists_of_commits() -> None:
@@ -87,14 +88,29 @@ def test_rows_may_lack_cells_and_have_text() -> None:
     assert text == "|  | gale | HAProxy |\n| --- | --- | --- |\n| a | 1.5 |  |\n| b |  | no |\n"
 
 
-def test_the_readme_shows_the_deaths_in_a_cluster_of_three_and_in_a_pair() -> None:
+def test_the_chart_and_its_alternative_text_show_the_same_figures() -> None:
     results = page.load()
     events = results["failover"]["results"]
-    events[failover.DIES] |= {"gale: connections lost, %": 0.3, "gale: pause, s": 0.9}
-    events[failover.DIES] |= {"HAProxy: connections lost, %": 100.0, "HAProxy: pause, s": 0.8}
-    events[failover.PARTNER_DIES] |= {"gale: connections lost, %": 0, "gale: pause, s": 1.7}
-    assert "the active machine dies | 0.3 % lost, 0.9 s | 100 % lost, 0.8 s |" in page.section("headline", results)
-    assert "only two machines | 0 % lost, 1.7 s |" in page.section("headline", results)
+    events[failover.DIES] |= {"gale: connections lost, %": 0.3, "gale: pause, s": 0.9, "HAProxy: pause, s": 0.6}
+    results["capacity"]["results"]["cases"]["requests"] |= {
+        name: [{"rate": rate, "kernel": load, "daemon": 0.0}]
+        for name, rate, load in (("gale", 9e5, 1), ("nftables", 3e5, 1), ("nginx", 5e4, 1), ("HAProxy", 1.8e4, 0.5))
+    }
+    text = page.section("chart", results)
+    assert "gale 900,000, nftables 300,000, nginx 50,000, HAProxy 36,000 (extrapolated)." in text
+    assert "dies: gale 0.3 %, HAProxy 100 %." in text
+    shown = {element.text for element in ElementTree.fromstring(chart.svg(results))}
+    assert shown >= {"900,000", "36,000†", f"25{chart.TIMES}", "0.3 %", "0.9 s", f"1.5{chart.TIMES}"}
+
+
+@pytest.mark.parametrize(("rate", "is_behind"), [(80.0, True), (120.0, False)])
+def test_the_readme_names_each_case_in_which_gale_is_behind(rate: float, is_behind: bool) -> None:
+    results = page.load()
+    rates = {"gale": rate, "nftables": 100.0, "bare XDP": 500.0}
+    turns = {name: [{"rate": each, "kernel": 1.0, "daemon": 0.0}] for name, each in rates.items()}
+    results["capacity"]["results"]["cases"] = {"download": turns}
+    text = page.section("headline", results)
+    assert ("download, 0.8 times as much as nftables" in text) == ("carries less" in text) == is_behind
 
 
 def test_a_machine_is_named_once() -> None:
