@@ -50,8 +50,11 @@ long only_looks_like_reply(struct call call) {
 }
 #endif
 
-/* Run the steps of the full path, and return the packet's verdict, or UNDECIDED if fragments have replaced it. */
-static __always_inline enum verdict private_verdict(struct __sk_buff *skb) {
+/*
+ * Run the steps of the full path, and return the packet's verdict, or UNDECIDED if fragments have replaced it. With
+ * `is_expected`, the fast path has found that the packet is for the client of its flow.
+ */
+static __always_inline enum verdict private_verdict(struct __sk_buff *skb, bool is_expected) {
     pull_headers(skb);
 
     void *frame = FRAME(skb);
@@ -68,12 +71,12 @@ static __always_inline enum verdict private_verdict(struct __sk_buff *skb) {
 
     if (verdict != UNDECIDED)
         return NOT_A_REPLY;
-    if (!is_error_packet(meta) && CALL_ON(is_host_reply, skb, meta))
+    if (!is_expected && !is_error_packet(meta) && CALL_ON(is_host_reply, skb, meta))
         return NOT_A_REPLY;
     if (is_superseded(meta))
         return WRONG_CONNECTION;
     verdict = splice_from_node(skb, meta);
-    if (verdict == UNDECIDED)
+    if (verdict == UNDECIDED && !is_expected)
         verdict = check_recipient(skb, meta);
     if (verdict != UNDECIDED)
         return verdict;
@@ -105,7 +108,7 @@ static __always_inline enum verdict private_verdict(struct __sk_buff *skb) {
 /* This program explains what the private side would do with a packet (explain.h). It sends nothing. */
 int gale_explain_private(struct __sk_buff *skb) {
     clear_explanation();
-    explain_verdict(private_verdict(skb));
+    explain_verdict(private_verdict(skb, false));
     return TC_ACT_SHOT;
 }
 #else
@@ -192,9 +195,11 @@ static __always_inline int finish_private(const struct __sk_buff *skb, enum verd
 }
 
 #define MIRROR_MESSAGE (NO_ACTION + 1) /* The fast path returns this for a message of flow_mirror.c. */
+#define MIRRORED_SYNACK                                                                                                \
+    (NO_ACTION + 2) /* It returns this for a SYN/ACK that needs the full path only to be mirrored. */
 
 /*
- * Run the fast path, and return a TC action, NO_ACTION or MIRROR_MESSAGE. The kernel has already removed the outer VLAN
+ * Run the fast path, and return a TC action, NO_ACTION or one of those. The kernel has already removed the outer VLAN
  * tag from the frame, and frames with a second tag take the full path.
  */
 long private_fast(struct __sk_buff *skb) {
@@ -214,14 +219,16 @@ long private_fast(struct __sk_buff *skb) {
         return finish_tc(RETURNED); /* The compiler reduces this to a counter and a constant. */
     if (verdict == UNDECIDED || verdict == TOO_BIG || (WITH_FLOATING && is_among(verdict, MISSING_FLOW)))
         return NO_ACTION;
+    if (WITH_FLOATING && verdict == FLOW_MIRRORED)
+        return MIRRORED_SYNACK;
     if (verdict == NOT_A_REPLY && packet.protocol == IPPROTO_UDP && is_mirror_message(skb))
         return MIRROR_MESSAGE;
     return finish_private(skb, verdict);
 }
 
 /* Run the full path, and return a TC action. */
-static __always_inline long private_full(struct __sk_buff *skb) {
-    enum verdict verdict = private_verdict(skb);
+static __always_inline long private_full(struct __sk_buff *skb, bool is_expected) {
+    enum verdict verdict = private_verdict(skb, is_expected);
 
     if (verdict == UNDECIDED)
         return TC_ACT_SHOT;
@@ -243,8 +250,8 @@ static __always_inline int private_side(struct __sk_buff *skb) {
         return action;
     if (WITH_FLOATING && action == MIRROR_MESSAGE)
         return finish_tc(receive_mirrored_flow(skb));
-    if (action == NO_ACTION)
-        action = private_full(skb);
+    if (action == NO_ACTION || (WITH_FLOATING && action == MIRRORED_SYNACK))
+        action = private_full(skb, unknown_to_verifier(action - NO_ACTION));
     if ((int)action == TC_ACT_UNSPEC && is_shared_interface(skb))
         CALL_CTX(count_for_public_side, skb);
     if ((int)action == TC_ACT_UNSPEC && skb->ifindex == HAIRPIN->far && skb->pkt_type == PACKET_HOST)

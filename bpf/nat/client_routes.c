@@ -126,7 +126,8 @@ struct return_route {
     __be16 vlan;
     __u16 listener;
     __u8 tags;
-    __u8 zero[7];
+    volatile __u8 version; /* resolve_return_route() keeps the version of `client_routes` here, to save stack. */
+    __u8 zero[6];
 };
 
 /* Return the longest match for an address in a view of `client_routes`, or NULL. */
@@ -164,8 +165,9 @@ long resolve_return_route(struct return_route *back) {
     if (!listener)
         return 0;
 
+    back->version = UPLINK->ways;
+
     const struct client_route *source = route_in(SOURCES_VIEW, &listener->address);
-    __u8 routes_version = UPLINK->ways, tags = (back->tags & FRAME_TAGS) | ROUTE_LEARNED;
     const struct client_route *route =
         routes_are_fresh(UPLINK, bpf_jiffies64()) ? route_in(source ? source->view : 0, &back->client) : NULL;
 
@@ -178,16 +180,18 @@ long resolve_return_route(struct return_route *back) {
     else if (WITH_FLOATING && mac_number(back->macs) == UPLINK->mac) /* This machine is the client's router. */
         write_hairpin_mac(back->macs, TRANSIT_ENTRANCE);
     if (is_hairpin_mac(back->macs)) {
-        tags = ROUTE_LEARNED;
+        back->tags = ROUTE_LEARNED;
     } else if (route && route_overrides(route, back)) {
         __builtin_memcpy(back->macs, route->mac, ETH_ALEN);
         back->vlan = route->vlan;
-        tags = !!route->vlan | (route->kind == ROUTE_GATEWAY ? 0 : ROUTE_LEARNED);
+        back->tags = !!route->vlan | (route->kind == ROUTE_GATEWAY ? 0 : ROUTE_LEARNED);
     } else if (WITH_ROUTED && route && route->kind == ROUTE_NOT_COPIED &&
                (back->tags & ~FRAME_TAGS) == ROUTE_IMPORTED) {
         /* The other load balancer may be on another link. */
         __builtin_memset(back->macs, 0, sizeof(back->macs));
-        tags = ROUTE_LEARNED;
+        back->tags = ROUTE_LEARNED;
+    } else {
+        back->tags = (back->tags & FRAME_TAGS) | ROUTE_LEARNED;
     }
     /*
      * Correct the source MAC address, because switches check it. It is wrong if no frame from the client has arrived
@@ -195,7 +199,7 @@ long resolve_return_route(struct return_route *back) {
      */
     if (mac_number(back->macs) && !for_this_machine(back->macs + ETH_ALEN))
         write_mac(back->macs + ETH_ALEN, UPLINK->mac);
-    back->tags = tags | routes_version << ROUTES_VERSION_SHIFT;
+    back->tags |= back->version << ROUTES_VERSION_SHIFT;
     return 0;
 }
 

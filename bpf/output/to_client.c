@@ -110,15 +110,11 @@ static __always_inline void write_return_macs(const struct packet *packet, const
  */
 static __always_inline bool has_partial_checksum(struct xdp_md *ctx, const struct packet *packet, const int version) {
     const __be16 *check = packet->transport + (packet->protocol == IPPROTO_UDP ? UDP_CHECK : TCP_CHECK);
-    const __u32 *addresses = version == 4 ? &packet->ip->saddr : packet->ip6->saddr.in6_u.u6_addr32;
     __u32 size = packet->length - packet->transport_offset;
-    __u64 pseudo = (__u64)(size + packet->protocol) << 8; /* In such a sum, the shift gives network byte order. */
+    __u64 pseudo = version == 4 ? (__u64)packet->source.words[3] + packet->destination.words[3]
+                                : address_sum(&packet->source) + address_sum(&packet->destination);
 
-#pragma unroll
-    for (int word = 0; word < (version == 4 ? 2 : 8); word++) {
-        pseudo += addresses[word];
-        asm volatile("" : "+r"(pseudo) : : "memory"); /* LLVM would load all words first, and keep them on the stack. */
-    }
+    pseudo += (__u64)(size + packet->protocol) << 8; /* In such a sum, the shift gives network byte order. */
     if ((void *)(check + 1) > packet->end)
         return true;
     if (likely(*check != csum_fold(pseudo)))

@@ -19,6 +19,7 @@ from gale.linux.bpf import jiffies
 from gale.linux.bpf.test_run import run_program
 from tests.packet import needs
 from tests.packet.balancer import clear_globals
+from tests.packet.dsr import on_one_cpu
 from tests.packet.floating import FLOATING, OTHERS, SOURCE, TCP4, SyncingBalancer, adopt, source_of
 from tests.packet.mirror_rig import HOLDER, MEMBERS, STANDBY, THIRD, Rig, both_versions, connected, synack
 from tests.packet.network import namespace
@@ -174,6 +175,7 @@ def test_no_damaged_message_changes_anything(rig: Rig) -> None:
     assert rig.deliver(message) == "flow_mirrored"
 
 
+@on_one_cpu()  # Each CPU passes its count on only in steps.
 def test_a_flood_is_mirrored_only_up_to_a_limit(rig: Rig) -> None:
     """The limit counts for one second, so the test starts that second again before each handshake."""
     table = rig.holder.table("globals")
@@ -191,6 +193,31 @@ def test_a_flood_is_mirrored_only_up_to_a_limit(rig: Rig) -> None:
     for port in (1, 2):
         rig.holder.public(TCP4.from_client(sport=port, seq=100, ack=10))
     assert sent(3) == 1, "completed handshakes do not count"
+
+
+@on_one_cpu()
+def test_handshakes_that_complete_write_nothing_to_the_shared_count(rig: Rig) -> None:
+    shared = rig.holder.table("globals").field("incomplete").cast("q")
+    for port in range(1, 101):
+        rig.holder.table("globals").field("counted_since")[:] = struct.pack("=Q", jiffies.now())
+        rig.holder.public(TCP4.from_client("S", sport=port, seq=99))
+        run_program(rig.holder.program.private_fd, bytes(synack(TCP4, port)))
+        if port <= 50:
+            assert shared[0] == 0
+            rig.holder.public(TCP4.from_client(sport=port, seq=100, ack=10))
+    assert shared[0] == 48, "the other 50 are incomplete"
+
+
+def test_xdp_leaves_only_the_synack_of_a_connection_to_tc(rig: Rig) -> None:
+    rig.holder.public(TCP4.from_client("S", sport=1, seq=99))
+    assert rig.holder.private_in_xdp(synack(TCP4, 1)) is None
+    run_program(rig.holder.program.private_fd, bytes(synack(TCP4, 1)))
+    assert len(rig.messages()) == 1
+    rig.holder.public(TCP4.from_client("FA", sport=1, seq=100, ack=10))
+    last = synack(TCP4, 1)
+    last["TCP"].flags, last["TCP"].seq, last["TCP"].ack = "FA", 10, 101
+    assert rig.holder.private_in_xdp(last).verdict == "returned"
+    assert flags(rig.holder) == [{"established", "ended"}]
 
 
 def test_ends_travel_with_later_messages_and_short_connections_need_no_stream(rig: Rig) -> None:
