@@ -21,6 +21,22 @@ static __always_inline void note_served_client(const struct listener *listener, 
 #endif
 }
 
+/*
+ * Return true if a reply from this address has to pass TC, because gale-lb wants a sample of what the address sends
+ * (gale/dataplane/floating/traffic_tap.py). A packet socket does not see the frames that XDP sends.
+ */
+static __always_inline bool is_sampled(const union address *source, const int version) {
+    __u64 index = (__u64)bpf_ntohl(source->words[3]) << 1 | (version == 6);
+
+    asm("" : "+r"(index)); /* LLVM would drop the array's mask, which the verifier of Linux 6.1 needs. */
+
+    __u8 *wanted = GLOBAL_ARRAY(__u8, wanted_samples, index), left = WITH_FLOATING ? *(volatile __u8 *)wanted : 0;
+
+    if (unlikely(left))
+        *wanted = left - 1;
+    return left;
+}
+
 #if WITH_FLOATING
 #define ECHO_REPLY4 0
 #define ECHO_REPLY6 129

@@ -287,3 +287,8 @@ def test_losses_in_another_namespace_are_not_counted(net: Network) -> None:
         with namespace(net.balancer):
             eventually(lambda: lost.update(counters[net.balancer].traced()) or lost == {("private", "refused"): 7})
         assert counters[net.node]._tracer.maps["lost_frames"].items() == []
+
+
+def test_the_speed_of_a_link_is_read(net: Network) -> None:
+    with namespace(net.balancer):
+        assert [cards.outgoing_card(name).speed for name in ("public", "lo")] == [10_000, 0]

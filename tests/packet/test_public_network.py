@@ -17,7 +17,7 @@ from gale.dataplane.floating.public_network import PublicNetwork
 from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption, Splicing
 from tests.packet import needs
-from tests.packet.live import DNS, DNS_ON_NODES, WEB, WEB_ON_NODES, add_node, reachable
+from tests.packet.live import DNS, DNS_ON_NODES, WEB, WEB_ON_NODES, add_node, reachable, with_private_card
 from tests.packet.network import (
     CLIENT,
     CLIENT6,
@@ -74,6 +74,8 @@ class Machine:
 @contextmanager
 def running(settings: DataplaneSettings) -> Iterator[Machine]:
     with (one_arm if settings.public_interface == "arm" else network)() as net, ExitStack() as stack:
+        if settings == TWO_ARMS:  # A packet socket does not see the replies that XDP forwards.
+            with_private_card(net)
         with namespace(net.balancer):
             manager = stack.enter_context(closing(DataplaneManager(settings, lambda settings: settings)))
             add_node(manager.inspection)
@@ -89,7 +91,7 @@ def running(settings: DataplaneSettings) -> Iterator[Machine]:
     scope="module",
     params=[
         pytest.param(replace(TWO_ARMS, hook="tc"), id="tc"),
-        pytest.param(TWO_ARMS, id="xdp", marks=pytest.mark.release),
+        pytest.param(TWO_ARMS, id="xdp", marks=pytest.mark.thorough("loads more programs")),
         pytest.param(replace(ONE_ARM, hook="tc"), id="tc-one-arm", marks=pytest.mark.release),
         pytest.param(ONE_ARM, id="xdp-one-arm", marks=pytest.mark.release),
     ],

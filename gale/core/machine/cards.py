@@ -25,6 +25,7 @@ class Card:
     queues: int = 0  # This is the "combined" count of `ethtool -l`.
     processors: int = 1  # This is one more than the highest number of a processor that is online.
     has_gro: bool = False  # Generic receive offload is on. This is read only for a veth.
+    speed: int = 0  # This is in Mbit/s, or 0 if it is unknown.
     mtu: int = 1500
     carrier_changes: int = 0
     bond_mode: str = ""

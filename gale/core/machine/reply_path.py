@@ -12,6 +12,8 @@ from gale.core.machine.hooks import choose_hook
 _SHAPING_QDISCS = frozenset(
     ("cake", "cbq", "drr", "ets", "hfsc", "htb", "mqprio", "netem", "prio", "qfq", "taprio", "tbf")
 )
+_FAST_LINK = 10_000
+"""TC keeps up with a link of fewer Mbit/s than this. If replies overload it, its qdisc spares the small flows."""
 
 
 def why_replies_in_tc(setting: str, public: Card, private: Card, qdiscs: Iterable[str] = ()) -> str:
@@ -24,6 +26,8 @@ def why_replies_in_tc(setting: str, public: Card, private: Card, qdiscs: Iterabl
         return f"XDP would bypass the qdisc {shaping[0]} of {public.name}"
     if private.name == public.name:
         return why_through_tc(public, "native", is_public=True)
+    if 0 < public.speed < min(private.speed, _FAST_LINK):
+        return f"{public.name} is slower than {private.name}, so replies may need to wait in its qdisc"
     if not private.ethernet or has_native_xdp(private) is False:
         return f"{private.name} has no native XDP"
     if (choice := choose_hook(setting, private)).prefers_tc:

@@ -2,7 +2,7 @@
 
 import struct
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from gale.core.config.shared_config import FloatingAddress
@@ -14,6 +14,7 @@ from gale.linux.bpf.bpf_map import BpfMap
 _ASKER = struct.Struct("=16sQQ")  # struct asker in bpf/failover/evidence.h
 _PROBE = struct.Struct("=16s16s4sIQ")  # struct probe
 _IN_USE_AT = 36
+_SAMPLED_REPLIES = 255  # About this many packets fit into the buffer of a packet socket.
 
 
 class Evidence:
@@ -55,6 +56,12 @@ class Evidence:
                 self._served[index] = 0
                 self._served_counts[key] += 1
         return {key: self._served_counts[key] for key in self._served_at}
+
+    def sample_replies(self, sources: Iterable[str]) -> None:
+        """Make the next replies from these addresses pass TC, where a packet socket can see them."""
+        wanted = self._maps["globals"].field("wanted_samples")
+        for source in sources:
+            wanted[(2 * int.from_bytes(packed(source)) + (":" in source)) % len(wanted)] = _SAMPLED_REPLIES
 
     def askers(self) -> Iterator[str]:
         """Yield the neighbours that have asked for a public floating address, the most recent one first."""

@@ -138,6 +138,8 @@ class PublicNetwork:
             with suppress(OSError):
                 self._tap = self._tap or socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, 0)
                 start_sampling(self._tap, interface, sources)
+            if side := self._manager.public_side:
+                side.evidence.sample_replies(sources)
         elif self._tap:  # An open tap costs time for every packet.
             self._tap.close()
             self._tap = None

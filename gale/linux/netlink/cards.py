@@ -73,6 +73,7 @@ def read_card(link: dumps.Interface, features: XdpFeatures, with_ports: bool = T
         queues=ethtool.combined_queues(link.name),
         processors=_processors(),
         has_gro=link.kind == "veth" and "rx-gro" in ethtool.features(link.name),
+        speed=ethtool.speed(link.name),
         mtu=link.mtu,
         carrier_changes=link.carrier_changes,
         bond_mode=link.bond_mode,
