@@ -153,6 +153,11 @@ class Case:
             return "native"
         return "generic" if self.hook == "xdp" else "tc"
 
+    def needs_replies_in_xdp(self, linux: Version) -> bool:
+        """Return whether the replies must be forwarded in XDP. With stacked or mixed cards, either hook will do."""
+        is_plain = not self.layer and not self.bonds and self.private in (None, self.public)
+        return is_plain and self.expected(linux) == "native"
+
 
 def card_name(card: Card, side: str) -> str:
     """Return the guest's name for one of the two NICs of a kind."""

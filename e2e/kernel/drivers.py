@@ -42,6 +42,7 @@ from e2e.kernel.guest_network import CLIENT_NAMES, GuestNetwork
 HERE = Path.cwd()
 WAIT_FOR_EXIT = f"while kill -0 $(cat {PID_FILE}); do sleep 0.5; done\n"
 ROUTES_WITHIN_S = 900.0
+REPLIES_IN_XDP = "replies in XDP"
 UPLOAD_BYTES = 200_000
 """Some requests are uploads, which are long enough for the NIC or the kernel to merge their segments."""
 
@@ -156,6 +157,8 @@ def try_case(guest: Guest, network: GuestNetwork, work: Path, number: int, case:
                 name: send_requests(network, work, address(case, name)) if serves else 0 for name in case.services
             }
             troubles = re.findall(r'^gale_trouble{part="(.*)"} 1', fetch(network, "metrics"), re.MULTILINE)
+            if case.needs_replies_in_xdp(linux) and REPLIES_IN_XDP not in attachment:
+                troubles.append("replies pass through TC")
             fault = ", ".join(filter(None, [fault, *troubles] if serves else ["no node is routed to"]))
             for name, count in answered.items():
                 yield Row(case, linux, f"{stage} {name}".strip(), attachment, count, fault)
@@ -233,11 +236,10 @@ def send_requests(network: GuestNetwork, work: Path, served: str) -> int:
 
 
 def attached(network: GuestNetwork) -> str:
-    """Return each interface and its attachment mode, as gale-ctl reports them."""
-    status = json.loads(ctl(network, "cluster status -o json"))
-    return ", ".join(
-        f"{name} {how}" for balancer in status["load_balancers"] for name, how in balancer["attachments"].items()
-    )
+    """Return each interface and its attachment mode, as gale-ctl reports them, and whether replies use XDP."""
+    (balancer,) = json.loads(ctl(network, "cluster status -o json"))["load_balancers"]
+    modes = [f"{name} {how}" for name, how in balancer["attachments"].items()]
+    return ", ".join([*modes, REPLIES_IN_XDP] if "replies are forwarded in XDP" in balancer["hook_reason"] else modes)
 
 
 def counters(network: GuestNetwork) -> str:
