@@ -13,14 +13,13 @@ from gale_lab.processes import PROC
 class Priority(IntEnum):
     """A Priority is a real-time priority on the load's core. All of them go before the carousel, which never sleeps.
 
-    The reflector alone can fill that core. gale's daemons must go before it, as they would have their own machines.
-    Otherwise the standbys would stall, and the holder would lose its lease. New connections are the exception: they
-    leave the reflector time to spare, and its threads must keep up with the bursts in which gale replicates them.
+    Against a contestant in XDP, the reflector can fill that core. gale's daemons must then go before it, or the
+    standbys would stall and the holder would lose its lease. Otherwise the reflector has time to spare, and goes first.
     """
 
-    REFLECTOR = 1
+    BUSY_REFLECTOR = 1
     DAEMON = 2
-    CONNECTING_REFLECTOR = 3
+    REFLECTOR = 3
     WAITING_MACHINE = 4
     BENCHMARK = 5
 

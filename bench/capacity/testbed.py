@@ -12,7 +12,7 @@ from bench.capacity.cluster import MACHINES, Gale
 from bench.capacity.contestant import Contestant
 from bench.capacity.cores import Priority
 from bench.capacity.machines import build_carousel, route_to_clients
-from bench.capacity.reflector import Activity, Reflector
+from bench.capacity.reflector import Activity, Reflector, Side
 from bench.capacity.rivals import RIVALS
 from bench.clusters import RECOMMENDED, stopped_lab
 from bench.forwarder_lab import on_load_core
@@ -43,8 +43,8 @@ class Testbed:
     def serving(self, contestant: Contestant, case: Case, activity: Activity) -> Iterator[None]:
         """Give the test's core to a contestant, and let the reflector send to it. `activity` is the main one."""
         machine = contestant.machine
-        connects = activity in (Activity.OPEN, Activity.CONNECT)
-        machine.take_test_core(Priority.CONNECTING_REFLECTOR if connects else Priority.REFLECTOR)
+        is_fast = contestant.sends_xdp_frames(Side.SERVER) and activity not in (Activity.OPEN, Activity.CONNECT)
+        machine.take_test_core(Priority.BUSY_REFLECTOR if is_fast else Priority.REFLECTOR)
         self.reflector.aim(contestant.route(case))
         try:
             with cores.punctual(), self.reflector.running(self.lab.topology.switch_namespace):
