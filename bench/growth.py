@@ -2,7 +2,8 @@
 
 The default revision is the one whose figures are committed. `--open-flows` compares only the packets of open flows,
 which may cost at most 3 % more. It is precise enough for that, and gives each figure with its uncertainty.
-`--many-flows` does the same for busy, quiet and new flows in tables that do not fit the CPU's caches.
+`--many-flows` does the same for busy, quiet and new flows in tables that do not fit the CPU's caches, and for the SYNs
+of a flood that has taken every port.
 """
 
 import argparse
@@ -21,7 +22,7 @@ from statistics import fmean, median, stdev
 from typing import Any
 
 from bench import path_runner
-from bench.path_runner import MOVED, USED, Run
+from bench.path_runner import FLOODED, MOVED, USED, Run
 from bench.turns import Turns
 from tests.support.released import make_loadable
 
@@ -243,6 +244,10 @@ def many_flows(mode: str, then: Path, loads: int = MANY_FLOWS_LOADS, flows: int 
                 on_both("end_flows")
                 measure(USED, "new")
             del rounds[USED][:-MANY_FLOWS_ROUNDS]
+            on_both("flood", MANY_FLOWS_BATCHES * flows)
+            for _ in range(MANY_FLOWS_ROUNDS):
+                time.sleep(QUIET_S)  # A young handshake does not give up its port.
+                measure(FLOODED, "new")
             for label, times in rounds.items():
                 middle = sorted(times, key=lambda pair: pair[1] / pair[0])[len(times) // 2]
                 results.setdefault(f"{mode} {label}", []).append(middle)

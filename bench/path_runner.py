@@ -15,6 +15,7 @@ PACKETS = 20_000
 KERNEL_PORTS = range(32_768, 61_000)
 """This is the default of net.ipv4.ip_local_port_range."""
 USED = "new, where others have been"
+FLOODED = "new, among half-open flows"
 MOVED = "slot has moved"
 USED_BATCH_FLOWS, USED_BATCHES = 400_000, 10
 """This many batches of this many flows leave only one entry in fifty of the return table unused."""
@@ -125,6 +126,11 @@ class PathRunner:
 
     def end_flows(self) -> None:
         end_flows(self._rig)
+
+    def flood(self, packets: int) -> None:
+        """Send this many SYNs of new flows, whose handshakes are never completed."""
+        case = self._cases["new"]
+        self._rig.run(case.program, case.target, case.frame, case.first, 0, packets)
 
     def run(self, name: str, target: str | None = None) -> Run:
         """Time one case. `target` names a program that gets the case's packets instead of the packet path."""

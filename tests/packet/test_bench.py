@@ -48,7 +48,7 @@ def test_the_revision_of_the_recorded_figures_is_measured_beside_this_one() -> N
         grown = growth("l4", then, rounds=1, loads=1)
         compared = open_flows("l4", then, loads=2)
         many = many_flows("l4", then, loads=2, flows=1 << 12)
-    assert (len(grown), len(compared), len(many)) == (10, 6, 7)
+    assert (len(grown), len(compared), len(many)) == (10, 6, 8)
     assert min(figure.ns for figure in grown) > 0
 
 
