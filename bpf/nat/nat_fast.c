@@ -127,10 +127,7 @@ static __always_inline enum verdict send_first(struct xdp_md *ctx, struct packet
  */
 static __always_inline void prefetch_tables(const volatile struct return_path *path, __u32 index, __u32 first,
                                             bool with_sequences) {
-    const volatile struct flow *flow = flows.lookup(&first);
-
-    if (flow)
-        (void)flow->word;
+    prefetch_flow(first);
     (void)path->word;
     if (with_sequences)
         prefetch_sequences(index);
@@ -174,12 +171,17 @@ static __always_inline enum step open_plain(struct xdp_md *ctx, struct plain_arg
 
     if (!path)
         return GO_ON;
+    new_flow->is_hurried = false;
     /* For a datagram, search_other_ways() has searched the set already. */
     if (packet.protocol == IPPROTO_TCP) {
+        new_flow->skips_sockets = may_skip_sockets(new_flow, hop_to(node, version));
+        if (unlikely(lacks_free_ports(demand_at(&new_flow->path), new_flow->now))) {
+            new_flow->is_hurried = true; /* find_port_at_once() reads the set, together with several ports. */
+            return OPEN_AFTER_COLLISION;
+        }
         prefetch_tables(path, index, args->index, WITH_FLOATING && listener->floating);
         if (may_be_in_set(args->index, &packet.source, packet.source_port))
             return GO_ON;
-        new_flow->skips_sockets = may_skip_sockets(new_flow, hop_to(node, version));
     }
     if (is_port_of_socket(ctx, new_flow) || !insert_fast(new_flow, path, args->index))
         return OPEN_AFTER_COLLISION;
@@ -234,7 +236,7 @@ enum verdict send_inserted6(struct call call) {
     return SERVES_IPV6 ? send_inserted(call.ctx, call.values, 6) : UNDECIDED;
 }
 
-/* Open a flow that insert_fast() has turned down, and send its packet. */
+/* Open a flow that insert_fast() has turned down or would hardly find a port for, and send its packet. */
 enum verdict open_after_collision(struct call call) {
     struct plain_args *args = call.values;
     struct new_flow *new_flow = current_new_flow();
@@ -242,7 +244,13 @@ enum verdict open_after_collision(struct call call) {
     if (!args || !new_flow)
         return UNDECIDED;
 
-    enum verdict failure = insert_with_any_port(call.ctx, new_flow);
+    enum step step = new_flow->is_hurried ? CALL_ON(find_port_at_once, call.ctx, new_flow) : SEARCH_AGAIN;
+
+    if (step == EXAMINE_FLOW)
+        return UNDECIDED;
+
+    enum verdict failure =
+        step == GO_ON ? verdict_of(insert_at_port(new_flow)) : insert_with_any_port(call.ctx, new_flow);
 
     if (failure == UNDECIDED)
         return args->version == 4 ? CALL_ON(send_inserted4, call.ctx, args) : CALL_ON(send_inserted6, call.ctx, args);

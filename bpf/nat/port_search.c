@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * This file finds the SNAT port for a new flow, and locks its entry of `returns`. It begins at find_port(), at the end
- * of the file, and snat_port.h has its parameters.
+ * This file finds the SNAT port for a new flow, and locks its entry of `returns`. It begins at find_port(), near the
+ * end of the file, and snat_port.h has its parameters.
  *
  * The search tries pseudo-random ports until one is free. If none is, it reuses the best port that a flow of the same
  * node no longer needs. A port may also be unavailable because its entry holds a flow of another node. Such a flow is
@@ -90,6 +90,16 @@ long rank_of_port(struct new_flow *new_flow) {
     return rank;
 }
 
+/* Add a port to the sample that count_port_search() takes. */
+static __always_inline void count_probe(struct port_search *search, __u64 rank, bool is_collision) {
+    __u64 is_taken = is_less(rank, RANK(HALF_OPEN));
+
+    search->probed++;
+    search->port_in_use += is_less(rank, RANK(RECENTLY_EXPIRED)) - is_collision;
+    search->entry_taken += is_taken & is_collision;
+    search->port_taken += is_taken & !is_collision;
+}
+
 /*
  * Try the new flow's current port. If its entry is free or reusable, lock it and return true. Otherwise remember the
  * entry if it is the best candidate so far.
@@ -105,10 +115,7 @@ long try_port(struct call call) {
     bool is_collision = rank < RANK(RECENTLY_EXPIRED) && !has_same_port(path, &new_flow->path);
 
     new_flow->collisions += is_collision;
-    new_flow->search.probed++;
-    new_flow->search.port_in_use += rank < RANK(RECENTLY_EXPIRED) && !is_collision;
-    if (rank < RANK(HALF_OPEN))
-        ++*(is_collision ? &new_flow->search.entry_taken : &new_flow->search.port_taken);
+    count_probe(&new_flow->search, rank, is_collision);
     if (rank <= (is_collision ? new_flow->other_rank : new_flow->rank) || is_port_of_socket(call.ctx, new_flow))
         return false;
     if (is_collision) {
@@ -125,6 +132,11 @@ long try_port(struct call call) {
     return rank >= RANK(REUSABLE);
 }
 
+/* Return true if the latest searches among a node's ports have found no free one. */
+static __always_inline bool lacks_free_ports(const struct port_demand *demand, __u32 now) {
+    return demand->failures >= HURRIED_AFTER && was_within(demand->failed, now, JIFFIES_PER_S);
+}
+
 /* Return true if a search may end early, because the last ones have shown that it will find nothing better. */
 static __always_inline bool may_hurry(const struct new_flow *new_flow, const struct port_demand *demand) {
     bool is_udp = new_flow->path.protocol == IPPROTO_UDP;
@@ -134,7 +146,7 @@ static __always_inline bool may_hurry(const struct new_flow *new_flow, const str
         return false;
     if (is_udp && new_flow->rank >= RANK(RECENTLY_EXPIRED) && is_dns(listener_at(new_flow->path.listener)))
         return true;
-    if (new_flow->reserve || demand->failures < HURRIED_AFTER || !was_within(demand->failed, now, JIFFIES_PER_S))
+    if (new_flow->reserve || !lacks_free_ports(demand, now))
         return false;
     if (new_flow->rank >= RANK(RECENTLY_EXPIRED))
         return true;
@@ -161,6 +173,17 @@ static __always_inline bool prefers_own_share(const struct new_flow *new_flow, c
            new_flow->probes <= PORT_PROBES_SHARED && !is_recent(demand->exhausted, new_flow->now);
 }
 
+/*
+ * Return the seed of a search. With floating addresses, all load balancers try the same ports, so a repeated SYN
+ * usually keeps its port.
+ */
+static __always_inline __u32 search_seed(const struct new_flow *new_flow) {
+    const struct return_path *wanted = &new_flow->path;
+
+    return WITH_FLOATING ? port_hash(&wanted->client, wanted->client_port, wanted->node_port)
+                         : new_flow->now ^ flow_hash(&wanted->client, wanted->client_port, wanted->listener) >> 32;
+}
+
 /* Choose the next port that a new flow tries. Return false if the search is over. */
 long choose_next_port(struct new_flow *new_flow) {
     if (!new_flow)
@@ -170,11 +193,8 @@ long choose_next_port(struct new_flow *new_flow) {
     struct port_demand *demand = demand_at(wanted);
     __u32 reserve = new_flow->reserve == COMMON_RESERVE && new_flow->probes & 1 ? OWN_RESERVE : new_flow->reserve;
 
-    /* With floating addresses, all load balancers try the same ports, so a repeated SYN usually keeps its port. */
     if (!new_flow->probes)
-        new_flow->random =
-            WITH_FLOATING ? port_hash(&wanted->client, wanted->client_port, wanted->node_port)
-                          : new_flow->now ^ flow_hash(&wanted->client, wanted->client_port, wanted->listener) >> 32;
+        new_flow->random = search_seed(new_flow);
     if (!new_flow->probes || (new_flow->probes == PORT_PROBES_SHARED && prefers_own_share(new_flow, demand)))
         new_flow->search = (struct port_search){}; /* These probes are no sample of all ports. */
     if (new_flow->probes == PORT_PROBES_SHARED) {
@@ -301,5 +321,89 @@ static __always_inline enum step find_port(void *ctx, struct new_flow *new_flow)
     new_flow->search.in_own_share = prefers_own_share(new_flow, demand_at(&new_flow->path));
     if (!new_flow->reserve)
         CALL(count_port_search, new_flow);
+    return CALL(finish_search, new_flow);
+}
+
+/* Start to load what is needed to replace the flow that has a new flow's port. Few flows lie late in their set. */
+static __always_inline void prefetch_victim(const struct new_flow *new_flow) {
+    const struct return_path *path = return_entry_of(new_flow);
+
+    if (!path)
+        return;
+
+    __u32 first = first_index(&path->client, path->client_port, path->listener);
+
+    if (WITH_FLOATING)
+        prefetch_sequences(return_index_of(new_flow));
+#pragma unroll
+    for (__u32 way = 0; way < FLOW_WAYS / 2; way += 2)
+        prefetch_flow(way_index(first, way));
+}
+
+/*
+ * Do the work of find_port() for a SYN whose node lacks free ports, as in a flood. This takes the same port, but waits
+ * for memory only twice: for the flow's set together with all ports of a hurried search, and then for the old flow.
+ * Return EXAMINE_FLOW if the SYN may have a flow already, and SEARCH_AGAIN if these ports do not settle the search.
+ */
+enum step find_port_at_once(struct call call) {
+    struct new_flow *new_flow = call.values;
+
+    if (!new_flow)
+        return decided(NO_ROOM);
+
+    struct return_path *wanted = &new_flow->path, *paths[1 + PORT_PROBES_FLOOD];
+    __be16 ports[1 + PORT_PROBES_FLOOD] = {wanted->source_port};
+    __u32 random = search_seed(new_flow), first = flow_index(&wanted->client, wanted->client_port, wanted->listener);
+
+#pragma unroll
+    for (int probe = 0; probe <= PORT_PROBES_FLOOD; probe++) {
+        if (probe)
+            ports[probe] = random_port(random = next_random(random), new_flow->avoided);
+
+        __u32 index = return_index(new_flow->base, ports[probe]);
+
+        if (!(paths[probe] = returns.lookup(&index)))
+            return decided(NO_ROOM);
+    }
+#pragma unroll
+    for (int probe = 0; probe <= PORT_PROBES_FLOOD; probe++)
+        read_word(&paths[probe]->word); /* The misses overlap only if few instructions lie between the loads. */
+    if (may_be_in_set(first, &wanted->client, wanted->client_port))
+        return EXAMINE_FLOW;
+
+    const struct port_demand *demand = demand_at(wanted);
+
+    new_flow->search = (struct port_search){};
+    new_flow->reserve = new_flow->other_rank = 0;
+    new_flow->probes = PORT_PROBES_FLOOD;
+#pragma unroll
+    for (int probe = 0; probe <= PORT_PROBES_FLOOD; probe++) {
+        struct return_path *path = paths[probe];
+
+        wanted->source_port = ports[probe];
+
+        /* Like a free entry, one of UDP leaves the search to find_port(), because it needs all of rank_of_port(). */
+        __u64 word = read_word(&path->word);
+        __u64 rank = unknown_to_verifier(path->protocol == IPPROTO_TCP ? rank_of_path(path, wanted, word, new_flow->now)
+                                                                       : RANK(FREE));
+        bool is_collision = rank < RANK(RECENTLY_EXPIRED) && !has_same_port(path, wanted);
+
+        if (probe)
+            count_probe(&new_flow->search, rank, is_collision);
+        if (rank > new_flow->rank && (!is_collision || demand->is_table_full)) {
+            new_flow->word = word;
+            new_flow->rank = rank;
+            new_flow->port = ports[probe];
+        }
+    }
+    wanted->source_port = new_flow->port;
+    if (new_flow->rank < RANK(HALF_OPEN) || new_flow->rank >= RANK(REUSABLE) || !may_hurry(new_flow, demand) ||
+        is_port_of_socket(call.ctx, new_flow)) {
+        wanted->source_port = ports[0];
+        new_flow->rank = 0;
+        return SEARCH_AGAIN;
+    }
+    prefetch_victim(new_flow);
+    CALL(count_port_search, new_flow);
     return CALL(finish_search, new_flow);
 }
