@@ -158,6 +158,14 @@ class Cluster:
         file.write_text(services_toml(self.services))
         await self.ctl("apply", str(file))
         await until(self.complaints)
+        if not self.setup.tc and not self.setup.upgrade:
+            await until(self._replies_in_tc)
+
+    async def _replies_in_tc(self) -> list[str]:
+        """Return the reasons of the load balancers that do not forward replies in XDP, as those on real cards do."""
+        status = await self.ask("GetClusterStatus", pb.GetClusterStatusRequest())
+        reasons = (lb["hook_reason"] or "no programs are attached" for lb in status["load_balancers"])
+        return [reason for reason in reasons if "replies are forwarded in XDP" not in reason]
 
     async def follow_holders(self) -> None:
         """Keep `holders` up to date, until this is cancelled."""
