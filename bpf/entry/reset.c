@@ -40,7 +40,7 @@ long is_orphan(struct call call) {
 
 /*
  * Turn a segment into its reset, and send it back. The kernel's helper writes the checksum, for the reason given in
- * nat_return.c.
+ * output/to_client.c.
  */
 static __always_inline int turn_into_reset(struct __sk_buff *skb, struct packet_meta *meta, const int version) {
     const __u32 header = ip_header_size(version), length = header + sizeof(struct tcphdr);

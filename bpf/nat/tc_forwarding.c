@@ -313,7 +313,7 @@ static __always_inline enum verdict nat_in_tc(struct __sk_buff *skb, struct pack
 
 /*
  * Write the outer header into the space that the kernel has made for it. A sum that the NIC has taken over the whole
- * packet has to follow all changes that no checksum compensates for (nat_return.c).
+ * packet has to follow all changes that no checksum compensates for (output/to_client.c).
  */
 static __always_inline bool write_tunnel_header(struct __sk_buff *skb, const struct packet *packet,
                                                 const struct node *node, __u32 hash, int outer, const int version) {

@@ -140,7 +140,7 @@ static __always_inline void write_reflected_ip(void *header, const struct packet
 
 /*
  * Turn a node's segment into one that carries the header, which proxy_track_reply() has built, and send it back to the
- * node. The kernel's helper writes the checksum, for the reason given in nat_return.c.
+ * node. The kernel's helper writes the checksum, for the reason given in output/to_client.c.
  */
 static __always_inline enum verdict reflect_with_header(struct __sk_buff *skb, struct packet_meta *meta,
                                                         const int version) {

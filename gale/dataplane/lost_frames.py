@@ -86,15 +86,18 @@ class LossCounters:
         with closing(NetlinkSocket()) as kernel:
             links = {link.index: link for name in (public, *others, *owners) if (link := dumps.interface(name, kernel))}
             drops, traced = transmit_drops(kernel, links), self._traced_totals()
+
+        def untraced(counter: object, total: int, index: int) -> int:
+            """Take the traced frames out of a statistic that includes them. They were read a moment after it."""
+            return max(total - traced.get((index, 0), 0), self._totals.get(counter, 0))
+
         for index, link in links.items():
-            total = drops[index]
-            if link.kind == "veth":  # Its statistics include the traced frames, which were read a moment later.
-                total = max(total - traced.get((index, 0), 0), self._totals.get(index, 0))
+            total = untraced(index, drops[index], index) if link.kind == "veth" else drops[index]
             lost[owners.get(link.name, link.name), DROPPED] += self._increase(index, total)
         for link in (link for link in links.values() if link.name == public and "native" in link.xdp):
             for card, driver in card_of(link).drivers:
                 total = ethtool.statistic(card.name, driver.lost_statistic) if driver.lost_statistic else 0
-                lost[public, QUEUE_FULL] += self._increase(card.name, total)
+                lost[public, QUEUE_FULL] += self._increase(card.name, untraced(card.name, total, link.index))
         return +lost
 
     def _increase(self, counter: object, total: int, start: int | None = None) -> int:

@@ -56,6 +56,7 @@ class NodeEntries:
             self._may_reset,
         )
         self.targets.native = takeover.hook.expects_native
+        self.targets.without_program = takeover.replies.without_program  # Both attach the same program.
         own = tuple(filter(None, (settings.source_address, settings.source_address6)))
         self.tracker = NextHopTracker(
             self._write_node, resolver=Resolver(self.targets, settings.private_interface, own)

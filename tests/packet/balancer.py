@@ -21,7 +21,7 @@ from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags, flags_of, generation_of
 from gale.dataplane.flows.migration import index_program
 from gale.dataplane.host.reply_hook import ReplyCard, forward_replies
-from gale.dataplane.links import NO_HOP, PUBLIC_LINK, Hop
+from gale.dataplane.links import NO_HOP, Hop
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import PUBLIC_PROGRAM, REPLIES_PROGRAM, Program, Secrets, load, load_source
 from gale.dataplane.settings import DataplaneSettings, Listener
@@ -233,8 +233,7 @@ class Balancer:
         """Write the maps as a start of gale-lb with these settings would."""
         self.settings = settings
         self.maps = Maps(self.program, settings, directory)
-        for link in (PUBLIC_LINK, PRIVATE_LINK):
-            self.maps.set_link(link, LO)
+        self.maps.set_link(PRIVATE_LINK, LO)
         self.reset_nodes()
         for service in settings.services:
             self.set_slots(NODE_A, service)

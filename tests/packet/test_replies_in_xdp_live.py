@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.host.reply_hook import ReplyCard, forward_replies
 from gale.dataplane.host.setup import detach
 from gale.dataplane.programs.program import load_source
 from gale.errors import DataplaneError
@@ -129,16 +130,42 @@ def test_a_removed_program_is_attached_again_but_a_foreign_one_stays(net: Networ
             attach.attach_xdp("private", foreign.fds["foreign"], "foreign")
         assert "through TC: private: another XDP program is attached, 'foreign'" in checked(net, dataplane)
         assert not replies_use_xdp(net)
+        net.ip(net.balancer, "link", "set", "private", "xdp", "off")
+        assert checked(net, dataplane).endswith(IN_XDP)
 
 
-def test_a_failed_takeover_gives_the_replies_back(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_load_balancers_do_not_fight_over_a_card(net: Network) -> None:
+    others = load_source(b"int gale_pass(struct xdp_md *ctx) { return 2; }", [], {"gale_pass": "xdp"})
+    with closing(started(net, SETTINGS4)) as dataplane:
+        for expected in (IN_XDP, "private has got another XDP program"):
+            with namespace(net.balancer):
+                attach.attach_xdp("private", others.fds["gale_pass"], "gale_pass")
+            assert checked(net, dataplane).endswith(expected)
+
+
+def test_detaching_stops_the_replies_before_the_public_card_loses_its_program(net: Network, monkeypatch) -> None:
+    """Some drivers crash if they get a redirected frame then."""
+    detach_xdp, jumps = attach.detach_xdp, []
+    with closing(started(net, SETTINGS4)) as dataplane, namespace(net.balancer):
+
+        def noted(interface: str, name: str) -> bool:
+            jumps.append(dataplane._program.maps["reply_program"].lookup(0))
+            return detach_xdp(interface, name)
+
+        monkeypatch.setattr(attach, "detach_xdp", noted)
+        detach("public", "private")
+    assert set(jumps) == {None}
+
+
+@pytest.mark.parametrize("error", [DataplaneError, OSError])
+def test_a_failed_takeover_gives_the_replies_back(net: Network, monkeypatch: pytest.MonkeyPatch, error: type) -> None:
     def refuse(attach_filters: object) -> str:
-        raise DataplaneError("refused")
+        raise error("refused")
 
     with closing(started(net, SETTINGS4)) as first, closing(loaded(net, SETTINGS4)) as second:
         monkeypatch.setattr(start_of(second).hook, "swap", refuse)
-        with namespace(net.balancer), pytest.raises(DataplaneError):
+        with namespace(net.balancer), pytest.raises(error):
             second.attach()
-        assert not replies_use_xdp(net)
         assert checked(net, first).endswith(IN_XDP)
+        forward_replies(second._program, ReplyCard.NONE)
         assert replies_use_xdp(net)

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from gale.core.machine.cards import Card, has_native_xdp, needs_program, resets_link, why_through_tc, with_program
 from gale.core.machine.hooks import choose_hook, expected_mode
-from gale.core.machine.reply_path import why_replies_in_tc
+from gale.core.machine.reply_path import wants_program, why_replies_in_tc
 
 _HOOKS = {"native": "native XDP", "generic": "generic XDP", "tc": "TC"}
 _XDP_MTU = 1500  # Each driver has a limit of its own, and none is lower than this.
@@ -33,8 +33,8 @@ def card_lines(
             how, gets_program = "by XDP_TX, as they arrive here", is_first and not card.program
         else:
             hooks, how = [], "by XDP redirect, because the driver takes them"
-            has_use = (mode == "native" and needs_program(card)) or (may_reply_in_xdp and not why_tc)
-            gets_program = has_use and not card.program and (is_first or not resets_link(card))
+            is_wanted = wants_program(setting, public, card, qdiscs) if card.name == private else needs_program(card)
+            gets_program = mode == "native" and is_wanted and (is_first or not resets_link(card))
         if may_reply_in_xdp and not why_tc and (card.program or gets_program):
             hooks.append("nodes' replies arrive in native XDP")
         elif may_reply_in_xdp or card is not public:

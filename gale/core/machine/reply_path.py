@@ -6,7 +6,7 @@ in both directions.
 
 from collections.abc import Iterable
 
-from gale.core.machine.cards import Card, has_native_xdp, why_avoid_native, why_through_tc, with_program
+from gale.core.machine.cards import Card, has_native_xdp, needs_program, why_avoid_native, why_through_tc, with_program
 from gale.core.machine.hooks import choose_hook
 
 _SHAPING_QDISCS = frozenset(
@@ -37,3 +37,8 @@ def why_replies_in_tc(setting: str, public: Card, private: Card, qdiscs: Iterabl
     # A driver that takes no redirected frames may not be able to redirect its own either.
     obstacles = (why_through_tc(with_program(card), "native", is_public=False) for card in (public, private))
     return why_avoid_native(private) or next(filter(None, obstacles), "")
+
+
+def wants_program(setting: str, public: Card, private: Card, qdiscs: Iterable[str]) -> bool:
+    """Return whether a separate private card has no XDP program, and needs one for frames in either direction."""
+    return needs_program(private) or not (private.program or why_replies_in_tc(setting, public, private, qdiscs))

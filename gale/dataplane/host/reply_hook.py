@@ -5,16 +5,17 @@ The TC filter of the private interface stays attached and can forward every repl
 
 import os
 import struct
+import threading
 from collections.abc import Mapping
 from contextlib import closing, suppress
 from enum import IntEnum
+from functools import partial
 
 import structlog
 
 from gale.core.machine.cards import Card, resets_link
 from gale.core.machine.reply_path import why_replies_in_tc
 from gale.dataplane.host.public_hook import PublicHook, present_mode
-from gale.dataplane.links import PUBLIC_LINK
 from gale.dataplane.next_hops.egress import attach_pass_program
 from gale.dataplane.programs.pins import Pins
 from gale.dataplane.programs.program import REPLIES_PROGRAM, Program
@@ -24,9 +25,8 @@ from gale.linux.bpf.by_id import program_by_id
 from gale.linux.bpf.syscall import program_info
 from gale.linux.netlink import dumps
 from gale.linux.netlink.attach import PASS_PROGRAM, xdp_program_id
-from gale.linux.netlink.cards import outgoing_card
+from gale.linux.netlink.cards import outgoing_card, qdiscs_of
 from gale.linux.netlink.client import NetlinkSocket
-from gale.linux.netlink.interfaces import interface_index
 
 log = structlog.get_logger()
 
@@ -45,6 +45,12 @@ def forward_replies(program: Program, card: ReplyCard, vlan: int = 0) -> None:
     program.maps["globals"].field("reply_card").cast("I")[0] = card
 
 
+def stop_replies(pins: Pins) -> None:
+    """Leave the replies to TC, whichever programs forward them. The public card may then lose its XDP program."""
+    if (running := pins.find()) and "reply_program" in running.maps:
+        running.maps["reply_program"].delete(0)
+
+
 class ReplyHook:
     """A ReplyHook chooses the path of replies for one set of programs, from `attach` on."""
 
@@ -55,7 +61,10 @@ class ReplyHook:
         self._hook = hook
         self._jump = program.maps["reply_program"]
         self._is_attached = False
-        self._refusals: dict[tuple[str, int], str] = {}  # A card has refused gale_pass at this MTU.
+        self._has_replaced_program = False
+        self._lock = threading.Lock()  # One thread attaches the programs while the event loop reports refusals.
+        self.without_program: dict[tuple[str, int], str] = {}
+        """This says why a card has refused gale_pass at an MTU."""
         self.refusing: Mapping[str, str] = {}
         """These interfaces have been seen to refuse frames from XDP. Each has a reason."""
         self.card = ""
@@ -64,10 +73,14 @@ class ReplyHook:
         """This says where replies are forwarded, and why. It is empty unless mode l4 runs in native XDP."""
 
     def attach(self) -> None:
-        """Take the replies over from the previous programs. Raises DataplaneError."""
+        """Take the replies over from other programs, unless these ones have them. Raises DataplaneError."""
         self._is_attached = True
         self.update()
-        self._set_jump()
+        descriptor = self._program.fds.get(REPLIES_PROGRAM)
+        if descriptor is None:
+            self._jump.delete(0)
+        elif self._jump.lookup(0) != _NUMBER.pack(program_info(descriptor).id):
+            self._jump.update(0, _NUMBER.pack(descriptor))
 
     def withdraw(self) -> None:
         """Leave the replies to the previous programs after a failed swap."""
@@ -78,45 +91,56 @@ class ReplyHook:
         """Look at the cards again, and switch to TC or back if they have changed."""
         if not self._is_attached or REPLIES_PROGRAM not in self._program.fds:
             return
-        before, self.card, self.description = self.description, "", ""
-        try:
-            self._choose()
-        except (GaleError, OSError) as error:
-            self.description = f"the nodes' replies pass through TC: {error}"
-        if not self.card:
-            forward_replies(self._program, ReplyCard.NONE)
-        if self.description not in (before, ""):
-            log.info(self.description)
+        with self._lock:
+            try:
+                card, obstacle = self._choose()
+            except (GaleError, OSError) as error:
+                card, obstacle = "", str(error)
+            if not card:
+                forward_replies(self._program, ReplyCard.NONE)
+            path = "are forwarded in XDP" if card else f"pass through TC: {obstacle}"
+            description = f"the nodes' replies {path}" if card or obstacle else ""
+            if description not in (self.description, ""):
+                log.info(description)
+            self.card, self.description = card, description
 
-    def _choose(self) -> None:
+    def _choose(self) -> tuple[str, str]:
+        """Switch XDP on if the cards allow it. Return the card on which replies then arrive, or else the obstacle."""
         settings = self._settings
         if self._hook.in_tc or present_mode(settings.public_interface) != "native":
-            return
+            return "", ""
         public, private = map(outgoing_card, (settings.public_interface, settings.private_interface))
         with closing(NetlinkSocket()) as kernel:
             private_link = dumps.interface(settings.private_interface, kernel)
         if not (public and private and private_link):
-            return
-        index, is_one_card = interface_index(public.name), private.name == public.name
-        qdiscs = dumps.qdiscs_of(index)
-        obstacle = self.refusing.get(public.name) or why_replies_in_tc(settings.hook, public, private, qdiscs)
+            return "", ""
+        is_one_card = private.name == public.name
+        obstacle = self.refusing.get(public.name) or why_replies_in_tc(
+            settings.hook, public, private, qdiscs_of(public)
+        )
         if obstacle := obstacle or ("" if is_one_card else self._prepare(private)):
-            self.description = f"the nodes' replies pass through TC: {obstacle}"
-            return
-        self._program.maps["links"].update(PUBLIC_LINK, _NUMBER.pack(index))
+            return "", obstacle
         forward_replies(self._program, ReplyCard.PUBLIC if is_one_card else ReplyCard.OTHER, private_link.vlan)
-        if self._jump.lookup(0) is None:  # Other programs have failed to take over.
-            self._set_jump()
-        self.card, self.description = private.name, "the nodes' replies are forwarded in XDP"
+        return private.name, ""
 
     def _prepare(self, card: Card) -> str:
         """Give the private card a gale_pass that leads to these programs. Return why it has none, or else nothing."""
-        if not card.program and resets_link(card):
+        attach = partial(attach_pass_program, self._pins, self._program.fds[PASS_PROGRAM], card.name)
+        if self._has_jump(card):
+            return ""
+        if card.program:
+            if self._has_replaced_program:  # Another gale-lb may use the card, and the two would take turns for ever.
+                return f"{card.name} has got another XDP program"
+            refusal = attach()
+            self._has_replaced_program = not refusal
+            return refusal
+        if (card.name, card.mtu) in self.without_program:
+            return self.without_program[card.name, card.mtu]
+        if resets_link(card):
             return f"{card.name} needs an XDP program, which would reset its link"
-        key = card.name, card.mtu
-        if not self._refusals.get(key) and not self._has_jump(card):
-            self._refusals[key] = attach_pass_program(self._pins, self._program.fds[PASS_PROGRAM], card.name)
-        return self._refusals.get(key, "")
+        if refusal := attach():
+            self.without_program[card.name, card.mtu] = refusal
+        return refusal
 
     def _has_jump(self, card: Card) -> bool:
         with suppress(PermissionError):  # gale may open only its own programs.
@@ -127,9 +151,3 @@ class ReplyHook:
                 finally:
                     os.close(descriptor)
         return False
-
-    def _set_jump(self) -> None:
-        if REPLIES_PROGRAM in self._program.fds:
-            self._jump.update(0, _NUMBER.pack(self._program.fds[REPLIES_PROGRAM]))
-        else:
-            self._jump.delete(0)

@@ -5,9 +5,9 @@ from functools import partial
 
 import structlog
 
-from gale.core.machine.cards import needs_program, resets_link
+from gale.core.machine.cards import resets_link
 from gale.core.machine.interface_checks import LARGE_RECEIVE_OFFLOAD
-from gale.core.machine.reply_path import why_replies_in_tc
+from gale.core.machine.reply_path import wants_program
 from gale.dataplane import own_ports
 from gale.dataplane.address import canonical
 from gale.dataplane.hairpin.hairpin import ACCEPT_LOCAL, Hairpin
@@ -16,6 +16,7 @@ from gale.dataplane.host import arp
 from gale.dataplane.host.filters import TcFilters, filter_kind, filter_name, is_tc_change
 from gale.dataplane.host.public_hook import PublicHook
 from gale.dataplane.host.records import PinnedUndoLog
+from gale.dataplane.host.reply_hook import stop_replies
 from gale.dataplane.host.transit import remove_transit
 from gale.dataplane.next_hops import egress
 from gale.dataplane.own_ports import ReservedPorts
@@ -30,7 +31,7 @@ from gale.linux.host.routing import LOOPBACK, LocalRouteMtu, LoopbackAddress
 from gale.linux.host.sysctls import Sysctl
 from gale.linux.netlink import attach, ethtool, offloads
 from gale.linux.netlink.attach import PASS_PROGRAM
-from gale.linux.netlink.cards import outgoing_card
+from gale.linux.netlink.cards import outgoing_card, qdiscs_of
 from gale.linux.netlink.interfaces import interface_index
 
 log = structlog.get_logger()
@@ -85,8 +86,8 @@ class HostSetup:
             self._disable_large_receive_offload()
             is_first = self._hook.prepare(attach_pass_program)
             for card in cards[1:] if is_first else ():
-                has_use = needs_program(card) or not why_replies_in_tc(self.settings.hook, cards[0], card)
-                is_needed = card.name != self._public and has_use and not card.program and resets_link(card)
+                is_wanted = wants_program(self.settings.hook, cards[0], card, qdiscs_of(cards[0]))
+                is_needed = card.name != self._public and is_wanted and resets_link(card)
                 if is_needed and (refusal := attach_pass_program(card.name)):
                     refusals[card.name, card.mtu] = refusal
         return refusals
@@ -212,6 +213,7 @@ def _remove_public_side(public: str, undo_log: UndoLog, needed: Container[Key] =
         return is_private_filter or isinstance(change, DisabledOffload) or change.key == ACCEPT_LOCAL.key
 
     remove_transit(public)
+    stop_replies(Pins(public))
     # Without the program, this machine's own programs would answer the clients of services at a floating address.
     reconcile((), HostState(undo_log), lambda change: change.key in needed or not isinstance(change, LoopbackAddress))
     attach.remove_filters(public, PUBLIC_TC_PROGRAM)  # It would keep its qdisc from being removed.

@@ -7,6 +7,7 @@ Programs that belong to someone else are never replaced.
 
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from gale.dataplane.host.container_filters import ContainerFilters
@@ -96,7 +97,8 @@ class AttachmentMonitor:
             repairs += tuple(self.order.restore(self._start.filters.in_use()))
         except (DataplaneError, HostError, OSError) as error:
             failure = DataplaneError(str(error))
-        self._start.replies.update()
+        with suppress(DataplaneError):  # TC forwards the replies meanwhile, and the next check tries again.
+            self._start.replies.attach()
         modes = _attachment_modes(self._attached_programs())
         return MonitorResult(failure or self._link_error(), modes, repairs, interface_recreated)
 

@@ -38,7 +38,7 @@ from gale.linux.bpf.capabilities import require_capabilities
 from gale.linux.host.routing import why_no_ipv6
 from gale.linux.netlink import dumps
 from gale.linux.netlink.attach import PASS_PROGRAM
-from gale.linux.netlink.cards import card_of, outgoing_card
+from gale.linux.netlink.cards import card_of, outgoing_card, qdiscs_of
 from gale.linux.netlink.firewall import find_input_filter
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.offloads import read_interface_stack
@@ -122,8 +122,8 @@ def describe_cards(config: LbConfig) -> Iterator[str]:
     # Only root can see whose program is attached.
     present = present_mode(public.name) if os.geteuid() == 0 else next(iter(public.xdp), None)
     setting, private = config.file.public_interface.hook, outgoing_card(config.private_interface)
-    qdiscs = dumps.qdiscs_of(public.index)
-    yield from card_lines(setting, present, card_of(public), others.values(), private.name if private else "", qdiscs)
+    card = card_of(public)
+    yield from card_lines(setting, present, card, others.values(), private.name if private else "", qdiscs_of(card))
 
 
 def detect_settings(config: LbConfig) -> DataplaneSettings:

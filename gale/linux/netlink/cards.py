@@ -95,6 +95,13 @@ def outgoing_card(name: str) -> Card | None:
     return card_of(link) if link else None
 
 
+def qdiscs_of(card: Card) -> set[str]:
+    """Return the kinds of the qdiscs of a card and its ports. Raises HostError."""
+    with closing(NetlinkSocket()) as kernel:
+        indexes = {link.index for nic in (card, *card.ports) if (link := dumps.interface(nic.name, kernel))}
+    return {kind for index, kind in dumps.qdiscs() if index in indexes}
+
+
 def _processors() -> int:
     """Return one more than the highest number of a processor that is online."""
     with suppress(OSError):

@@ -189,8 +189,7 @@ class Harness:
         shared = patched_source(text, [*TIMELESS, SHARED_COUNTERS, REPEATABLE, STOPPABLE_CLOCKS, PROBES])
         self.program = load(settings, shared, secrets=Secrets(0x5EED, 0xFEED))
         self.maps = Maps(self.program, settings)
-        for link in (kernel.PUBLIC_LINK, LINK):
-            self.maps.set_link(link, 1)
+        self.maps.set_link(LINK, 1)
         forward_replies(self.program, ReplyCard.OTHER)
         set_macs(self.program.maps, sorted(PUBLIC_MACS, reverse=True), sorted(PRIVATE_MACS, reverse=True))
         if "sources" in self.program.maps:
