@@ -19,8 +19,8 @@ PACKETS = (
     *((mode, "established", f"{mode}, to the node") for mode in MODES),
     ("l4", SHUFFLED, "l4, to the node, flows in random order"),
     ("l4", RANDOM_READ, "one random read of the flow table, without gale"),
-    ("l4", "back to the client", "l4, to the client"),
-    ("l4", "back, verified by the card", "l4, to the client, checksum verified by the network card"),
+    ("l4", "back to the client", "l4, to the client in TC"),
+    ("l4", "back, verified by the card", "l4, to the client in TC, checksum verified by the network card"),
     ("l4", "new", "l4, first packet of a flow"),
     ("l4", "no service", "l4, to no service"),
 )
