@@ -15,9 +15,8 @@ from bench.capacity.reflector import Reflector, Side
 from bench.clusters import WITHIN_S
 from gale.core.floating.flow_sharing import NEVER_MS
 from gale.errors import LabError
-from gale.linux.bpf.by_id import program_name
 from gale.linux.bpf.headers import Action, verdicts
-from gale.linux.netlink.attach import PASS_PROGRAM, xdp_program_id
+from gale.linux.netlink.attach import xdp_program_id
 from gale_lab import netns
 from gale_lab.cluster import Lab
 from gale_lab.faults import Faults
@@ -63,8 +62,7 @@ class Gale(Contestant):
 
     def sends_xdp_frames(self, towards: Side) -> bool:
         """Look at the link on which the packets arrive, because the hook depends on gale's version and settings."""
-        program = netns.inside(self.machine.namespace, partial(xdp_program_id, LINKS[1 - towards]))
-        return program is not None and program_name(program) != PASS_PROGRAM
+        return netns.inside(self.machine.namespace, partial(xdp_program_id, LINKS[1 - towards])) is not None
 
     def settle(self) -> None:
         self._wait_until_settled(SETTLED_WITHIN_S, LOOK_S)
