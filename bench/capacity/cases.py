@@ -25,6 +25,7 @@ class Case:
     mode: str = "l4"
     warm_up_s: float = 0.2
     """The traffic runs this long before it is measured. New connections cause work that begins only later."""
+    poll_ns: int = 20_000  # The reflector looks for frames this often.
 
     @property
     def is_bulk(self) -> bool:

@@ -15,8 +15,11 @@ from bench.capacity.testbed import Testbed
 from bench.capacity.turns import damage, finish, observe
 
 RATE = 25_000
-CASE = Case("lasting connections", Activity.OPEN, flows=100_000, warm_up_s=7.0)
-"""After the warm-up, connections end as fast as they begin, and the daemons know of it."""
+CASE = Case("lasting connections", Activity.OPEN, flows=100_000, warm_up_s=7.0, poll_ns=100_000)
+"""After the warm-up, connections end as fast as they begin, and the daemons know of it.
+
+More frequent polls would interrupt the standbys so often that their core could not keep up with the rate.
+"""
 ROUND_S = 3.0
 WINDOW = 32  # The rings also need room for the connections that close, and for replication.
 TRIES = 4

@@ -22,7 +22,7 @@ from gale_lab.topology import Instance, Topology
 
 LINKS = ("public", "private")
 """LINKS has the interface of a machine towards each side."""
-POLL_NS, POLLS = 20_000, 20
+POLLS = 20
 CAROUSEL_NICE = -10
 TX_DROPPED = 12  # This is a column of /proc/net/dev.
 
@@ -46,10 +46,10 @@ class Machine:
         self._port_threads = [start_napi_thread(self._switch, port) for port in self._ports]
         self.leave_test_core()
 
-    def take_test_core(self, reflector_priority: Priority) -> None:
+    def take_test_core(self, reflector_priority: Priority, poll_ns: int) -> None:
         cores.run_on_test_core([*self.packet_threads, *self.daemons])
         cores.run_on_load_core(self._port_threads, reflector_priority)
-        self._poll_ports(POLL_NS, POLLS)
+        self._poll_ports(poll_ns, POLLS)
 
     def leave_test_core(self) -> None:
         self._poll_ports(0, 0)

@@ -44,7 +44,7 @@ class Testbed:
         """Give the test's core to a contestant, and let the reflector send to it. `activity` is the main one."""
         machine = contestant.machine
         is_fast = contestant.sends_xdp_frames(Side.SERVER) and activity not in (Activity.OPEN, Activity.CONNECT)
-        machine.take_test_core(Priority.BUSY_REFLECTOR if is_fast else Priority.REFLECTOR)
+        machine.take_test_core(Priority.BUSY_REFLECTOR if is_fast else Priority.REFLECTOR, case.poll_ns)
         self.reflector.aim(contestant.route(case))
         try:
             with cores.punctual(), self.reflector.running(self.lab.topology.switch_namespace):
