@@ -1,6 +1,6 @@
 """Describes for `gale-lb --check` what gale will do with each network card, and why."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from gale.core.machine.cards import Card, has_native_xdp, needs_program, resets_link, why_through_tc, with_program
 from gale.core.machine.hooks import choose_hook, expected_mode
@@ -16,7 +16,7 @@ def card_lines(
     public: Card,
     others: Iterable[Card],
     private: str = "",
-    qdiscs: Iterable[str] = (),
+    qdiscs: Collection[str] = (),
 ) -> Iterator[str]:
     """Yield a line for the public card, and one for each other card that leads to nodes.
 

@@ -4,7 +4,7 @@ XDP saves about two thirds of a reply's time. But its frames bypass the qdiscs, 
 in both directions.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection
 
 from gale.core.machine.cards import Card, has_native_xdp, needs_program, why_avoid_native, why_through_tc, with_program
 from gale.core.machine.hooks import choose_hook
@@ -16,7 +16,7 @@ _FAST_LINK = 10_000
 """TC keeps up with a link of fewer Mbit/s than this. If replies overload it, its qdisc spares the small flows."""
 
 
-def why_replies_in_tc(setting: str, public: Card, private: Card, qdiscs: Iterable[str] = ()) -> str:
+def why_replies_in_tc(setting: str, public: Card, private: Card, qdiscs: Collection[str] = ()) -> str:
     """Return why replies must pass through TC although clients' packets arrive in native XDP, or an empty string.
 
     `setting` is `public_interface.hook`, and `qdiscs` are the kinds of those on the public card. The result assumes
@@ -39,6 +39,6 @@ def why_replies_in_tc(setting: str, public: Card, private: Card, qdiscs: Iterabl
     return why_avoid_native(private) or next(filter(None, obstacles), "")
 
 
-def wants_program(setting: str, public: Card, private: Card, qdiscs: Iterable[str]) -> bool:
+def wants_program(setting: str, public: Card, private: Card, qdiscs: Collection[str]) -> bool:
     """Return whether a separate private card has no XDP program, and needs one for frames in either direction."""
     return needs_program(private) or not (private.program or why_replies_in_tc(setting, public, private, qdiscs))
