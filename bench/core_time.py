@@ -19,7 +19,7 @@ class CpuSample:
     """A CpuSample records how much time a core had not spent on the benchmark at the monotonic time `at_s`.
 
     All other time counts as CPU time. That includes interrupts and softirqs, but not work at a lower priority (`nice`)
-    or for another virtual machine (`steal`). It is measured this way round because the kernel counts idle time to the
+    or for another virtual machine (`steal`). It is derived like this because the kernel counts idle time to the
     microsecond, and the clock gives the rest.
     """
 

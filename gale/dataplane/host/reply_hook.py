@@ -3,11 +3,10 @@
 The TC filter of the private interface stays attached and can forward every reply, so a failure here only costs speed.
 """
 
-import os
 import struct
 import threading
 from collections.abc import Mapping
-from contextlib import closing, suppress
+from contextlib import closing
 from enum import IntEnum
 from functools import partial
 
@@ -21,7 +20,7 @@ from gale.dataplane.programs.pins import Pins
 from gale.dataplane.programs.program import REPLIES_PROGRAM, Program
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import GaleError
-from gale.linux.bpf.by_id import program_by_id
+from gale.linux.bpf.by_id import program_info_by_id
 from gale.linux.bpf.syscall import program_info
 from gale.linux.netlink import dumps
 from gale.linux.netlink.attach import PASS_PROGRAM, xdp_program_id
@@ -59,7 +58,7 @@ class ReplyHook:
         self._program = program
         self._pins = pins
         self._hook = hook
-        self._jump = program.maps["reply_program"]
+        self._program_array = program.maps["reply_program"]
         self._is_attached = False
         self._has_replaced_program = False
         self._lock = threading.Lock()  # One thread attaches the programs while the event loop reports refusals.
@@ -78,14 +77,14 @@ class ReplyHook:
         self.update()
         descriptor = self._program.fds.get(REPLIES_PROGRAM)
         if descriptor is None:
-            self._jump.delete(0)
-        elif self._jump.lookup(0) != _NUMBER.pack(program_info(descriptor).id):
-            self._jump.update(0, _NUMBER.pack(descriptor))
+            self._program_array.delete(0)
+        elif self._program_array.lookup(0) != _NUMBER.pack(program_info(descriptor).id):
+            self._program_array.update(0, _NUMBER.pack(descriptor))
 
     def withdraw(self) -> None:
         """Leave the replies to the previous programs after a failed swap."""
         self._is_attached = False
-        self._jump.delete(0)
+        self._program_array.delete(0)
 
     def update(self) -> None:
         """Look at the cards again, and switch to TC or back if they have changed."""
@@ -93,7 +92,7 @@ class ReplyHook:
             return
         with self._lock:
             try:
-                card, obstacle = self._choose()
+                card, obstacle = self._switch_to_xdp()
             except (GaleError, OSError) as error:
                 card, obstacle = "", str(error)
             if not card:
@@ -104,7 +103,7 @@ class ReplyHook:
                 log.info(description)
             self.card, self.description = card, description
 
-    def _choose(self) -> tuple[str, str]:
+    def _switch_to_xdp(self) -> tuple[str, str]:
         """Switch XDP on if the cards allow it. Return the card on which replies then arrive, or else the obstacle."""
         settings = self._settings
         if self._hook.in_tc or present_mode(settings.public_interface) != "native":
@@ -126,7 +125,7 @@ class ReplyHook:
     def _prepare(self, card: Card) -> str:
         """Give the private card a gale_pass that leads to these programs. Return why it has none, or else nothing."""
         attach = partial(attach_pass_program, self._pins, self._program.fds[PASS_PROGRAM], card.name)
-        if self._has_jump(card):
+        if self._runs_own_pass_program(card):
             return ""
         if card.program:
             if self._has_replaced_program:  # Another gale-lb may use the card, and the two would take turns for ever.
@@ -142,12 +141,8 @@ class ReplyHook:
             self.without_program[card.name, card.mtu] = refusal
         return refusal
 
-    def _has_jump(self, card: Card) -> bool:
-        with suppress(PermissionError):  # gale may open only its own programs.
-            if number := xdp_program_id(card.name):
-                descriptor = program_by_id(number)
-                try:
-                    return self._jump.id in program_info(descriptor).maps
-                finally:
-                    os.close(descriptor)
-        return False
+    def _runs_own_pass_program(self, card: Card) -> bool:
+        """Return whether the card's XDP program jumps through the program array that these programs use."""
+        number = xdp_program_id(card.name)
+        info = program_info_by_id(number) if number else None
+        return info is not None and self._program_array.id in info.maps

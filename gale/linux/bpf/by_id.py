@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from gale.linux.bpf.syscall import MAP_GET_FD_BY_ID, PROG_GET_FD_BY_ID, bpf, map_info, pinned, program_info
+from gale.linux.bpf.syscall import MAP_GET_FD_BY_ID, PROG_GET_FD_BY_ID, ProgramInfo, bpf, map_info, pinned, program_info
 
 BPF_FS = Path("/sys/fs/bpf")
 OWN = BPF_FS / "gale"
@@ -40,16 +40,22 @@ def map_by_id(number: int) -> int:
     return _by_id(MAP_GET_FD_BY_ID, number, "*/*/*", lambda descriptor: map_info(descriptor).id)
 
 
-def program_name(number: int) -> str:
-    """Return a program's name, or an empty string if it may not be opened. Raises OSError if it does not exist."""
+def program_info_by_id(number: int) -> ProgramInfo | None:
+    """Describe a program, or return None if it may not be opened. Raises OSError if it does not exist."""
     try:
         descriptor = program_by_id(number)
     except PermissionError:
-        return ""
+        return None
     try:
-        return program_info(descriptor).name
+        return program_info(descriptor)
     finally:
         os.close(descriptor)
+
+
+def program_name(number: int) -> str:
+    """Return a program's name, or an empty string if it may not be opened. Raises OSError if it does not exist."""
+    info = program_info_by_id(number)
+    return info.name if info else ""
 
 
 def _by_id(command: int, number: int, pattern: str, identify: Callable[[int], int]) -> int:
