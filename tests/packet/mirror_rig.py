@@ -10,7 +10,7 @@ from scapy.packet import Packet
 from gale.dataplane.flows.mirror import KernelMirror
 from gale.dataplane.next_hops.resolver import Resolver
 from tests.packet.floating import TCP4, TCP6, SyncingBalancer, source_of
-from tests.packet.network import namespace, namespaces, run
+from tests.packet.network import namespace, namespaces, run, wait_for_carrier
 from tests.packet.packets import SPORT, FrameBuilder
 
 HOLDER, STANDBY, THIRD = MEMBERS = "10.9.0.1:9090", "10.9.0.2:9090", "10.9.0.3:9090"
@@ -65,6 +65,7 @@ def connected(holder: SyncingBalancer, standby: SyncingBalancer) -> Iterator[tup
             *(f"neighbour add 10.9.0.{host} lladdr {PEER_MAC} dev out" for host in (2, 3)),
         ):
             run("ip", "-n", name, *command.split())
+        wait_for_carrier(name, "out")
         with namespace(name):
             wire = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.htons(3))
             wire.bind(("out", 0))

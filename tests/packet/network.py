@@ -118,6 +118,17 @@ class Network:
         self.address(self.balancer, interface, addresses)
         self.address(host, name, peer_addresses)
         self.offload(host, "gro", "on", interface=name)  # Without GRO, a veth drops what XDP redirects into its peer.
+        wait_for_carrier(self.balancer, interface)
+
+    def plug(self, switch: str, bridge: str, port: str, host: str, interface: str, addresses: Sequence[str]) -> None:
+        """Connect a new interface of a host to a new port of a bridge in the namespace `switch`."""
+        self.ip(switch, "link", "add", port, "type", "veth", "peer", "name", interface, "netns", host)
+        self.ip(switch, "link", "set", port, "master", bridge)
+        self.address(switch, port, ())
+        self.address(host, interface, addresses)
+        self.offload(switch, "gro", "on", interface=port)
+        self.offload(switch, "tx", "off", interface=port)  # Merged segments then leave in their original sizes.
+        wait_for_carrier(switch, port)
 
     def bridge(self, name: str, port: str, addresses: Sequence[str]) -> None:
         """Create a bridge on the load balancer, with one of its interfaces as a port, and move the addresses there."""
@@ -131,6 +142,14 @@ class Network:
         for address in addresses:
             self.ip(of, "address", "add", f"{address}/{64 if ':' in address else 24}", "dev", interface)
         self.ip(of, "link", "set", interface, "up")
+
+
+def wait_for_carrier(of: str, interface: str) -> None:
+    """Wait until the kernel has noticed the carrier of a veth that was brought up before its peer.
+
+    A kernel worker does that. Until it has run, the interface shows NO-CARRIER, and drops what it should send.
+    """
+    eventually(lambda: " state UP " in run("ip", "-n", of, "link", "show", "dev", interface))
 
 
 def _wait_until_usable(address: str) -> None:
@@ -178,14 +197,7 @@ def one_arm() -> Iterator[Network]:
             (net.node, "eth0", (NODE, NODE6)),
         )
         for number, (host, interface, addresses) in enumerate(ends):
-            port = f"port{number}"
-            net.ip(switch, "link", "add", port, "type", "veth", "peer", "name", interface, "netns", host)
-            net.ip(switch, "link", "set", port, "master", "bridge0")
-            net.address(switch, port, ())
-            net.address(host, interface, addresses)
-            net.offload(switch, "gro", "on", interface=port)
-            # Merged segments then leave the switch in their original sizes.
-            net.offload(switch, "tx", "off", interface=port)
+            net.plug(switch, "bridge0", f"port{number}", host, interface, addresses)
         net.offload(net.client, "tx", "off")
         yield net
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from gale.linux.netlink.tc_hook import TcHook
-from tests.packet.network import namespace, run
+from tests.packet.network import namespace, run, wait_for_carrier
 from tests.support.timeouts import WAIT_S
 
 LB, LB6, CLIENT, CLIENT6, UNKNOWN_HOST = "10.0.0.2", "fd00::2", "10.0.0.7", "fd00::7", "10.0.0.9"
@@ -96,6 +96,7 @@ def machine() -> Iterator[Net]:
                 run("ip", "-n", name, "address", "add", f"{address}/{length}", "dev", "eth0", *more)
             run("ip", "-n", name, "link", "set", "eth0", "up")
             run("nsenter", f"--net=/run/netns/{name}", "ethtool", "-K", "eth0", "tx", "off")
+        wait_for_carrier(outside, "eth0")
         for address in (CLIENT, CLIENT6):  # No machine has these, so the tests build their packets by hand.
             run("ip", "-n", node, "neigh", "add", address, "lladdr", MAC_CLIENT, "dev", "eth0")
         yield Net(outside, node)

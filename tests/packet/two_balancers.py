@@ -82,13 +82,7 @@ def switched() -> Iterator[Pair]:
             ("inside", second, "private", (SECOND_PRIVATE, SECOND_PRIVATE6)),
         )
         for number, (bridge, host, interface, addresses) in enumerate(ends):
-            port = f"port{number}"
-            net.ip(switch, "link", "add", port, "type", "veth", "peer", "name", interface, "netns", host)
-            net.ip(switch, "link", "set", port, "master", bridge)
-            net.address(switch, port, ())
-            net.address(host, interface, addresses)
-            net.offload(switch, "gro", "on", interface=port)
-            net.offload(switch, "tx", "off", interface=port)
+            net.plug(switch, bridge, f"port{number}", host, interface, addresses)
         net.offload(client, "tx", "off")
         yield pair
 
