@@ -311,7 +311,7 @@ long try_next_ports(struct call call) {
 
 /* Allocate a SNAT port, and lock its entry of `returns`. Return GO_ON on success. */
 static __always_inline enum step find_port(void *ctx, struct new_flow *new_flow) {
-    new_flow->probes = new_flow->collisions = new_flow->other_rank = 0;
+    new_flow->probes = new_flow->collisions = new_flow->ports_of_client = new_flow->other_rank = 0;
     if (likely(!new_flow->reserve && CALL_ON(try_port, ctx, new_flow)))
         return GO_ON;
 #pragma unroll

@@ -7,6 +7,7 @@ import pytest
 from gale.core.flows.occupancy import PORTS_LIMIT
 from gale.dataplane.counters import HandshakeCounters
 from tests.packet.balancer import SLOTS
+from tests.packet.dsr import on_one_cpu
 from tests.packet.floating import TCP4
 from tests.packet.flood import Flood
 from tests.packet.packets import NODE_A, NODE_B, WEB
@@ -164,6 +165,21 @@ def test_a_flow_that_stays_active_is_replicated_while_ports_are_being_reused(pai
     ports = site.converse(clients)
     for _ in range(max(3, round(3 / period_s))):
         site.wait(period_s)
+        assert site.converse(clients) == ports
+    site.fail_over()
+    assert [site.holder.answer(port) for port in ports] == clients
+
+
+def test_a_busy_client_does_not_make_later_clients_count_as_busy(pair) -> None:
+    """Long pauses would otherwise keep their flows from being replicated."""
+    site, flood, clients = Site(pair, 2), Flood(pair[0]), [client_at(5_000 + n, 2_000) for n in range(100)]
+    with on_one_cpu():  # The search for a port keeps its notes in the CPU's scratch space.
+        flood.send(UDP4, "", range(2_000, 12_000), address="198.19.0.1")
+        flood.send(UDP4, "", range(70_000))
+        site.wait(7)
+        ports = site.converse(clients)
+    for _ in range(3):
+        site.wait(7)
         assert site.converse(clients) == ports
     site.fail_over()
     assert [site.holder.answer(port) for port in ports] == clients
