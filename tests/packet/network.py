@@ -27,6 +27,8 @@ CLIENT, PUBLIC = "198.51.100.7", "198.51.100.1"
 PRIVATE, NODE = "10.0.0.1", "10.0.0.11"
 CLIENT6, PUBLIC6 = "2001:db8:1::7", "2001:db8:1::1"
 PRIVATE6, NODE6 = "fd00::1", "fd00::11"
+UNIT_RIGHTS = ("setpriv", "--bounding-set=-all,+bpf,+perfmon,+net_admin,+net_raw", "--inh-caps=-all", "--")
+"""After this prefix, a command has the capabilities of gale-lb.service, which lack CAP_SYS_ADMIN."""
 _COUNT = itertools.count()
 _CLONE_NEWNET = 0x40000000
 _IFA_F_TENTATIVE = 0x40

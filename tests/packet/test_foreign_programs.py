@@ -26,7 +26,7 @@ from gale.linux.bpf import tcx
 from gale.linux.netlink.tc_hook import TcHook
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, exchange, started
-from tests.packet.network import PRIVATE, PUBLIC, Network, namespace, network, run
+from tests.packet.network import PRIVATE, PUBLIC, UNIT_RIGHTS, Network, namespace, network, run
 from tests.packet.restarts import OpenConnections, assert_new_connections_work, continuous_traffic, restarted
 from tests.support.foreign_programs import ACCEPT, NAME, PASS_ON, ForeignProgram, hide_tcx
 from tests.support.waiting import until
@@ -296,7 +296,6 @@ while dataplane.monitor.order.is_moving:
     repairs += dataplane.monitor.poll()
 print(*repairs, sep="\\n")
 """
-UNIT_RIGHTS = ("setpriv", "--bounding-set=-all,+bpf,+perfmon,+net_admin,+net_raw", "--inh-caps=-all", "--")
 
 
 @pytest.mark.release

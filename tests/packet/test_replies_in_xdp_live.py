@@ -1,6 +1,7 @@
 """Test with real sockets that replies are forwarded in XDP where the cards allow it, and in TC everywhere else."""
 
 import os
+import sys
 from contextlib import ExitStack, closing
 from dataclasses import replace
 
@@ -28,7 +29,7 @@ from tests.packet.live import (
     started,
     with_private_card,
 )
-from tests.packet.network import Network, namespace, one_arm, run
+from tests.packet.network import UNIT_RIGHTS, Network, namespace, one_arm, run
 from tests.packet.restarts import continuous_traffic, restarted, start_of
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.thorough("loads the programs many times")]
@@ -103,6 +104,32 @@ def test_restarts_lose_nothing_and_leave_the_private_cards_program_alone(net: Ne
     with namespace(net.balancer):
         assert attach.xdp_program_id("private") == first
         detach("public", "private")
+        assert attach.xdp_program_id("private") is None
+
+
+START = """
+from gale.dataplane.dataplane import BpfDataplane
+from tests.packet.live import SETTINGS4, add_node, reachable
+from tests.packet.network import eventually
+dataplane = BpfDataplane(SETTINGS4)
+add_node(dataplane)
+eventually(lambda: reachable(dataplane))
+dataplane.attach()
+dataplane.monitor.poll()
+print(dataplane.hook_reason)
+"""
+DETACH = "from gale.dataplane.host.setup import detach; detach('public', 'private')"
+
+
+def test_the_units_capabilities_are_enough_to_start_restart_and_detach(net: Network) -> None:
+    with namespace(net.balancer):
+        programs = set()
+        for _ in range(2):
+            assert run(*UNIT_RIGHTS, sys.executable, "-c", START).strip().endswith(IN_XDP)
+            assert replies_use_xdp(net)
+            programs.add(attach.xdp_program_id("private"))
+        assert len(programs) == 1
+        run(*UNIT_RIGHTS, sys.executable, "-c", DETACH)
         assert attach.xdp_program_id("private") is None
 
 

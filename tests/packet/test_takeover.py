@@ -32,7 +32,7 @@ from gale.linux.netlink import attach
 from tests.packet import needs
 from tests.packet.attached import detach_filter, xdp_program
 from tests.packet.live import SETTINGS, SLOTS, WEB, loaded, started
-from tests.packet.network import PUBLIC, PUBLIC6, Network, namespace, one_arm, run
+from tests.packet.network import PUBLIC, PUBLIC6, UNIT_RIGHTS, Network, namespace, one_arm, run
 from tests.packet.restarts import OpenConnections, assert_new_connections_work, ids, killed_at, restarted, start_of
 
 BOTH_VERSIONS = SETTINGS
@@ -135,8 +135,7 @@ def find_unprivileged(net: Network) -> dict[str, Any]:
         "maps = {name: map_info(table.fd).id for name, table in old.maps.items()} if old else {};"
         "print(json.dumps({'program': xdp_program('public'), 'maps': maps}))"
     )
-    rights = ("setpriv", "--bounding-set=-all,+bpf,+perfmon,+net_admin,+net_raw", "--inh-caps=-all", "--")
-    output = run("nsenter", f"--net=/run/netns/{net.balancer}", *rights, sys.executable, "-c", script)
+    output = run("nsenter", f"--net=/run/netns/{net.balancer}", *UNIT_RIGHTS, sys.executable, "-c", script)
     return dict(json.loads(output))
 
 
