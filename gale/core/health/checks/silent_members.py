@@ -6,7 +6,8 @@ when the member answers its check wrongly, as a demoted primary does. For the fi
 member without gale-node also keeps its slots, so that new clients are served the moment that a short pause ends.
 
 Members that fall silent together fail one after the other. The log cannot tell that the next one is silent already, so
-each load balancer decides by its own checks, and changes only its own view.
+each load balancer decides by its own checks, and changes only its own view. A backup that is silent too therefore
+neither ends the wait nor gets the slots.
 """
 
 from dataclasses import dataclass, field, replace
@@ -26,10 +27,10 @@ class _Wait:
     """A _Wait is the time for which one service keeps the flows of its silent members."""
 
     until_ms: int
-    peers: frozenset[int]  # These served together before the wait. Any other owner of slots may be a new primary.
+    peers: frozenset[int]  # These served together before the wait. Any other owner that answers may be a new primary.
     members: dict[int, tuple[str, str]] = field(default_factory=dict)  # the node's name and the check's key, by number
     were_silent: set[int] = field(default_factory=set)  # This includes members that have not failed, or are back.
-    slots: dict[str, bytes] = field(default_factory=dict)  # the service's last tables that had owners
+    slots: dict[str, bytes] = field(default_factory=dict)  # the service's last tables that one of the peers owned
     slot_owners: frozenset[int] = frozenset()
     slots_until_ms: int = 0
 
@@ -73,7 +74,7 @@ class SilentMembers:
                 del self._waits[service]
                 continue
             if now_ms < wait.slots_until_ms and wait.slot_owners <= wait.members.keys():
-                self.slots |= {} if state.slot_owners(service) else wait.slots
+                self.slots |= {} if wait.peers & state.slot_owners(service) else wait.slots
             for number, (name, _) in wait.members.items():
                 awaited.setdefault(name, set()).add((service, number))
         self.awaited = awaited
@@ -102,7 +103,7 @@ class SilentMembers:
                     self._waits[name] = wait
                     wait.members[number] = node.info.id, key
                     wait.were_silent.add(number)
-                    if before and node.info.agentless and not (wait.slots or state.slot_owners(name)):
+                    if before and node.info.agentless and not (wait.slots or wait.peers & state.slot_owners(name)):
                         wait.slots = {table: before.slots[table] for table in tables}
                         wait.slot_owners = _owners(before, tables)
                         wait.slots_until_ms = now_ms + state.shared.health.checks_timeout_ms
@@ -120,7 +121,7 @@ class SilentMembers:
         for member in state.members_of(state.shared.by_name[service]) if owners else ():
             if member.node is None or member.number not in owners:
                 continue
-            if member.number in wait.peers and self._is_silent(member.node, member.key, now_ms):
+            if self._is_silent(member.node, member.key, now_ms):
                 wait.were_silent.add(member.number)
             elif member.number in wait.peers and member.number in wait.were_silent:  # The others may return too.
                 wait.until_ms = min(wait.until_ms, now_ms + state.shared.health.checks_timeout_ms)

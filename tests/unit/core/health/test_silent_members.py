@@ -120,6 +120,21 @@ def test_a_backup_never_serves_beside_the_silent_primary(rig: Rig) -> None:
     assert rig.serving() == {B}
 
 
+@pytest.mark.parametrize("first", [A, B])
+def test_a_backup_that_is_silent_too_does_not_end_the_wait_for_its_primary(rig: Rig, first: str) -> None:
+    """Both fall silent if the load balancer's own switch port dies, and chance decides which one fails first."""
+    rig.load(web(f'nodes = ["{A}", {{ node = "{B}", backup = true }}]'), 4)
+    answer(rig, *(SILENT if address == first else PASSING for address in (A, B)))
+    rig.wait(1.8)  # This is more than the interval of the checks.
+    answer(rig, SILENT, SILENT)
+    for _ in range(130):
+        keeps(rig, 0.1, A)
+        assert B not in rig.serving()
+    answer(rig, PASSING, SILENT)
+    keeps(rig, 3, A)
+    assert rig.serving() == {A}
+
+
 def test_only_the_service_without_another_member_waits(rig: Rig) -> None:
     rig.load(f'service = [{{ name = "web", port = 80 }}, {{ name = "db", port = 1, nodes = ["{A}"] }}]\n' + BOTH, 2)
     answer(rig, SILENT)
