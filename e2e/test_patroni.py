@@ -85,6 +85,9 @@ def test_one_port_follows_the_primary_and_one_the_replicas(lab: Lab, tmp_path: P
         # Make the third server the old or the new primary in every run, because it is listed differently.
         old, new, _ = sorted(nodes, key=lambda name: (nodes[name] != primary, name != THIRD_SERVER))
         until(lambda: misrouted(primary), within_s=90)
+        # A replica that is promoted before it streams lacks the last records, and the others cannot follow it.
+        streaming = "select count(*) from pg_stat_replication where state = 'streaming'"
+        until(lambda: mismatch(ask(5432, streaming), "2"), within_s=30)
         until(lambda: switch(old, new), within_s=60)
         until(lambda: misrouted(nodes[new]), within_s=90)
         assert ask(5432, "insert into t values (7)") == "INSERT 0 1"
