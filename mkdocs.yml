@@ -47,6 +47,7 @@ nav:
       - Services: docs/SERVICES.md
       - Health checks: docs/HEALTH-CHECKS.md
       - High availability: docs/HIGH-AVAILABILITY.md
+      - BGP: docs/BGP.md
       - Clusters: docs/CLUSTERS.md
       - The agent and direct server return: docs/NODES.md
       - Networks: docs/NETWORKS.md

@@ -27,7 +27,7 @@ pytestmark = [
 ]
 
 OPTIONS = ROUTED
-PAGE = Path(__file__).parents[1] / "docs/HIGH-AVAILABILITY.md"
+PAGE = Path(__file__).parents[1] / "docs/BGP.md"
 LOAD_BALANCERS = {"lb-0": "10.77.1.10", "lb-1": "10.77.1.11", "lb-2": "10.77.1.12"}
 ROUTER, SERVICE = "10.77.1.200", "10.77.9.50"
 """The lab's client acts as the router here."""

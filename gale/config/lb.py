@@ -99,7 +99,7 @@ class PublicInterface(Table, frozen=True):
     Default: the floating addresses, or else this machine's IPv4 addresses.
     """
     announce: str = "arp"
-    """Clients find floating addresses by `"arp"`, or by `"route"` with [BGP](docs/HIGH-AVAILABILITY.md#bgp)."""
+    """Clients find floating addresses by `"arp"`, or by `"route"` with [BGP](docs/BGP.md)."""
     arp_per_second: int | None = None
     """This limits ARP announcements and probes on each interface, from 3 to 10000. VLANs share their interface's
     limit. ARP replies and the kernel's own requests do not count.

@@ -271,7 +271,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "routes": ProblemKind(
         "gale-lb cannot set the addresses that BGP announces.",
         "Check which routes the router has.",
-        "docs/HIGH-AVAILABILITY.md#bgp",
+        "docs/BGP.md",
     ),
     "server reach": ProblemKind(
         "This load balancer reaches no server, or fewer servers than another one does.",
