@@ -117,9 +117,11 @@ class JoinPort(Feature):
         places = place_addresses(state.shared.floating, subnets, config.more_public, config.private_interface)
         further = {address for address, place in places.items() if place.is_further}
         public = [ip for floating in state.file.floating for ip in floating.public if ip not in further]
+        announce = {"public_interface": {"announce": "route"}} if state.shared.routed else {}
         return Reply(
             one_interface=self._config.public_interface == self._config.private_interface,
-            shared={"floating_address": [{"public": public}]},
+            shared={"floating_address": [{"public": public}], **announce},
+            public_networks=tuple(str(subnet.network) for subnet in subnets if announce and subnet.on_first),
             held=held_addresses(state, further),
         )
 

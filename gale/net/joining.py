@@ -115,6 +115,7 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
     one_interface: bool = False  # The load balancer that replies has one interface for clients and nodes.
     shared: dict[str, Any] = {}  # A new load balancer gets these tables for its lb.toml.
     held: HeldAddresses | None = None
+    public_networks: tuple[str, ...] = ()  # With BGP, these are the subnets of its public interface.
 
 
 async def ask(address: str, context: ssl.SSLContext, request: Request, source: str = "") -> Reply:

@@ -1,11 +1,13 @@
 """Finds out where this machine is in its networks, and whether an address is free."""
 
 import socket
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from collections.abc import Sequence
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, ip_network
 from itertools import combinations
 
 from gale.cli.setup.probing import find_owner
-from gale.errors import ConfigError, HostError
+from gale.errors import ConfigError, GaleError, HostError
 from gale.linux.netlink import dumps
 
 PROBES = 2
@@ -83,6 +85,19 @@ def place_towards(ip: str) -> tuple[str, str]:
         if str(own.ip) == source != ip:
             return name, source
     raise ConfigError(f"{ip} is this machine: give the address of another load balancer of the cluster")
+
+
+def interface_to_routers(networks: Sequence[str], routed: Sequence[str], private: str) -> str:
+    """Return the interface on which routers would deliver the `routed` addresses, or "" if that is unclear.
+
+    It is the one in the public `networks` of another load balancer, or else the one with the route to those addresses.
+    """
+    names = {name for name, own in own_addresses() if any(own.ip in ip_network(network) for network in networks)}
+    if not names - {private} and routed:
+        with suppress(GaleError):
+            names = {place_towards(routed[0])[0]}
+    names.discard(private)
+    return names.pop() if len(names) == 1 else ""
 
 
 def require_unused(address: str, interface: str) -> None:

@@ -78,6 +78,8 @@ def join(address: str, token_text: str, interface: str | None, debug: bool) -> N
         text = lb_toml(public, private, list(members), reply.shared, reply.ports, port_of(address))
         parse_lb(LB.config, text)
         LB.write(LB.config, text.encode())
+        if "public_interface" in reply.shared:
+            click.echo(f"{public}: routers must send clients here, so set up a routing daemon as docs/BGP.md describes")
     click.echo(f"{LB.config}: load balancer {own_ip} on {private}")
     if start(LB):
         count = once_ready(lambda session: _count_voters(session, own_ip))
@@ -105,10 +107,13 @@ def _public_interface(reply: Reply, private: str) -> str:
     """Return the interface on which this machine meets the cluster's clients. Raises ConfigError."""
     if reply.one_interface:
         return private
-    for floating in reply.shared.get("floating_address", ()):
-        for address in floating.get("public", ()):
-            if ":" not in address:
-                return network.place_of(address, None, "--interface")[0]
+    tables = reply.shared.get("floating_address", ())
+    addresses = [address for floating in tables for address in floating.get("public", ()) if ":" not in address]
+    if reply.shared.get("public_interface", {}).get("announce") == "route":
+        if public := network.interface_to_routers(reply.public_networks, addresses, private):
+            return public
+    elif addresses:
+        return network.place_of(addresses[0], None, "--interface")[0]
     raise ConfigError("--interface: name the interface on which clients arrive, and run the command again")
 
 

@@ -9,16 +9,17 @@ import pytest
 
 from gale.cli.setup import archive, files, network, unit
 from gale.cli.setup.files import LB, allow_founding, lb_toml, node_toml
-from gale.cli.subcommands import cluster_init
+from gale.cli.subcommands import cluster_init, joining
 from gale.codec.backup import pack_backup
 from gale.config import load_lb, load_node
 from gale.config.lb import parse_lb
 from gale.core.backup import Origin
+from gale.core.floating.held_addresses import HeldAddresses
 from gale.core.state.cluster_state import ClusterState, Reference
 from gale.core.steps import at_once
 from gale.dataplane.services import require_unassigned
 from gale.errors import ConfigError, HostError
-from gale.net.joining import Token
+from gale.net.joining import Reply, Token
 from tests.support.ctl import Ctl
 
 ADDRESS = "192.168.1.50"
@@ -105,6 +106,28 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for check in ("require_root", "require_capabilities"):
         monkeypatch.setattr(cluster_init, check, lambda: None)
     return tmp_path
+
+
+@pytest.mark.parametrize(
+    ("networks", "default_route", "public"),
+    [
+        (("2001:db8::/64", "203.0.113.0/24"), "docker0", "eth0"),
+        (("192.0.2.0/31",), "eth0", "eth0"),
+        (("192.0.2.0/31",), "eth1", None),
+    ],
+    ids=["the same subnet", "a link for each machine", "only the private route"],
+)
+def test_join_finds_the_public_interface_of_a_routed_cluster(
+    machine: Path, monkeypatch: pytest.MonkeyPatch, networks: tuple[str, ...], default_route: str, public: str | None
+) -> None:
+    monkeypatch.setattr(network, "place_towards", lambda _: (default_route, ""))
+    shared = {"floating_address": [{"public": ["198.51.100.20"]}], "public_interface": {"announce": "route"}}
+    reply = Reply(shared=shared, held=HeldAddresses(), public_networks=networks)
+    if public:
+        assert joining._check_networks(reply, None, "eth1") == public
+    else:
+        with pytest.raises(ConfigError, match="--interface: name the interface"):
+            joining._check_networks(reply, None, "eth1")
 
 
 def init(line: str, code: int) -> str:
