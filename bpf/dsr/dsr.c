@@ -59,9 +59,9 @@ static __always_inline enum verdict encapsulate(struct xdp_md *ctx, struct packe
     if (!start || start + header > end)
         return MALFORMED;
     if (outer == 4)
-        write_outer4(start, class, inner_length, inner_protocol(version), node->address);
+        write_outer4(start, class, hash, inner_length, inner_protocol(version), node);
     else
-        write_outer6(start, class, flow_label(hash), inner_length, inner_protocol(version), &node->address6);
+        write_outer6(start, class, hash, inner_length, inner_protocol(version), node);
     return TUNNELLED;
 }
 

@@ -4,8 +4,12 @@
  * 2473). The outer header copies the inner traffic class, including ECN (RFC 6040), so that routers treat the tunnel as
  * they would treat the packet. The node copies congestion marks back to the inner header. Tunnel packets must not be
  * fragmented, so oversized packets are handled before they get here (pmtu.c, ip_fragmentation.c).
+ *
+ * The outer source is the load balancer's own address. With `forwarding.tunnel_source`, the flow's hash selects it from
+ * a prefix instead, so that the node's network card spreads flows over its receive queues.
  */
 #pragma once
+#include "abi.h"
 #include "lib/csum.h"
 #include "load_constants.h"
 #include "lib/packet.h"
@@ -40,12 +44,25 @@ static __always_inline void decrement_inner_ttl(const struct packet *packet, con
     packet->ip->check = csum_apply(packet->ip->check, csum_change16(bpf_htons(0x0100), 0));
 }
 
+/*
+ * Return the bits that a flow's source address adds to a prefix with `count` sources. They come from the hash's high
+ * bits, on which the slot does not depend, so the flows of each node use all sources.
+ */
+static __always_inline __be32 source_in_prefix(__u32 hash, __u32 count) {
+    return bpf_htonl(1 + ((hash >> 16) * count >> 16));
+}
+
 /* Write an outer IPv4 header. The checksum is computed from the values, because nearly all of them are constants. */
-static __always_inline void write_outer4(struct iphdr *outer, __u8 class, __u16 inner_length, __u8 protocol,
-                                         __be32 destination) {
+static __always_inline void write_outer4(struct iphdr *outer, __u8 class, __u32 hash, __u16 inner_length, __u8 protocol,
+                                         const struct node *node) {
+    __be32 source = SOURCE_ADDRESS, destination = node->address;
+
+    if (unlikely(TUNNEL_SOURCES4) && ACCEPTS_PREFIX(node))
+        source = TUNNEL_PREFIX4 | source_in_prefix(hash, TUNNEL_SOURCES4);
+
     __be16 first = bpf_htons(0x4500 | class), length = bpf_htons(sizeof(*outer) + inner_length);
     __be16 ttl_and_protocol = bpf_htons(TUNNEL_TTL << 8 | protocol);
-    __u64 sum = (__u64)first + length + DO_NOT_FRAGMENT + ttl_and_protocol + SOURCE_ADDRESS + destination;
+    __u64 sum = (__u64)first + length + DO_NOT_FRAGMENT + ttl_and_protocol + source + destination;
 
     *(__be16 *)outer = first;
     outer->tot_len = length;
@@ -53,7 +70,7 @@ static __always_inline void write_outer4(struct iphdr *outer, __u8 class, __u16 
     outer->frag_off = DO_NOT_FRAGMENT;
     *(__be16 *)&outer->ttl = ttl_and_protocol;
     outer->check = ~csum_fold(sum);
-    outer->saddr = SOURCE_ADDRESS;
+    outer->saddr = source;
     outer->daddr = destination;
 }
 
@@ -67,12 +84,16 @@ static __always_inline __u32 flow_label(__u32 hash) {
 }
 
 /* Write an outer IPv6 header. */
-static __always_inline void write_outer6(struct ipv6hdr *outer, __u8 class, __u32 label, __u16 inner_length,
-                                         __u8 protocol, const union address *destination) {
-    *(__be32 *)outer = bpf_htonl(0x60000000 | (__u32) class << 20 | label);
+static __always_inline void write_outer6(struct ipv6hdr *outer, __u8 class, __u32 hash, __u16 inner_length,
+                                         __u8 protocol, const struct node *node) {
+    *(__be32 *)outer = bpf_htonl(0x60000000 | (__u32) class << 20 | flow_label(hash));
     outer->payload_len = bpf_htons(inner_length);
     outer->nexthdr = protocol;
     outer->hop_limit = TUNNEL_TTL;
     load_address((union address *)&outer->saddr, &(union address){.halves = {SOURCE6_0, SOURCE6_1}});
-    load_address((union address *)&outer->daddr, destination);
+    load_address((union address *)&outer->daddr, &node->address6);
+    if (unlikely(TUNNEL_SOURCES6) && ACCEPTS_PREFIX(node)) {
+        load_address((union address *)&outer->saddr, &(union address){.halves = {TUNNEL_PREFIX6_0, TUNNEL_PREFIX6_1}});
+        ((__be32 *)&outer->saddr)[3] |= source_in_prefix(hash, TUNNEL_SOURCES6);
+    }
 }

@@ -326,9 +326,9 @@ static __always_inline bool write_tunnel_header(struct __sk_buff *skb, const str
     decrement_inner_ttl(packet, version);
     ((__be16 *)frame)[ETH_ALEN] = ether_type(outer);
     if (outer == 4) {
-        write_outer4(start, class, packet->length, inner_protocol(version), node->address);
+        write_outer4(start, class, hash, packet->length, inner_protocol(version), node);
     } else {
-        write_outer6(start, class, flow_label(hash), packet->length, inner_protocol(version), &node->address6);
+        write_outer6(start, class, hash, packet->length, inner_protocol(version), node);
         unsummed += (__u32)bpf_csum_diff(NULL, 0, start, sizeof(struct ipv6hdr), 0);
     }
     bpf_csum_update(skb, csum_fold(unsummed));

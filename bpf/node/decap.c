@@ -10,7 +10,8 @@
  *
  * 1. It is IP in IP, it is not fragmented, and its outer header has no options.
  * 2. Its outer destination is an address of this node, so a flooded frame for another machine is not accepted.
- * 3. Its outer source is a load balancer, so an attacker who spoofs client addresses has to spoof that address too.
+ * 3. Its outer source is a load balancer, or in one's `tunnel_source`, so an attacker who spoofs client addresses has
+ * to spoof that address too.
  * 4. Its inner destination is a service of this node, so nothing else can enter through the tunnel.
  *
  * A congestion mark on the outer header is copied to the inner one (RFC 6040). VLAN tags are kept.
@@ -73,6 +74,13 @@ _Static_assert(VERDICT_COUNT < 32, "a set of verdicts must fit into 32 bits");
 BPF_HASH(load_balancers, union address, __u32, 64); /* These are the load balancers' private addresses. */
 BPF_HASH(own_addresses, union address, __u32, 64);  /* These are this node's tunnel endpoints. */
 BPF_HASH(segments, union address, __u32, 1024);     /* This has each l3 service's MSS, or 0 for no limit. */
+
+/* This is a prefix of a load balancer's `tunnel_source`. The flag of the map is BPF_F_NO_PREALLOC. */
+struct prefix {
+    __u32 bits;
+    __u32 words[4];
+};
+BPF_F_TABLE("lpm_trie", struct prefix, __u32, tunnel_sources, 256, 1U << 0);
 
 /* The programs count their verdicts in this map. */
 BPF_PERCPU_ARRAY(decap_verdicts, __u64, VERDICT_COUNT);
@@ -204,6 +212,17 @@ static __always_inline void move_link_header(void *frame, void *inside, const in
         to[word] = from[word];
 }
 
+/* Return true if a load balancer sends tunnel packets from this address. */
+static __always_inline bool is_load_balancer(union address *source) {
+    if (load_balancers.lookup(source))
+        return true;
+
+    struct prefix key = {.bits = 128};
+
+    __builtin_memcpy(key.words, source, sizeof(key.words));
+    return tunnel_sources.lookup(&key);
+}
+
 /*
  * Check a tunnel packet, copy its congestion mark inwards, and return DECAPSULATED if the outer header may be removed.
  * `length` counts all bytes from that header on, including any that are not directly readable.
@@ -216,7 +235,7 @@ static __always_inline enum verdict check_tunnel(void *ip, void *end, __u64 leng
         return UNTOUCHED;
     if (!own_addresses.lookup(&outer->destination))
         return NOT_THIS_NODE;
-    if (!load_balancers.lookup(&outer->source))
+    if (!is_load_balancer(&outer->source))
         return NOT_A_LOAD_BALANCER;
 
     void *inside = outer->version == 6 ? ip + sizeof(struct ipv6hdr) : ip + sizeof(struct iphdr);

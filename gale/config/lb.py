@@ -53,6 +53,7 @@ from gale.core.config.listed_node import ListedNode
 from gale.core.config.service import OWN
 from gale.core.config.shared_config import SharedConfig
 from gale.core.config.speaks_first import cookie_warning
+from gale.core.config.tunnel_sources import read_prefixes
 from gale.core.floating.announcements import ARP_PER_SECOND
 from gale.core.machine.hooks import HOOKS
 from gale.core.text.host_port import host_of, split_host_port
@@ -185,6 +186,12 @@ class Forwarding(ServiceKeys, frozen=True):
     A longer time helps connections that are often idle, and a shorter one puts fewer new connections at risk in a
     failover. With `"0s"`, every move resets the open connections in its slots.
     """
+    tunnel_source: str | tuple[str, ...] | None = None
+    """Each `l3` flow takes its [tunnel's source](docs/NETWORKS.md#spreading-tunnels) from this prefix of 4 to 256
+    addresses. Write a list for both IP versions.
+
+    Default: this machine's private address.
+    """
 
 
 class State(Table, frozen=True):
@@ -310,6 +317,8 @@ class LbConfig:
     tls: LbTls | None = None
     # If this is set, gale creates the private interface itself, as a WireGuard interface.
     wireguard: WireGuardConfig | None = None
+    # These are the prefixes of `forwarding.tunnel_source`.
+    tunnel_sources: tuple[str, ...] = ()
     # These are the endpoints and addresses that services must not use.
     reserved: Reserved = field(default_factory=Reserved)
     # This is the file without its shared keys.
@@ -417,6 +426,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         local_check = read_health("local_check", file.local_check or Health())
         require(local_check.check or not file.local_check, "local_check", None, "say what to check, e.g. tcp = 443")
         address_command = read_key(ADDRESS_COMMAND, read_address_command, public.address_command)
+        tunnel_sources = read_key("forwarding.tunnel_source", read_prefixes, file.forwarding.tunnel_source or ())
     if private.wireguard:
         for key, value, rule in (
             (
@@ -484,6 +494,7 @@ def parse_lb(path: Path, text: str) -> LbConfig:
         local_check=local_check,
         address_command=address_command,
         wireguard=wireguard,
+        tunnel_sources=tunnel_sources,
     )
 
 

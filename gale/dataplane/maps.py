@@ -197,7 +197,16 @@ class Maps:
         """Choose between TC and XDP_TX for the frames that gale sends back, such as ARP replies and SYN cookies."""
         self._maps["globals"].field("replies_through_tc").cast("Q")[0] = through_tc
 
-    def set_node(self, number: int, address: str, address6: str, hop4: Hop, hop6: Hop, port: int = 0) -> None:
+    def set_node(
+        self,
+        number: int,
+        address: str,
+        address6: str,
+        hop4: Hop,
+        hop6: Hop,
+        port: int = 0,
+        accepts_prefix: bool = False,
+    ) -> None:
         """Write a node's entry. A hop without a link tells the packet path that the node exists but cannot be reached
         yet.
         """
@@ -210,6 +219,7 @@ class Maps:
         _fill(entry, "address6", ipv6)
         entry.birth = node.generation
         entry.port = socket.htons(port)
+        entry.zero = accepts_prefix  # This is ACCEPTS_PREFIX() in bpf/abi.h.
         hops = {2 * number: hop4, 2 * number + 1: hop6}
         for stored, (index, hop) in zip((entry.hop4, entry.hop6), hops.items(), strict=True):
             stored.macs[:] = self._hand_over(index, hop) if hop.link == VIA_TC else hop.macs

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 
 from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
+from gale.core.config.tunnel_sources import sources_in
 from gale.core.machine.interface_checks import REDIRECTED
 from gale.dataplane.links import LINKS, MACS, NO_HOP, NO_LINK, VIA_TC, Hop, LinkSlots
 from gale.dataplane.next_hops.egress import EgressTargets
@@ -68,6 +69,8 @@ class NodeEntries:
         self._ports: dict[int, int] = {}
         self._conditions = ConditionTracker()
         self._tunnels = "l3" in self._maps.directory.modes | settings.features
+        self.accept_prefix = frozenset[str]()  # The nodes at these addresses accept `tunnel_sources`.
+        own += sources_in(settings.tunnel_sources, 4) + sources_in(settings.tunnel_sources, 6)
         self._errors = PathMtuListener(own if self._tunnels else (), self._is_tunnelled)
         self.why_replies_through_tc = ""
         self.choose_reply_path()
@@ -94,6 +97,25 @@ class NodeEntries:
             self._ports[number] = before
             raise
         self.addresses[number] = address, address6
+
+    def spread_tunnels(self, addresses: frozenset[str]) -> None:
+        """Take the tunnels' sources from the prefixes for the nodes at these addresses. Raises DataplaneError."""
+        before, self.accept_prefix = self.accept_prefix, addresses
+        try:
+            for address in () if addresses is before else addresses ^ before:
+                self.tracker.write_again(address)
+        except DataplaneError:
+            self.accept_prefix = before  # The next call writes them again.
+            raise
+
+    def tunnel_sources(self, number: int, version: int) -> tuple[str, ...]:
+        """Return the sources of the tunnels of an IP version to a node, or nothing if it uses no prefix."""
+        uses_prefix = number in self.addresses and self._uses_prefix(self.addresses[number][0], *self.next_hops(number))
+        return sources_in(self._settings.tunnel_sources, version) if uses_prefix else ()
+
+    def _uses_prefix(self, address: str, *next_hops: NextHop) -> bool:
+        """Return whether a node gets tunnels from the prefixes. WireGuard, which has no MACs, would drop those."""
+        return address in self.accept_prefix and all(next_hop.mac != b"" for next_hop in next_hops)
 
     def set_native(self, native: bool) -> None:
         """Choose the path of all frames again. `native` says whether XDP runs in the public interface's driver."""
@@ -178,7 +200,8 @@ class NodeEntries:
     def _write_node(self, number: int, address: str, address6: str, next_hop: NextHop, next_hop6: NextHop) -> None:
         """Write a node's entry for the tracker, and warn if a path to the node is too small for IPv6."""
         hops = self._hop(next_hop), self._hop(next_hop6)
-        self._maps.set_node(number, address or address6, address6, *hops, self._ports[number])
+        uses_prefix = self._uses_prefix(address or address6, next_hop, next_hop6)
+        self._maps.set_node(number, address or address6, address6, *hops, self._ports[number], uses_prefix)
         for node_address, hop, needed in zip(
             (address, address6), (next_hop, next_hop6), self._required_mtus, strict=True
         ):

@@ -92,6 +92,7 @@ def initial_settings(
         arp_per_second=config.file.public_interface.arp_per_second,
         hook=config.file.public_interface.hook,
         learning_s=config.file.forwarding.learning_time / 1_000,
+        tunnel_sources=config.tunnel_sources,
         floating=config.shared.floating,
         more_public=config.more_public,
         public_addresses=public_addresses,

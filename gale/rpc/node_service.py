@@ -4,7 +4,7 @@ A node's address is the source address of its connection. With TLS, its name mus
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import Protocol
@@ -56,6 +56,14 @@ class KeyExchange(Protocol):
         ...
 
 
+class TunnelPrefixes(Protocol):
+    """TunnelPrefixes has the prefixes of `forwarding.tunnel_source`, and learns which nodes accept them."""
+
+    prefixes: tuple[str, ...]
+
+    def note_check(self, address: str, accepted: Sequence[str]) -> None: ...
+
+
 class NodeApi(services.NodeServiceServicer):
     """NodeApi serves the calls of gale-node.
 
@@ -71,7 +79,9 @@ class NodeApi(services.NodeServiceServicer):
         keys: KeyExchange | None = None,
         state: Callable[[], ClusterState] = ClusterState,
         key: str = "",
+        tunnels: TunnelPrefixes | None = None,
     ) -> None:
+        self._tunnels = tunnels
         self._key = key
         self._state = state
         self._load_balancer = load_balancer
@@ -130,6 +140,7 @@ class NodeApi(services.NodeServiceServicer):
             checks_before_routing=policy.checks_before_routing,
             services=self._services(),
             addresses=self._addresses,
+            tunnel_sources=self._tunnels.prefixes if self._tunnels else (),
             revision=self._revision(),
         )
 
@@ -158,6 +169,8 @@ class NodeApi(services.NodeServiceServicer):
                 if check.condition == pb.CONDITION_GOODBYE:
                     await context.write(_reply(await self._gate.goodbye(info)))
                     return
+                if self._tunnels:
+                    self._tunnels.note_check(address, check.tunnel_sources)
                 is_serving, reason = check.condition == pb.CONDITION_SERVING, one_line(check.reason)
                 # The node's own revision also reveals a change between its GetConfig and the start of this stream.
                 revision = check.revision or revision_at_start

@@ -27,12 +27,13 @@ LOAD_SWITCHES = re.findall(r"#define (\w+) LOAD_SWITCH\(", (BPF_DIRECTORY / "loa
 
 _ATTACHED_NOWHERE = re.compile(r"gale_(explain_\w+|export|import|expire|count_flows|kill|log|\w+_indexes|fingerprints)")
 _PUBLIC, _SOURCES = ("192.0.2.80", "2001:db8::80"), ("10.0.0.2", "fd00::2")
+_PREFIXES = "10.9.0.0/24", "fd09::/120"
 _LISTENERS = tuple(
     Listener(mode, address, 80 + number, "tcp", 80, mode, affinity=True)
     for mode, number in MODES.items()
     for address in _PUBLIC
 )
-_PLAIN = DataplaneSettings("lo", "lo", "10.0.0.1", "fd00::1", _LISTENERS, SLOTS, 1 << 12)
+_PLAIN = DataplaneSettings("lo", "lo", "10.0.0.1", "fd00::1", _LISTENERS, SLOTS, 1 << 12, tunnel_sources=_PREFIXES)
 
 SETTINGS = {
     "plain": _PLAIN,

@@ -112,6 +112,7 @@ LB_VALUES = {
     "load_balancer_quorum.managed": True,
     "forwarding.flows": 1 << 19,
     "forwarding.learning_time": "5s",
+    "forwarding.tunnel_source": "10.9.1.0/24",
     "state.directory": "/other",
     "connection_log.max_size": "1GB",
     "connection_log.journal": True,

@@ -1,7 +1,8 @@
 """Learns the path MTU to nodes from the ICMP messages that routers send about l3 tunnels (RFC 2003 4.1, RFC 2473 7.1).
 
 Tunnel packets have this machine's address as their source, so these messages come here and not to the client. gale uses
-the smaller MTU for a while, and the packet path then reports it to the clients (bpf/output/pmtu.h).
+the smaller MTU for a while, and the packet path then reports it to the clients (bpf/output/pmtu.h). Messages to an
+address of `forwarding.tunnel_source` arrive only if the kernel has a local route for that prefix.
 """
 
 import socket

@@ -104,6 +104,12 @@ class NextHopTracker:
             self._numbers.setdefault(node_address, set()).add(number)
             self._remember(node_address, next_hops[node_address])
 
+    def write_again(self, address: str) -> None:
+        """Write the nodes that have this address again, with the same next hops."""
+        for number in self._numbers.get(address, ()):
+            addresses = self._nodes[number]
+            self._write(number, *addresses, *(self._next_hops.get(own, _NO_ADDRESS) for own in addresses))
+
     def lower_mtu(self, address: str, mtu: int) -> None:
         """Use a smaller path MTU that a router has reported, if the address is a node's (path_mtu.py)."""
         if address in self._next_hops and mtu < self._next_hops[address].mtu:

@@ -76,4 +76,5 @@ def _contents(needed: Needs, recorded: Iterable[HostChange], build: str, all_con
         tuple(sorted(needed.load_balancers.union(*(contents.load_balancers for contents in previous)))),
         tuple(sorted(needed.own.union(*(contents.own for contents in previous)))),
         tuple(sorted((segments | dict(needed.mss_by_address)).items())),
+        tuple(sorted(needed.tunnel_sources.union(*(contents.tunnel_sources for contents in previous)))),
     )

@@ -1,10 +1,11 @@
 """Keeps the machine prepared for the services of all load balancers, for as long as gale-node runs."""
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 import structlog
@@ -36,6 +37,8 @@ RETRY_S = 2.0
 GATHER_S = 0.1
 # Load balancers may still send packets for a moment after they have committed that this node is leaving.
 SETTLE_S = 0.5
+# A load balancer that restarts with another `tunnel_source` uses the old one until its new programs have taken over.
+FORMER_SOURCES_S = 600.0
 
 
 _NOT_CLAMPED = Condition(
@@ -60,6 +63,8 @@ class Readiness:
     that only concerns another load balancer does not count."""
     address6: str = ""
     """This is the node's IPv6 address."""
+    tunnel_sources: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """This has the prefixes from which the node accepts each load balancer's tunnels."""
 
 
 class Preparer:
@@ -73,6 +78,7 @@ class Preparer:
         self._undo_log: LockedUndoLog | None = None  # A node that needs no changes never takes the lock.
         self._order = FilterOrder()
         self._failed: dict[Key, str] = {}
+        self._tunnel_sources: dict[str, float] = {}  # Each prefix is accepted until this time.
         self._conditions = ConditionTracker()
 
     def prepare(self, configs: Mapping[str, LoadBalancerConfig]) -> Readiness:
@@ -84,7 +90,13 @@ class Preparer:
             has_work = any(config.direct for config in configs.values()) or bool(self.done or self._undo_file.read())
             host = survey(peers, programs=has_work)
             if has_work:
-                return Readiness(self._prepare(configs, host, peers), self._own_address6(host))
+                reasons = self._prepare(configs, host, peers)
+                accepted = {
+                    name: config.valid_sources
+                    for name, config in configs.items()
+                    if config.tunnel_sources and not reasons[name]
+                }
+                return Readiness(reasons, self._own_address6(host), accepted)
         except (GaleError, NetlinkError, OSError) as error:
             reasons = {name: str(error) if config.direct else "" for name, config in configs.items()}
             return Readiness(reasons, self._own_address6(host))
@@ -119,7 +131,11 @@ class Preparer:
         """Make the changes, and return for each load balancer why the node cannot serve it, if it cannot."""
         all_configs_received = len(configs) == self.load_balancers
         address6 = self._own_address6(host)
-        needed = needs(tuple(configs.values()), host, address6)
+        now_s = time.monotonic()
+        self._tunnel_sources = {prefix: until_s for prefix, until_s in self._tunnel_sources.items() if until_s > now_s}
+        for config in configs.values():
+            self._tunnel_sources |= dict.fromkeys(config.valid_sources, now_s + FORMER_SOURCES_S)
+        needed = replace(needs(tuple(configs.values()), host, address6), tunnel_sources=frozenset(self._tunnel_sources))
         undo_log = self._locked_undo_log()
         self._execute(plan(needed, undo_log.read(), host, build(), all_configs_received), undo_log)
         self._keep_filters_first()
@@ -189,6 +205,10 @@ class PreparationLoop:
     def reason(self, load_balancer: str) -> str:
         """Return why this node cannot serve a load balancer's services, or an empty string if it can."""
         return self._outcome.reasons.get(load_balancer, "this node is being prepared")
+
+    def tunnel_sources(self, load_balancer: str) -> tuple[str, ...]:
+        """Return the prefixes from which this node accepts a load balancer's tunnels."""
+        return self._outcome.tunnel_sources.get(load_balancer, ())
 
     def set_load_balancers(self, addresses: Collection[str]) -> None:
         """Expect configurations from these load balancers. The next check reverts what only others needed."""

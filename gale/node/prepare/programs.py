@@ -5,6 +5,7 @@ import os
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from ipaddress import ip_network
 from pathlib import Path
 from typing import ClassVar, Self
 
@@ -57,6 +58,8 @@ class Contents(msgspec.Struct, frozen=True):
     """These are the node's addresses that tunnels may end at."""
     segments: tuple[tuple[str, int], ...] = ()
     """These are the service addresses of mode l3, each with its MSS."""
+    tunnel_sources: tuple[str, ...] = ()
+    """Tunnels may come from these prefixes, as well as from `load_balancers`."""
 
 
 def program_key(interface: str, program: str) -> Key:
@@ -98,6 +101,9 @@ def loaded(contents: Contents) -> Program:
     _fill(program, "load_balancers", dict.fromkeys(contents.load_balancers, _ANY))
     _fill(program, "own_addresses", dict.fromkeys(contents.own, _ANY))
     _fill(program, "segments", dict(contents.segments))
+    for prefix in map(ip_network, contents.tunnel_sources):
+        key = struct.pack("=I", 128 - prefix.max_prefixlen + prefix.prefixlen) + packed(str(prefix.network_address))
+        program.maps["tunnel_sources"].update(key, struct.pack("=I", _ANY))
     return program
 
 

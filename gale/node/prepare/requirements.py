@@ -7,6 +7,8 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 
+from gale.core.config.tunnel_sources import read_prefixes
+
 TCP = 20
 IP = {4: 20, 6: 40}
 """These are the lengths of the headers without options."""
@@ -50,6 +52,16 @@ class LoadBalancerConfig:
     offers: tuple[OfferedService, ...] = ()
     addresses: tuple[str, ...] = ()
     """These are the load balancer's own addresses, which its tunnelled packets come from."""
+    tunnel_sources: tuple[str, ...] = ()
+    """They also come from these prefixes, once this node has confirmed them."""
+
+    @property
+    def valid_sources(self) -> tuple[str, ...]:
+        """Return `tunnel_sources`, or nothing if they would admit too many senders or are otherwise invalid."""
+        try:
+            return read_prefixes(self.tunnel_sources)
+        except ValueError:
+            return ()
 
     @property
     def direct(self) -> tuple[OfferedService, ...]:
@@ -123,6 +135,8 @@ class Needs:
     """Replies in mode l3 may leave through these interfaces."""
     load_balancers: frozenset[str] = frozenset()
     """Tunnelled packets may come from these addresses."""
+    tunnel_sources: frozenset[str] = frozenset()
+    """They may also come from these prefixes."""
     own: frozenset[str] = frozenset()
     """Tunnelled packets may be sent to these addresses of the node."""
     mss_by_address: Mapping[str, int] = field(default_factory=dict)

@@ -77,6 +77,7 @@ class GetConfigResponse(_message.Message):
     ROSTER_VERSION_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    TUNNEL_SOURCES_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     load_balancer: _builtins.str
     """This is the load balancer's quorum address, "IP:PORT"."""
@@ -97,11 +98,15 @@ class GetConfigResponse(_message.Message):
 
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """These are its private IPv4 and IPv6 addresses. Tunnelled packets come only from these."""
+        """These are its private IPv4 and IPv6 addresses. Tunnelled packets come from these, or from `tunnel_sources`."""
 
     @_builtins.property
     def load_balancers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """If the cluster manages its list of load balancers, these are their IPv4 addresses. Otherwise it is empty."""
+
+    @_builtins.property
+    def tunnel_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Tunnelled packets also come from these prefixes, once the node has confirmed them in a check."""
 
     def __init__(
         self,
@@ -117,10 +122,11 @@ class GetConfigResponse(_message.Message):
         roster_version: _builtins.int = ...,
         cluster: _builtins.str = ...,
         revision: _builtins.str = ...,
+        tunnel_sources: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "checks_before_routing", b"checks_before_routing", "checks_timeout_ms", b"checks_timeout_ms", "cluster", b"cluster", "interval_ms", b"interval_ms", "load_balancer", b"load_balancer", "load_balancers", b"load_balancers", "revision", b"revision", "roster_version", b"roster_version", "services", b"services", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "checks_before_routing", b"checks_before_routing", "checks_timeout_ms", b"checks_timeout_ms", "cluster", b"cluster", "interval_ms", b"interval_ms", "load_balancer", b"load_balancer", "load_balancers", b"load_balancers", "revision", b"revision", "roster_version", b"roster_version", "services", b"services", "tunnel_sources", b"tunnel_sources", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -189,6 +195,7 @@ class Check(_message.Message):
     NEXT_KEY_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    TUNNEL_SOURCES_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """This is the node's name, which is unique in the cluster."""
     weight: _builtins.int
@@ -214,6 +221,10 @@ class Check(_message.Message):
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """It takes part in these services. An empty list means all services."""
 
+    @_builtins.property
+    def tunnel_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """This repeats the `tunnel_sources` of this load balancer once the node accepts packets from them."""
+
     def __init__(
         self,
         *,
@@ -229,10 +240,11 @@ class Check(_message.Message):
         next_key: _builtins.str = ...,
         backup: _builtins.bool = ...,
         revision: _builtins.str = ...,
+        tunnel_sources: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address6", b"address6", "backup", b"backup", "condition", b"condition", "leaving", b"leaving", "next_key", b"next_key", "node", b"node", "quiet", b"quiet", "reason", b"reason", "reports_to", b"reports_to", "revision", b"revision", "services", b"services", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address6", b"address6", "backup", b"backup", "condition", b"condition", "leaving", b"leaving", "next_key", b"next_key", "node", b"node", "quiet", b"quiet", "reason", b"reason", "reports_to", b"reports_to", "revision", b"revision", "services", b"services", "tunnel_sources", b"tunnel_sources", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

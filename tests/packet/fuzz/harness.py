@@ -313,7 +313,9 @@ class Harness:
         if node := world.nodes.get(number):
             addresses = [address_text(address) for address in (node.address, node.address6)]
             counted = self._totals("node_traffic", number)
-            self.maps.set_node(number, addresses[0], addresses[1], kernel_hop(node.hop4), kernel_hop(node.hop6))
+            self.maps.set_node(
+                number, addresses[0], addresses[1], kernel_hop(node.hop4), kernel_hop(node.hop6), 0, node.accepts_prefix
+            )
             self._numbers.add(number)
             # A new node starts at zero, but the model counts by number.
             if not any(self._totals("node_traffic", number)):

@@ -147,7 +147,7 @@ class Scenario:
         for number in rng.sample(sorted(present), rng.randrange(3)):
             del present[number]
         world = World(self.listeners, socket.inet_aton(SOURCE), packed(SOURCE6), PUBLIC_MACS, PRIVATE_MACS)
-        world.access = self.access
+        world.access, world.tunnel_sources = self.access, self.settings.tunnel_sources
         world.now_ns = START_NS * self.splices
         world.floating = Floating(
             [
@@ -185,6 +185,7 @@ def _scenario(
     floating: tuple[FloatingAddress, ...] = (),
     affinity: Sequence[str] = (),
     more: tuple[Setting, ...] = (),
+    tunnel_sources: tuple[str, ...] = (),
 ) -> Scenario:
     """Return a scenario with the listeners of these modes and IP versions. `affinity` names services that have it."""
     served = tuple(
@@ -193,7 +194,7 @@ def _scenario(
         if entry.mode in modes and ("6" if ":" in entry.address else "4") in versions
     )
     settings = DataplaneSettings("lo", "lo", SOURCE, SOURCE6, served + more, SLOTS, flows, floating=floating)
-    return Scenario(settings, flows < FLOWS)
+    return Scenario(replace(settings, tunnel_sources=tunnel_sources), flows < FLOWS)
 
 
 def _with_lists() -> Scenario:
@@ -216,11 +217,11 @@ def _with_splicing() -> Scenario:
 
 
 SCENARIOS = {
-    "all": _scenario(),
+    "all": _scenario(tunnel_sources=("10.9.0.64/26", "fd09::100/120")),
     "crowded": _scenario(flows=8),
     "floating": _scenario(floating=FLOATING),
     "routed": _scenario(floating=ROUTED),
-    "affinity": _scenario(affinity=("web", "near", "farther")),
+    "affinity": _scenario(affinity=("web", "near", "farther"), tunnel_sources=("10.9.0.0/24",)),
     "ranges": _scenario(more=_ranges()),
     "access": _with_lists(),
     "splicing": _with_splicing(),
@@ -241,7 +242,7 @@ def _mac(number: int, version: int) -> bytes:
 
 def _node(number: int) -> Node:
     addresses = socket.inet_aton(f"10.0.0.{10 + number}"), packed(f"fd00::{10 + number}")
-    return Node(*addresses, Hop(_mac(number, 4)), Hop(_mac(number, 6)))
+    return Node(*addresses, Hop(_mac(number, 4)), Hop(_mac(number, 6)), accepts_prefix=number % 3 > 0)
 
 
 NOWHERE = Hop(b"")

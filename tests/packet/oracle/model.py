@@ -216,7 +216,7 @@ class Model:
                 return self._too_big(frame, packet, hop.mtu, got)
             self._count(listener, number, packet, True, begins)
             return names[0], build.bridged(frame, packet, hop)
-        version, source, destination, hop = self._tunnel(node, listener.tunnel)
+        version, _, destination, hop = self._tunnel(node, listener.tunnel)
         if not version:
             return "no_address6", frame
         if not hop.macs:
@@ -225,6 +225,7 @@ class Model:
             return self._too_big(frame, packet, hop.mtu - ENCAPSULATION[version], got)
         self._count(listener, number, packet, True, begins)
         flow = flow_hash(client, client_port, listener.address, listener.port, listener.protocol)
+        source = self.world.tunnel_source(node, version, flow)
         return names[1], build.tunnelled(frame, packet, hop, version, source, destination, flow)
 
     def _tunnel(self, node: Node, wanted: int) -> tuple[int, bytes, bytes, Hop]:

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 
 from tests.packet.oracle.access import Access
@@ -90,6 +90,7 @@ class Node:
     hop4: Hop
     hop6: Hop
     generation: int = 1
+    accepts_prefix: bool = False
 
 
 @dataclass
@@ -114,6 +115,8 @@ class World:
     cookie_key: bytes = bytes(16)
     now_ns: int = 0
     """If this is not 0, the programs' clocks stand still at this time of day, and only events advance them."""
+    tunnel_sources: Sequence[str] = ()
+    """Tunnels to the nodes that accept it come from these prefixes."""
     _last: dict[int, Node] = field(default_factory=dict)
 
     def set_node(self, number: int, node: Node) -> None:
@@ -143,6 +146,13 @@ class World:
         address = self.floating.of_service(service)
         sources = address.sources if address else (self.source, self.source6)
         return next((source for source in sources if len(source) == len(service)), b"")
+
+    def tunnel_source(self, node: Node, version: int, flow: int) -> bytes:
+        """Return the outer source for a flow's hash. A prefix's first and last address are never used."""
+        for prefix in map(ip_network, self.tunnel_sources if node.accepts_prefix else ()):
+            if prefix.version == version:
+                return prefix[1 + (flow & 0xFFFFFFFF) // (1 << 16) * (prefix.num_addresses - 2) // (1 << 16)].packed
+        return self.source if version == 4 else self.source6
 
     def by_destination(self) -> Mapping[tuple[bytes, int, int], Listener]:
         return {(entry.address, entry.port, entry.protocol): entry for entry in self.listeners}

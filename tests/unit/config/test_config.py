@@ -343,6 +343,22 @@ def test_the_hash_covers_what_must_agree_and_nothing_else(tmp_path: Path) -> Non
         ("[forwarding]\nmode = 'l3'\ntunnel = 'gre'", 'forwarding.tunnel = "gre": must be "ipv4" or "ipv6"'),
         ("[forwarding]\naffinity = 'cookie'", 'forwarding.affinity = "cookie": must be "none" or "client"'),
         ("[forwarding]\nflows = 1000000", "forwarding.flows = 1000000: must be a power of two"),
+        *(
+            (
+                f'[forwarding]\ntunnel_source = "{prefix}"',
+                f'tunnel_source = "{prefix}": write a prefix of 4 to 256 unused',
+            )
+            for prefix in (
+                "10.0.0.0/8",
+                "10.9.1.1",
+                "10.9.1.1/24",
+                "fd09::/64",
+                "127.0.0.0/24",
+                "::ffff:a09:100/120",
+                "x",
+            )
+        ),
+        ('[forwarding]\ntunnel_source = ["10.9.1.0/24", "10.9.2.0/24"]', "at most one prefix for each IP version"),
         ('[forwarding]\nlearning_time = "1h"', 'forwarding.learning_time = "3600000ms": must be at most "10m"'),
         ("[forwarding]\nflows = 512", "forwarding.flows = 512: must be a whole number from 1024 to 16777216"),
         ("[forwarding]\ntarget_port = 70000", "forwarding.target_port = 70000: must be a whole number from 1 to"),
