@@ -128,6 +128,12 @@ class HandshakeCounters:
                 self._previous[index] = current
         return counts
 
+    def take_clients(self) -> list[int]:
+        """Return a hash of each address that has sent a SYN since the last call. It is only recorded with BGP."""
+        flags = self._maps["globals"].field("seen_clients")
+        seen, flags[:] = bytes(flags), bytes(len(flags))
+        return [index for index, flag in enumerate(seen) if flag]
+
     def take_members(self) -> dict[tuple[str, str], dict[int, HandshakeCounts]]:
         """Return the counts since the last call for all members with new flows, by service, kind and node number."""
         table, services = self._maps["member_counters"], self._directory().services
