@@ -67,9 +67,9 @@ class Clients:
         self._served_s = dict.fromkeys(["", *map(self._label, range(len(kind.programs)))], 0.0)
         if kind.request:
             # Threads inherit the namespace of the thread that starts them.
-            netns.inside(self._namespace, partial(_in_background, self._make_requests))
+            netns.inside(self._namespace, partial(in_background, self._make_requests))
             for number in range(len(kind.programs)):
-                _in_background(self._keep_busy, number)
+                in_background(self._keep_busy, number)
         else:
             self.wake()
 
@@ -107,12 +107,12 @@ class Clients:
     def _make_requests(self) -> None:
         while not self._stopped.wait(REQUEST_INTERVAL_S):
             if self.makes_new_requests:
-                _in_background(self._make_request)
+                in_background(self._make_request)
 
     def _make_request(self) -> None:
         request, start_s, answers = self.kind.request, time.time(), list[bytes | None]()
         assert request
-        error = _error_of(lambda: answers.append(request()))
+        error = error_of(lambda: answers.append(request()))
         self._record("", start_s, error, reached_backup=b"$6\r\nbackup\r\n+OK\r\n" in answers)
 
     def _keep_busy(self, number: int) -> None:
@@ -123,10 +123,10 @@ class Clients:
     def _ask(self, number: int) -> bool:
         """Use a connection, or open it. Return whether that has worked."""
         if number in self._sessions:
-            self._record(self._label(number), time.time(), error := _error_of(self._sessions[number].ask))
+            self._record(self._label(number), time.time(), error := error_of(self._sessions[number].ask))
         else:
             self._sessions[number] = Session(self._namespace, self.kind.programs[number])
-            if error := _error_of(partial(self._sessions[number].ask, within_s=10)):
+            if error := error_of(partial(self._sessions[number].ask, within_s=10)):
                 self._record("", time.time(), f"{self._label(number)} cannot connect: {error}")
         if error or self._stopped.is_set():
             self._sessions.pop(number).close()
@@ -141,7 +141,7 @@ class Clients:
                 self._served_s[connection] = max(start_s, self._served_s[connection])
 
 
-def _error_of(request: Callable[[], None]) -> str:
+def error_of(request: Callable[[], None]) -> str:
     try:
         request()
     except (OSError, ValueError) as error:  # A session that `stop` has closed raises ValueError.
@@ -149,5 +149,5 @@ def _error_of(request: Callable[[], None]) -> str:
     return ""
 
 
-def _in_background(work: Callable[..., None], *arguments: object) -> None:
+def in_background(work: Callable[..., None], *arguments: object) -> None:
     threading.Thread(target=work, args=arguments, daemon=True).start()

@@ -2,7 +2,7 @@
 
 import json
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple, Self
 
 GALE, PEERS = PRODUCTS = ("gale", "peers")
 LOCAL = "local proxy"
@@ -84,12 +84,19 @@ class Records:
     errors: list[str] = field(default_factory=list)
     partitions: list[Partition] = field(default_factory=list)
 
+    ROWS: ClassVar[dict[str, type]] = {
+        "requests": Request,
+        "periods": Period,
+        "moves": Move,
+        "statuses": Status,
+        "resources": Resources,
+        "partitions": Partition,
+    }
+
     def to_json(self) -> str:
         return json.dumps(vars(self))
 
     @classmethod
-    def from_json(cls, text: str) -> "Records":
+    def from_json(cls, text: str) -> Self:
         stored = json.loads(text)
-        rows = {"requests": Request, "periods": Period, "moves": Move, "statuses": Status, "resources": Resources}
-        rows["partitions"] = Partition
-        return cls(**stored | {name: [kind(*row) for row in stored[name]] for name, kind in rows.items()})
+        return cls(**stored | {name: [kind(*row) for row in stored[name]] for name, kind in cls.ROWS.items()})

@@ -11,7 +11,7 @@ seconds, followed by the number of broken connections, as in "3x", if there were
 rule. "." means that neither product broke a connection, failed a request, or had an outage of half a second."""
 
 
-def _table(rows: Sequence[Sequence[str]]) -> str:
+def table(rows: Sequence[Sequence[str]]) -> str:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     rows = [rows[0], ["-" * width for width in widths], *rows[1:]]
     return "\n".join(f"| {' | '.join(map(str.ljust, row, widths))} |" for row in rows)
@@ -48,10 +48,10 @@ def summary(records: Records, wrong: Sequence[str]) -> str:
     parts = []
     if rows := [_row(records, period) for period in records.periods]:
         columns = list(dict.fromkeys(name for row in rows for name in row))
-        parts += [LEGEND, _table([columns, *([row.get(name, "") for name in columns] for row in rows)])]
+        parts += [LEGEND, table([columns, *([row.get(name, "") for name in columns] for row in rows)])]
     if levels := rules.levels(records):
         measured = ([period.title, *(f"{value:.0f}" for value in row.values())] for period, row in levels.items())
-        parts.append(_table([["gale-lb", *next(iter(levels.values()))], *measured]))
+        parts.append(table([["gale-lb", *next(iter(levels.values()))], *measured]))
     return "\n\n".join(
         [*parts, "\n".join(f"- WRONG {text}" for text in wrong) or "Every rule held, or the difference is a known one."]
     )

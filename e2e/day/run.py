@@ -6,12 +6,14 @@ sites go through the same events at the same time (events.py), and rules.py judg
 has the records and logs. To play only some events, run `python -m e2e.day --events reboot night=60 wake`.
 
 A snapshot stops a machine's programs and drops its packets, but its clock goes on, so a paused standby's keepalived may
-take the address when it resumes. The day does not cover IPv6, XDP, the modes l2 and l3, or systemd.
+take the address when it resumes. The pair does not cover systemd. IPv6, XDP and the modes l2 and l3 are left to the
+second site, which has BGP (bgp/run.py).
 """
 
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -32,10 +34,7 @@ CALM_WITHIN_S = 20.0
 
 def run(steps: Sequence[Step], version: str, records: Records, folder: Path) -> Iterator[Period]:
     """Yield each period when it is over. gale begins with the release `version`, or else with the present code."""
-    with TemporaryDirectory() as code, Side(GALE, records, folder) as gale, Side(PEERS, records, folder) as peers:
-        if release := Path(code, version) if version else None:
-            release.mkdir()
-            released.unpack(release, version)
+    with unpacked(version) as release, Side(GALE, records, folder) as gale, Side(PEERS, records, folder) as peers:
         scene = Scene(gale, peers, records)
         recovery = Recovery(scene, records)
         scene.on_both(lambda side: side.set_up(release))
@@ -59,6 +58,16 @@ def run(steps: Sequence[Step], version: str, records: Records, folder: Path) -> 
             yield records.periods[-1]
 
 
+@contextmanager
+def unpacked(version: str) -> Iterator[Path | None]:
+    """Yield a temporary folder with the code of a release, or None without a version."""
+    with TemporaryDirectory() as code:
+        if release := Path(code, version) if version else None:
+            release.mkdir()
+            released.unpack(release, version)
+        yield release
+
+
 class Recovery:
     """Recovery waits for the end of an event's effects. The day goes on even if they do not end."""
 
@@ -77,7 +86,7 @@ class Recovery:
             reported = {re.sub(r"\d+", "", text) for status in latest.values() for text in status.problems}
             return reported | (set(BALANCERS) - latest.keys())
 
-        _wait(lambda: problems() <= self._lasting, CALM_WITHIN_S)
+        wait_for(lambda: problems() <= self._lasting, CALM_WITHIN_S)
         self._lasting = problems()
 
     def await_clients(self, title: str) -> None:
@@ -92,9 +101,9 @@ class Recovery:
                 if not clients.are_served_since(since_s)
             }
 
-        _wait(lambda: unserved() <= self._given_up, 2)
+        wait_for(lambda: unserved() <= self._given_up, 2)
         self._abandon_lost_connections(since_s)
-        _wait(lambda: unserved() <= self._given_up, RECOVERS_WITHIN_S)
+        wait_for(lambda: unserved() <= self._given_up, RECOVERS_WITHIN_S)
         for name in sorted(unserved() - self._given_up):
             self._records.errors.append(f"{title}: {name} was still not served after {RECOVERS_WITHIN_S} s")
             self._given_up.add(name)
@@ -118,7 +127,7 @@ class Recovery:
         self.await_clients("between two events")
 
 
-def _wait(is_done: Callable[[], bool], within_s: float) -> None:
+def wait_for(is_done: Callable[[], bool], within_s: float) -> None:
     end_s = time.monotonic() + within_s
     while not is_done() and time.monotonic() < end_s:
         time.sleep(0.1)

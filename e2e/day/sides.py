@@ -24,19 +24,16 @@ from tests.support.labs import lab_prefix
 class Side(ExitStack):
     """A Side is one product's half of the comparison. On exit, it copies its logs to `folder` and removes its site."""
 
-    def __init__(self, name: str, records: Records, folder: Path) -> None:
+    def __init__(self, name: str, records: Records, folder: Path, site: type[Site] = Site) -> None:
         super().__init__()
         self.name, self._records, self._folder = name, records, folder
-        self.site = Site(lab_prefix(f"day-{name}"))
+        self.site = site(lab_prefix(f"day-{name}"))
         self.clients: dict[str, Clients] = {}
         self.holder = ""
 
     def set_up(self, release: Path | None) -> None:
         """Start everything but the clients. gale-lb runs the code in the folder `release` until it is upgraded."""
-        self.site.down()
-        self.callback(self.site.down)
-        self.site.build()
-        self.callback(self._keep_logs)
+        self._build()
         self.servers = Servers(self.site, self)
         for name in BALANCERS:
             self.site.hosts[name].release = release
@@ -85,6 +82,12 @@ class Side(ExitStack):
         self.product.await_ready()
         self.servers.start_local_proxy(name)
         self.start_clients()
+
+    def _build(self) -> None:
+        self.site.down()
+        self.callback(self.site.down)
+        self.site.build()
+        self.callback(self._keep_logs)
 
     def _keep_logs(self) -> None:
         logs = self.site.store.directory / "logs"

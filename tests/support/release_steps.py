@@ -97,6 +97,12 @@ def _sustained(arguments: str) -> Step:
     return _command(command, f"{_PRODUCT} {_LAB} bench/sustained/", 11)
 
 
+def _day_with_bgp(daemon: str) -> Step:
+    """The router runs BIRD, whichever daemon the load balancers have."""
+    packages = "bird2 frr" if daemon == "frr" else "bird2"
+    return _command(f".venv/bin/python -m e2e.day --bgp {daemon}", f"{_PRODUCT} {_LAB} e2e/day/", 28, packages)
+
+
 _SIMULATED_IN_GATE = (
     r"test_seeds_that_once_found_defects_pass",
     r"test_no_promise_is_broken\[[01]\]",
@@ -206,6 +212,8 @@ STEPS = {
     "pair-ftp": _tests("e2e/pair/test_ftp.py", f"{_FLOATING} gale/dataplane/affinity.py", apt="curl vsftpd"),
     "pair-reunion": _tests("e2e/pair/test_reunion.py", _DECISIONS, 25, apt="curl haproxy keepalived"),
     "pair-survivor": _tests("e2e/pair/test_survivor.py", _DECISIONS, apt="curl dnsmasq-base redis-server"),
+    "day-bird": _day_with_bgp("bird"),
+    "day-frr": _day_with_bgp("frr"),
     "chaos-seeds": _tests("e2e/chaos", f"bpf/ {_FLOATING} gale/core/flows/ gale/dataplane/flows/", 30, apt="bird2"),
     "chaos-standby": _tests("e2e/chaos/test_standby_faults.py", f"{_FLOATING} {_CHECKS}"),
     "upgrade": _tests(

@@ -1,0 +1,146 @@
+"""Runs BIRD or FRR on the load balancers and BIRD on the router, and reads the router's log of route changes."""
+
+import re
+import shutil
+from pathlib import Path
+
+from e2e.day.bgp.records import RouteChange
+from e2e.day.bgp.site import ADDRESSES, BALANCERS, RoutedSite
+from gale_lab import processes
+from tests.support.timeouts import WAIT_S
+
+DAEMONS = ("bird", "frr")
+FRR = "/usr/lib/frr"
+TIMERS = "error wait time 1, 5; connect delay time 1; connect retry time 2;"
+"""By default, BIRD waits one to five minutes before it opens a session again that BFD has ended."""
+ROUTER = """
+log "{log}" all;
+timeformat log "%s.%3f";
+debug protocols {{ routes, states }};
+router id {router};
+protocol device {{ debug off; }}
+protocol bfd {{ }}
+protocol kernel {{ debug off; merge paths on; ipv4 {{ export all; }}; }}
+protocol kernel {{ debug off; merge paths on; ipv6 {{ export all; }}; }}
+"""
+CHANGE = re.compile(r"(?m)^([\d.]+) <TRACE> lb_(\d)_v(\d)\S* > (added|removed) ")
+
+BIRD = """
+router id 203.0.113.2;
+protocol device { }
+protocol direct { ipv4; ipv6; interface "lo"; }
+protocol bfd { }
+
+protocol bgp uplink {
+    local 203.0.113.2 as 65001;
+    neighbor 203.0.113.1 as 65000;
+    bfd on;
+    error wait time 1, 5; connect delay time 1; connect retry time 2;
+    ipv4 { import none; export where net ~ [ 198.51.100.20/32 ]; next hop self; };
+}
+protocol bgp uplink6 {
+    local 2001:db8:1::2 as 65001;
+    neighbor 2001:db8:1::1 as 65000;
+    bfd on;
+    error wait time 1, 5; connect delay time 1; connect retry time 2;
+    ipv6 { import none; export where net ~ [ 2001:db8:9::20/128 ]; next hop self; };
+}
+"""
+FRR_CONFIG = """
+ip prefix-list gale permit 198.51.100.20/32
+ipv6 prefix-list gale6 permit 2001:db8:9::20/128
+route-map gale permit 10
+ match ip address prefix-list gale
+route-map gale6 permit 10
+ match ipv6 address prefix-list gale6
+!
+router bgp 65001
+ bgp router-id 203.0.113.2
+ no bgp ebgp-requires-policy
+ no bgp default ipv4-unicast
+ neighbor 203.0.113.1 remote-as 65000
+ neighbor 203.0.113.1 bfd
+ neighbor 2001:db8:1::1 remote-as 65000
+ neighbor 2001:db8:1::1 bfd
+ address-family ipv4 unicast
+  neighbor 203.0.113.1 activate
+  redistribute connected route-map gale
+ exit-address-family
+ address-family ipv6 unicast
+  neighbor 2001:db8:1::1 activate
+  redistribute connected route-map gale6
+ exit-address-family
+"""
+
+
+class Routing:
+    """Routing starts the router's BIRD at once, and the `daemon` of a load balancer on request."""
+
+    def __init__(self, site: RoutedSite, daemon: str) -> None:
+        self._site, self._daemon = site, daemon
+        self._running: dict[str, list[processes.Process]] = {}
+        router = site.hosts["router"]
+        self._log = router.root / "var/log/routes.log"
+        self._log.touch()
+        config = ROUTER.format(log="/var/log/routes.log", router=self._address("router", 4))
+        for name in BALANCERS:
+            for version in ADDRESSES:
+                config += f"""protocol bgp {name.replace("-", "_")}_v{version} {{
+                    local {self._address("router", version)} as 65000; neighbor {self._address(name, version)} as 65001;
+                    bfd on; {TIMERS} ipv{version} {{ import all; export none; }};
+                }}\n"""
+        self._start_bird("router", config)
+
+    def start(self, name: str) -> None:
+        start, config = (self._start_frr, FRR_CONFIG) if self._daemon == "frr" else (self._start_bird, BIRD)
+        own = {
+            "203.0.113.1": self._address("router", 4),
+            "203.0.113.2": self._address(name, 4),
+            "198.51.100.20": ADDRESSES[4],
+            "2001:db8:1::1": self._address("router", 6),
+            "2001:db8:1::2": self._address(name, 6),
+            "2001:db8:9::20": ADDRESSES[6],
+        }
+        start(name, re.sub(r"(203\.0\.113\.|198\.51\.100\.|2001:db8:)[\da-f:]+", lambda match: own[match[0]], config))
+
+    def stop(self, name: str) -> None:
+        for process in reversed(self._running.pop(name)):
+            processes.end([process], WAIT_S)
+
+    def changes(self) -> list[RouteChange]:
+        found = CHANGE.findall(self._log.read_text())
+        return [RouteChange(f"lb-{lb}", int(version), float(at), verb == "added") for at, lb, version, verb in found]
+
+    def has_routes(self, name: str) -> bool:
+        """Return whether the router sends clients of both IP versions to this load balancer."""
+        latest = {change.version: change.is_added for change in self.changes() if change.machine == name}
+        return all(map(latest.get, ADDRESSES))
+
+    def keep_log(self) -> None:
+        shutil.copy(self._log, self._site.store.log("router-routes"))
+
+    def _address(self, name: str, version: int) -> str:
+        return str(self._site.topology.instance(name).address("public", version))
+
+    def _start_bird(self, name: str, config: str) -> None:
+        host = self._site.hosts[name]
+        host.write("etc/bird/bird.conf", f"log stderr {{ info, remote, warning, error, fatal }};\n{config}")
+        self._running[name] = [host.spawn("bird", "bird", "-f", "-s", "/run/bird.ctl")]
+
+    def _start_frr(self, name: str, config: str) -> None:
+        """Start FRR's daemons, and load the configuration once they are connected to each other."""
+        host = self._site.hosts[name]
+        host.write("etc/frr/frr.conf", config)
+        host.write("etc/frr/vtysh.conf", "service integrated-vtysh-config\n")
+        host.write("etc/pam.d/frr", Path("/etc/pam.d/frr").read_text())
+        host.shell(f"install -d -o frr -g frr {host.root}/run/frr {host.root}/var/lib/frr")
+        known = "vtysh -c 'show zebra client summary'"
+        scripts = [
+            f"mount -n -t tmpfs tmpfs /var/tmp; exec {FRR}/zebra --log stdout",
+            *(
+                f"until {known}; do sleep 0.1; done; mount -n -t tmpfs tmpfs /var/tmp; exec {FRR}/{daemon} --log stdout"
+                for daemon in ("bfdd", "bgpd")
+            ),
+            f"until {known} | grep ^bfd && {known} | grep ^bgp; do sleep 0.2; done; exec vtysh --boot",
+        ]
+        self._running[name] = [host.spawn("frr", "sh", "-ec", script) for script in scripts]

@@ -1,0 +1,96 @@
+"""Puts the site with BGP together with gale, the routing daemons and the clients, and watches the status."""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+from e2e.day.bgp.clients import Clients, Connection
+from e2e.day.bgp.cluster import Cluster
+from e2e.day.bgp.records import Absence, RoutedRecords
+from e2e.day.bgp.routing import Routing
+from e2e.day.bgp.rules import RETURNS_WITHIN_S
+from e2e.day.bgp.site import BALANCERS, SERVERS, RoutedSite
+from e2e.day.records import GALE
+from e2e.day.run import wait_for
+from e2e.day.sides import Side
+
+
+class RoutedSide(Side):
+    """A RoutedSide is what an event acts on. `seconds` is the length of an event that can have any length."""
+
+    site: RoutedSite
+
+    def __init__(self, daemon: str, records: RoutedRecords, folder: Path) -> None:
+        super().__init__(GALE, records, folder, RoutedSite)
+        self.records, self._daemon = records, daemon
+        self.seconds, self.is_patient = 0.0, False
+
+    def set_up(self, release: Path | None) -> None:
+        """Start everything. gale-lb and gale-node run the code in the folder `release` until they are upgraded."""
+        self._build()
+        self.routing = Routing(self.site, self._daemon)
+        self.callback(self.routing.keep_log)
+        for name in (*BALANCERS[:3], *SERVERS[:3]):
+            self.site.hosts[name].release = release
+        self.product = self.gale = Cluster(self.site)
+        for name in self.gale.balancers:
+            self.routing.start(name)
+        self.gale.set_up()
+        self.gale.await_ready()
+        self.await_routes(*self.gale.balancers)
+        for name in BALANCERS:
+            self._repeat(1, partial(self._record_status, name))
+            self._repeat(10, partial(self._record_resources, name))
+
+    def start_traffic(self) -> None:
+        self.traffic = Clients(self.site.hosts["client"].namespace, self.records)
+        self.callback(self.traffic.stop)
+
+    def await_routes(self, *names: str) -> None:
+        """Wait until the router uses these load balancers, whose clients must arrive in native XDP.
+
+        gale waits a minute before it gives a source to a machine that has returned. Unless the event `is_patient`, the
+        day saves that time and moves one there.
+        """
+
+        def are_used() -> bool:
+            unused = [name for name in names if not self.routing.has_routes(name)]
+            for name in () if self.is_patient else unused:
+                time.sleep(1)
+                self.gale.give_source(name)
+            return not unused
+
+        self.expect(f"routes through {', '.join(names)}", are_used, RETURNS_WITHIN_S)
+        for name in names:
+            assert " xdp " in (link := self.site.hosts[name].shell("ip link show public")), link
+
+    def expect(self, what: str, is_there: Callable[[], bool], within_s: float) -> None:
+        """Wait for something. If it does not come, that is an error, but the day goes on."""
+        wait_for(is_there, within_s)
+        if not is_there():
+            self.report(f"there were no {what} after {within_s:.0f} s")
+
+    def report(self, error: str) -> None:
+        self.records.errors.append(f"step {len(self.records.periods) + 1}: {error}")
+
+    @contextmanager
+    def absent(self, *names: str) -> Iterator[None]:
+        """Record that these machines cannot serve during the block, and wait until they are back."""
+        start_s = time.time()
+        try:
+            yield
+            self.gale.await_ready()
+            if balancers := [name for name in names if name in BALANCERS]:
+                self.await_routes(*balancers)
+            # Otherwise, a connection that a server's absence has broken would count against a later event.
+            self.traffic.each(Connection.renew, [one for one in self.traffic.connections if one.server in names])
+        finally:
+            self.records.absences += [Absence(name, start_s, time.time()) for name in names]
+
+    def power_on(self, name: str) -> None:
+        self.gale.clear_kernel(name)
+        self.site.power_on(name)
+        self.routing.start(name)
+        self.gale.start(name)
