@@ -59,7 +59,7 @@ def segment(ports: tuple[int, int], sequence: int, acknowledged: int, flags: int
 
 def frame(head: bytes, source: bytes, destination: bytes, protocol: int, payload: bytes) -> bytes:
     """Build a frame around TCP, UDP or ICMPv6, with its checksums. `head` has the MAC addresses and VLAN tags."""
-    return _ip_frame(head, source, destination, protocol, with_checksum(source, destination, protocol, payload))
+    return ip_frame(head, source, destination, protocol, with_checksum(source, destination, protocol, payload))
 
 
 def with_checksum(source: bytes, destination: bytes, protocol: int, payload: bytes) -> bytes:
@@ -69,7 +69,7 @@ def with_checksum(source: bytes, destination: bytes, protocol: int, payload: byt
     return payload[:offset] + transport_checksum.to_bytes(2) + payload[offset + 2 :]
 
 
-def _ip_frame(head: bytes, source: bytes, destination: bytes, protocol: int, payload: bytes) -> bytes:
+def ip_frame(head: bytes, source: bytes, destination: bytes, protocol: int, payload: bytes) -> bytes:
     if len(source) > _IPV4_BYTES:
         header = IPV6.pack(6 << 28, len(payload), protocol, TTL, source, destination)
         return head + struct.pack("!H", TYPE_IPV6) + header + payload
@@ -123,7 +123,7 @@ def ping(mac: bytes, neighbour_mac: bytes, source: str, neighbour: str, echo: by
     if ":" in neighbour:
         return frame(head, *ends, socket.IPPROTO_ICMPV6, ICMP.pack(_ECHO_REQUEST6, 0) + bytes(2) + body)
     kind = ICMP.pack(_ECHO_REQUEST, 0)
-    return _ip_frame(head, *ends, socket.IPPROTO_ICMP, kind + checksum(kind + body).to_bytes(2) + body)
+    return ip_frame(head, *ends, socket.IPPROTO_ICMP, kind + checksum(kind + body).to_bytes(2) + body)
 
 
 def keepalive(mac: bytes) -> bytes:
