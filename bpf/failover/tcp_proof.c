@@ -16,7 +16,7 @@
  *   retransmission begins exactly at the byte that the real client expects. That proves the flow.
  *
  * If routers spread clients over all load balancers, a client's segments may never pass the holder of the SNAT address.
- * The load balancer that forwards them then reports their numbers in its stream (flow_sync.c).
+ * The load balancer that forwards them then reports their numbers in its stream to that holder (flow_sync.c).
  */
 #if WITH_FLOATING
 

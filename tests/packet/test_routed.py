@@ -10,9 +10,10 @@ import pytest
 
 from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.floating.announcer import AddressAnnouncer
-from gale.dataplane.flows.sources import number_sources, write_sources
+from gale.dataplane.flows.sources import number_sources, source_key, write_sources
 from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import DataplaneSettings
+from gale.lb.floating.flow_reports import KEPT_MS, ReportRouter
 from gale.types import FlowChoice
 from tests.packet.balancer import SETTINGS, Balancer
 from tests.packet.floating import CheckedTransfer, flow_admin
@@ -264,3 +265,31 @@ def test_a_source_keeps_its_number() -> None:
     assert first == {1: 0, 2: 1}
     assert number_sources([b"c", b"b"], {1: b"a", 2: b"b"}, 128) == {2: 1, 3: 0}
     assert number_sources([b"c", b"b"], {1: b"a", 2: b"b"}, 3) == {2: 1, 1: 0}, "flows of a are given up"
+
+
+def test_reports_go_only_to_the_holder_until_that_is_in_doubt(pair: tuple[Routed, Routed]) -> None:
+    """`second` forwards clients of both sources, and holds one of them."""
+    first, second = pair
+    for builder in (TCP4, TCP6):
+        establish(first, builder, source(0, builder))
+    for part in first.sharing.changes():
+        second.sharing.adopt(part)
+    second.idle(1)
+    second.public(TCP4.from_client(seq=1 << 30, ack=7_000))
+    second.public(TCP6.from_client("R", seq=2))
+    establish(second, UDP4, source(1, UDP4))
+    router, holders = ReportRouter(), {source_key(SOURCES[0]): "first"}
+    assert not list(router.set_holders(holders, 0))
+    changes = [part for part in second.sharing.changes() if part.entries]
+    routed = [routed for part in changes for routed in router.route(part, {"first", "third"}, 0)]
+    (report,) = (part for peer, part in routed if peer == "first")
+    assert (report.count, sum(part.count for peer, part in routed if not peer)) == (1, 2)
+    assert {peer for part in changes for peer, _ in ReportRouter().route(part, {"first"}, 0)} == {""}
+    assert {peer for part in changes for peer, _ in router.route(part, {"third"}, 0)} == {""}, "it is not connected"
+
+    reply = TCP4.from_node(to=source(0, TCP4), seq=7_000, ack=1 << 30, payload=b"data")
+    assert first.private(reply).verdict == "client_probed"
+    first.sharing.adopt(report)
+    assert first.private(reply).verdict == "returned"
+    assert not list(router.set_holders(holders, KEPT_MS))
+    assert list(router.set_holders({}, KEPT_MS)) == [("first", report)]

@@ -42,7 +42,7 @@ def number_sources(wanted: Sequence[bytes], before: Mapping[int, bytes], capacit
 def write_sources(table: BpfMap, settings: DataplaneSettings, old: BpfMap | None) -> None:
     """Fill the map. `old` is the map of the previous programs, whose numbers are kept."""
     configured = [
-        (floating_number, _addresses(floating.source))
+        (floating_number, source_key(floating.source))
         for floating_number, floating in enumerate(settings.floating, start=1)  # In the map, 0 means "not floating".
         if floating.source
     ]
@@ -52,7 +52,7 @@ def write_sources(table: BpfMap, settings: DataplaneSettings, old: BpfMap | None
     for number, position in positions.items():
         floating_number, addresses = configured[position]
         entries[number] = _ENTRY.pack(addresses, floating_number)
-    entries[0] = _ENTRY.pack(_addresses(filter(None, (settings.source_address, settings.source_address6))), 0)
+    entries[0] = _ENTRY.pack(source_key(filter(None, (settings.source_address, settings.source_address6))), 0)
     for number, entry in entries.items():
         table.update(number, entry)
 
@@ -61,7 +61,7 @@ def numbers_of(floating: Iterable[FloatingAddress], table: BpfMap | None) -> dic
     """Return the number of each floating address's source, by the index of the floating address."""
     numbers = {addresses: number for number, addresses in numbered_sources(table).items()}
     return {
-        index: numbers[key] for index, address in enumerate(floating) if (key := _addresses(address.source)) in numbers
+        index: numbers[key] for index, address in enumerate(floating) if (key := source_key(address.source)) in numbers
     }
 
 
@@ -73,6 +73,7 @@ def numbered_sources(table: BpfMap | None) -> dict[int, bytes]:
     return {number: addresses for number, addresses in values.items() if any(addresses)}
 
 
-def _addresses(source: Iterable[str]) -> bytes:
+def source_key(source: Iterable[str]) -> bytes:
+    """Return the addresses of a source as the map and the messages between load balancers have them."""
     by_version = {version(address): packed(address) for address in source}
     return by_version.get(4, _NO_ADDRESS) + by_version.get(6, _NO_ADDRESS)
