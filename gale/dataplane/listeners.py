@@ -364,10 +364,26 @@ def with_changed_services(
         keys = {key for key in keys if key in only}
     services = number_services(settings.by_service, old)
     wanted = _wanted(listeners, keys & settings.shared_keys, services, settings.floating_numbers)
-    floating, last = settings.floating_numbers, settings.last_listener
+    floating, last = settings.floating_numbers, settings.last_l4
     new = _numbered(wanted, services, Directory(affected), old.entries, now, learning, floating, last)
     others = {number: entry for number, entry in old.entries.items() if number not in affected}
     return replace(new, entries={**others, **new.entries}).with_dispatchers()
+
+
+def with_room_for_l4(old: Directory, settings: DataplaneSettings) -> Directory:
+    """Return the directory in which the served listeners of l2 and l3 have left the numbers that l4 can use.
+
+    Their connections do not depend on the number. They move only if the settings need high numbers anyway, because
+    releases before 0.9.0 cannot take over programs that have any.
+    """
+    low = [n for n, entry in old.entries.items() if n <= settings.last_l4 and entry.served and entry.mode != "l4"]
+    if not low or not settings.needs_high_numbers:
+        return old
+    entries = dict(old.entries)
+    free = (number for number in range(settings.last_l4 + 1, LISTENERS_MAX + 1) if number not in old.entries)
+    for number, high in zip(low, free, strict=False):
+        entries[high], entries[number] = entries[number], replace(entries[number], served=False, previous=NO_LISTENER)
+    return replace(old, entries=entries)
 
 
 def numbers_to_free(old: Directory, settings: DataplaneSettings, used: Container[int]) -> set[int]:
@@ -376,7 +392,7 @@ def numbers_to_free(old: Directory, settings: DataplaneSettings, used: Container
     `used` has the numbers that flows refer to, which go last. Raises DataplaneError if there cannot be enough.
     """
     services, floating = number_services(settings.by_service, old), settings.floating_numbers
-    new = assign_numbers(settings.listeners, services, old, used, floating=floating, last=settings.last_listener)
+    new = assign_numbers(settings.listeners, services, old, used, floating=floating, last=settings.last_l4)
     kept = {
         number
         for number, entry in new.entries.items()
@@ -430,7 +446,7 @@ def assign_numbers(
 
     `used` has the numbers that flow entries refer to. `now` is the time, and `learning` is how long a changed service
     watches for connections from before the change, both in jiffies. `floating` is `DataplaneSettings.floating_numbers`,
-    and `last` is the highest number that may be assigned.
+    and `last` is the highest number that a listener of mode l4 may get.
     """
     listeners = tuple(listeners)
     shared = {listener.key for listener in listeners if listener.server_names}
@@ -480,7 +496,14 @@ def _numbered(
         if entry.previous and entry.previous not in retained:
             matched[number] = replace(entry, previous=NO_LISTENER)
 
-    numbers, reclaimed = allocate(len(new), matched, retained, used, old, range(1, last + 1))
+    low = 0
+    if last < LISTENERS_MAX:  # Listeners of l4 choose first, because they cannot have every number.
+        new.sort(key=lambda item: item[0].mode != "l4")
+        low = sum(entry.mode == "l4" for entry, _ in new)
+    numbers, reclaimed = allocate(low, matched, retained, used, old, range(1, last + 1))
+    others = range(max(numbers, default=0) + 1, LISTENERS_MAX + 1)
+    more_numbers, more_reclaimed = allocate(len(new) - low, matched, retained, used, old, others)
+    numbers, reclaimed = numbers + more_numbers, reclaimed | more_reclaimed
     added = {
         number: replace(entry, previous=previous, changed=now) if previous else entry
         for number, (entry, previous) in zip(numbers, new, strict=True)

@@ -4,7 +4,7 @@ import re
 
 from gale.core.changes.validation import FLOATING_MAX
 from gale.core.config.config_change import SERVICES_MAX
-from gale.core.config.endpoints import LISTENERS_MAX, ROUTED_LISTENERS_MAX
+from gale.core.config.endpoints import LISTENERS_MAX
 from gale.dataplane.directory_map import CHAIN_MAX
 from gale.dataplane.flows.sharing import BATCH_FLOWS, FLOATING_NUMBERS
 from gale.linux.bpf.headers import BPF_DIRECTORY, VERDICT_SLOTS, Action, verdicts
@@ -44,5 +44,5 @@ def test_the_maps_have_capacity_for_everything_that_the_cluster_accepts() -> Non
 
     assert defined("FLOATING_ADDRESSES") == [FLOATING_NUMBERS]
     assert FLOATING_NUMBERS > FLOATING_MAX
-    assert defined("LISTENERS") == [ROUTED_LISTENERS_MAX + 1, LISTENERS_MAX + 1]
+    assert defined("LISTENERS") == [LISTENERS_MAX + 1]
     assert defined("SERVICES") == [2 * SERVICES_MAX]

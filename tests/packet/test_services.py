@@ -6,18 +6,22 @@ from contextlib import suppress
 from dataclasses import replace
 
 import pytest
+from scapy.layers.inet import IP, TCP
+from scapy.layers.l2 import Ether
 
-from gale.core.config.service import Service
+from gale.core.config.keys import from_table
+from gale.core.config.service import FloatingAddress, Service
 from gale.core.flows.flow_rules import FlowRules
 from gale.dataplane import manager
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
+from gale.linux.bpf.test_run import run_program
 from gale.types import FlowChoice
 from tests.packet import needs
 from tests.packet.live import WEB
-from tests.packet.machine import MAIL, NAMES, SITE, Machine, on_a_machine
-from tests.packet.network import PUBLIC, PUBLIC6
+from tests.packet.machine import MAIL, NAMES, SITE, Machine, on_a_machine, run_scenario
+from tests.packet.network import CLIENT, PUBLIC, PUBLIC6, Network
 from tests.packet.restarts import WITHIN_S, OpenConnections, until
 from tests.support.timeouts import WAIT_S
 
@@ -138,3 +142,39 @@ async def test_a_change_that_is_undone_while_it_compiles_loads_no_programs(machi
     machine.commit(SITE, NAMES)
     await until(machine.plane, lambda: machine.plane.settled)
     assert machine.plane.inspection is programs
+
+
+@pytest.mark.release("it loads the routed build")
+@pytest.mark.parametrize("restarts", [False, True])
+def test_with_routes_listeners_of_l2_make_room_for_those_of_l4(net: Network, restarts: bool) -> None:
+    """Only the numbers up to 255 fit into a flow, and the first service has taken most of them."""
+    address = "198.51.100.20"
+
+    def service(name: str, port: int, count: int, mode: str) -> Service:
+        keys = {"name": name, "port": port, "ports": [f"{port + 1}-{port + count - 1}"], "addresses": [address]}
+        return from_table(Service, keys | {"mode": mode})
+
+    def numbers(machine: Machine, mode: str) -> list[int]:
+        entries = machine.plane.inspection.directory.entries
+        return sorted(number for number, entry in entries.items() if entry.served and entry.mode == mode)
+
+    async def scenario(machine: Machine) -> None:
+        machine.floating = (FloatingAddress((address,), ("10.0.0.50",), routed=True),)
+        near, nat = service("near", 1000, 200, "l2"), service("nat", 2000, 2, "l4")
+        await machine.start(near, nat)
+        assert max(numbers(machine, "l2")) < 256, "an older release could take over"
+        services = near, service("nat", 2000, 255, "l4"), service("more", 3000, 300, "l2")
+        if restarts:
+            machine.plane.close()
+            await machine.start(*services)
+        else:
+            machine.commit(*services)
+        await until(machine.plane, lambda: len(numbers(machine, "l4")) == 255)
+        assert (numbers(machine, "l4"), len(numbers(machine, "l2"))) == (list(range(1, 256)), 500)
+        for port in (1000, 1199, 3299):
+            frame = Ether(dst=machine.plane.inspection.nodes.own_mac()) / IP(src=CLIENT, dst=address) / TCP(dport=port)
+            run_program(machine.plane.inspection._program.public_fd, bytes(frame))
+        assert machine.plane.inspection.verdicts()["bridged"] == 3
+        assert machine.plane.verify() == ()
+
+    run_scenario(net, scenario)

@@ -121,7 +121,7 @@ def preview_change(state: ClusterState, change: Change, reserved: Reserved, unre
     def describe(entry: SharedEntry) -> str:
         return f"{label(entry)} of {others[label(entry)]}" if label(entry) in others else label(entry)
 
-    yield from validate_config(shared, reserved, lambda entry: f"{describe(entry)}: ", changed, others)
+    yield from validate_config(shared, reserved, lambda entry: f"{describe(entry)}: ", changed, others, state)
     former = SharedConfig.of(before.health, (before.entries[name] for name in changed if name in before.entries))
     added = tuple(name for name in changed if name not in before.entries)
     undo = Change(owner, former.services, former.floating, former.nodes, remove=added)

@@ -17,8 +17,9 @@ from gale.core.config.networks import NETWORKS_MAX
 from gale.core.config.server_names import SERVER_NAMES_MAX
 from gale.core.config.service import OWN, FloatingAddress, Service, ip_version, is_address
 from gale.core.config.shared_config import SharedConfig, SharedEntry, label
-from gale.core.state.cluster_state import MAX_NODES
+from gale.core.state.cluster_state import MAX_NODES, ClusterState
 from gale.core.steps import Steps
+from gale.core.versions import ROUTED_DSR_SINCE
 
 FLOATING_MAX = 64  # The leases of this many addresses fit into one datagram.
 
@@ -38,11 +39,13 @@ def validate_config(
     describe: Callable[[SharedEntry], str],
     changed: Container[str] = (),
     others: Mapping[str, str] | None = None,
+    state: ClusterState | None = None,
 ) -> Steps[None]:
     """Validate a configuration in steps. Raises InvalidKeyError for the first rule that is broken.
 
     `describe` returns the name of an entry for messages. `changed` has the labels of the entries to blame for a
-    conflict. `others` maps the labels of entries that are not the caller's to their owners.
+    conflict. `others` maps the labels of entries that are not the caller's to their owners. With a `state`, the
+    rules are those that all of its load balancers know.
     """
 
     def is_changed(entry: SharedEntry) -> bool:
@@ -66,7 +69,8 @@ def validate_config(
     _require_floating(shared, reserved, describe)
     names: set[str] = set()
     owners = {service.name: owner for service in shared.services if others and (owner := others.get(label(service)))}
-    claims = EndpointClaims(reserved.endpoints, bool(shared.routed), owners)
+    counts_dsr = bool(state and state.why_unsupported(ROUTED_DSR_SINCE))
+    claims = EndpointClaims(reserved.endpoints, bool(shared.routed), owners, counts_dsr)
     for service in sorted(shared.services, key=is_changed):
         with within(describe(service)):
             require(service.name not in names, "name", service.name, "is the name of another service")

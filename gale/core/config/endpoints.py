@@ -15,7 +15,7 @@ from gale.core.config.service import OWN, Service
 from gale.core.steps import Steps
 
 LISTENERS_MAX = 32_767
-ROUTED_LISTENERS_MAX = 255  # With routes, a flow identifies its listener in one byte.
+ROUTED_LISTENERS_MAX = 255  # With routes, an l4 flow identifies its listener in one byte.
 
 Endpoint = tuple[str, int, str]
 """An Endpoint is an address, a port and a protocol. The address "own" stands for each load balancer's own."""
@@ -49,17 +49,19 @@ class EndpointClaims:
     """EndpointClaims gives services their endpoints and server names one after the other, and refuses conflicts.
 
     `reserved` has the endpoints at which load balancers listen themselves. `owners` maps the name of each service that
-    is not the caller's to its owner.
+    is not the caller's to its owner. With `counts_dsr`, l2 and l3 count towards ROUTED_LISTENERS_MAX too, as they did
+    before ROUTED_DSR_SINCE.
     """
 
-    def __init__(self, reserved: Set[Endpoint], routed: bool, owners: Mapping[str, str]) -> None:
+    def __init__(self, reserved: Set[Endpoint], routed: bool, owners: Mapping[str, str], counts_dsr: bool) -> None:
+        self._counts_dsr = counts_dsr
         self._reserved = reserved
         self._routed = routed
         self._owners = owners
         self._nameless: dict[Endpoint, Service] = {}
         self._named: dict[Endpoint, dict[str, Service]] = {}  # The inner keys are server names.
         self._by_port: dict[int, _OwnedNames] = {}
-        self._listeners = 0
+        self._listeners = self._routed_listeners = 0
         self._name_entries = 0
 
     def claim(self, service: Service) -> Steps[None]:
@@ -89,11 +91,14 @@ class EndpointClaims:
 
     def _add_listeners(self, service: Service, count: int, ports: Sequence[int]) -> None:
         self._listeners += count
-        maximum, when = (ROUTED_LISTENERS_MAX, ' with announce = "route"') if self._routed else (LISTENERS_MAX, "")
-        if self._listeners > maximum:
-            rule = (
-                f"with it there are {self._listeners} addresses, ports and protocols, and the limit is {maximum}{when}"
-            )
+        if self._routed and (service.mode == "l4" or self._counts_dsr):
+            self._routed_listeners += count
+        total, maximum, when = self._listeners, LISTENERS_MAX, ""
+        if self._routed_listeners > ROUTED_LISTENERS_MAX:
+            total, maximum, when = self._routed_listeners, ROUTED_LISTENERS_MAX, ' with announce = "route"'
+            when += "" if self._counts_dsr else " in mode l4: use l2 or l3"
+        if total > maximum:
+            rule = f"with it there are {total} addresses, ports and protocols, and the limit is {maximum}{when}"
             if self._named:
                 rule += "; one with server names counts once for each of its services, and once more"
             key, value = ("ports", ranges(ports)) if service.ports else ("name", service.name)

@@ -8,10 +8,11 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
+from gale.core.config.endpoints import LISTENERS_MAX
 from gale.core.config.server_names import NAME_ENTRIES_MAX
 from gale.core.config.service import in_ranges
 from gale.dataplane.listeners import Key
-from gale.dataplane.settings import PROXY, DataplaneSettings, Listener, required_features
+from gale.dataplane.settings import PROXY, DataplaneSettings, Listener, count_l4, required_features
 
 AT_ONCE_MAX = 4_096
 """A change of more listeners and server names than this is written in portions, or it would block the event loop."""
@@ -75,7 +76,8 @@ def portions(running: DataplaneSettings, goal: DataplaneSettings) -> Iterator[tu
     edits = _edits(running, goal)
     most = [*running.listeners, *(listener for edit in edits if edit.growth > 0 for listener in edit.new)]
     dispatchers = len(running.shared_keys | goal.shared_keys)
-    has_room = len(most) + dispatchers <= goal.last_listener and size_of(most) <= NAME_ENTRIES_MAX
+    has_numbers = len(most) + dispatchers <= LISTENERS_MAX and count_l4(most) + dispatchers <= goal.last_l4
+    has_room = has_numbers and size_of(most) <= NAME_ENTRIES_MAX
     edits.sort(key=lambda edit: bool(edit.old) - bool(edit.new) if has_room else edit.growth)
     listeners = {id(listener): listener for listener in running.listeners}
     keys, size = set[Key](), 0

@@ -188,6 +188,8 @@ def test_routers_lead_clients_to_every_load_balancer(tmp_path: Path) -> None:
         load_lb(written(tmp_path, text))
     with pytest.raises(ConfigError, match='the limit is 255 with announce = "route"'):
         load_lb(written(tmp_path, text + ROUTED + "[forwarding]\nports = ['1-255']"))
+    for mode in ("l2", "l3"):
+        load_lb(written(tmp_path, text + ROUTED + f"[forwarding]\nmode = '{mode}'\nports = ['1-5000']"))
     with pytest.raises(ConfigError, match='announce = "bgp": must be "arp" or "route"'):
         load_lb(written(tmp_path, text.replace('"route"', '"bgp"')))
 

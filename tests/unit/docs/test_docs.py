@@ -265,7 +265,7 @@ def _first_port() -> int:
 
 
 LIMITS = {
-    'such combinations with `announce = "route"`': (ROUTED_LISTENERS_MAX,),
+    'such combinations in `l4` with `announce = "route"`': (ROUTED_LISTENERS_MAX,),
     "floating addresses": (FLOATING_MAX,),
     "load balancers in a cluster": (MEMBERS_MAX,),
     "nodes in a cluster": (MAX_NODES,),

@@ -14,7 +14,7 @@ from gale.core.changes.file_edits import is_due
 from gale.core.changes.owners import HISTORY_MAX, owner_of, undo
 from gale.core.config.config_change import FILE, OPERATOR, Change, change_of
 from gale.core.config.keys import first_version
-from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.config.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
 from gale.core.health.member_health import checks_to_run
 from gale.core.replication.next_proposal import next_proposal
 from gale.core.state import state_builder
@@ -299,3 +299,17 @@ def test_wrong_members_are_refused(tmp_path: Path, keys: str, words: str) -> Non
 def test_the_keys_in_use_say_which_version_is_needed() -> None:
     services = file_of(WEB, {**WEB, "affinity": "client"}, {**WEB, "nodes": ["one"]}).services
     assert [first_version(services[:count]) for count in (1, 2, 3)] == [(), (0, 3), (0, 4)]
+
+
+def test_with_routes_only_l4_is_limited_once_every_load_balancer_knows_that() -> None:
+    address = FloatingAddress(("203.0.113.10",), ("10.1.0.50",), routed=True)
+    log = Log(replace(file_of(node=NODES), floating=(address,)))
+    direct = {"name": "direct", "port": 1, "ports": ["2-300"], "mode": "l3"}
+    for upgraded in (A, B, C):
+        assert log.set(direct).endswith(
+            '300 addresses, ports and protocols, and the limit is 255 with announce = "route"'
+        )
+        log.put(Announce(0, upgraded, "", "0.9.0", log.file.as_of((0, 3)), False, upgraded == A, (A, B, C)))
+    assert not log.set(direct)
+    assert not log.set({"name": "nat", "port": 1001, "ports": ["1002-1255"]})
+    assert "256 addresses, ports and protocols, and the limit is 255" in log.set({"name": "more", "port": 2000})
