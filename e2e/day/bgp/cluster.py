@@ -3,6 +3,7 @@
 import json
 import re
 import signal
+from collections.abc import Collection
 
 from e2e.day.bgp.records import PORTS
 from e2e.day.bgp.site import ADDRESSES, BALANCERS, SERVERS, RoutedSite
@@ -82,15 +83,16 @@ class Cluster(Gale):
         self._first.reload()
         until(lambda: None if ("staging" in self.ctl("service list")) == self.has_staging else "the reload", 10, 0.3)
 
-    def await_ready(self) -> None:
-        """Wait until every load balancer is ready, and every server is healthy."""
+    def await_ready(self, servers: Collection[str] | None = None) -> None:
+        """Wait until every load balancer is ready, and these servers, or else all, are healthy."""
+        wanted = set(self.servers if servers is None else servers)
 
         def missing() -> str | None:
             if reason := next(filter(None, map(self.not_ready, self.balancers)), None):
                 return reason
             nodes = self.page()["nodes"]
             healthy = {node["name"] for node in nodes if node["phase"] == "routing" and not node["failed_in"]}
-            return None if healthy >= set(self.servers) else f"not every server is healthy: {nodes}"
+            return None if healthy >= wanted else f"not healthy: {', '.join(sorted(wanted - healthy))}"
 
         until(missing, STARTS_WITHIN_S, 0.3)
 

@@ -81,7 +81,7 @@ class RoutedSide(Side):
         start_s = time.time()
         try:
             yield
-            self.gale.await_ready()
+            self.gale.await_ready([name for name in names if name in SERVERS])
             if balancers := [name for name in names if name in BALANCERS]:
                 self.await_routes(*balancers)
             # Otherwise, a connection that a server's absence has broken would count against a later event.
