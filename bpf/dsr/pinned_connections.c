@@ -23,18 +23,18 @@ static __always_inline struct node *node_with_generation(__u32 number, __u8 gene
 }
 
 /*
- * Record that a SYN has gone to the slot's owner. New entries are created only during the learning period, so a SYN
- * flood cannot fill the table at other times.
+ * Record that a SYN has gone to the slot's owner. New entries are created only during the learning period, or for the
+ * port of a reported connection, so a SYN flood cannot fill the table at other times.
  */
 static __always_inline void record_syn(const struct stray_key *key, struct stray *pinned, const struct slot *slot,
-                                       const struct node *owner, const struct tcphdr *tcp, __u32 now, bool learning) {
+                                       const struct node *owner, const struct tcphdr *tcp, __u32 now, bool may_create) {
     __u32 next_seq = bpf_ntohl(tcp->seq) + 1;
 
     if (pinned) {
         pinned->opening = next_seq;
         pinned->next_birth = owner->birth;
         pinned->next = slot->owner & ~MOVED;
-    } else if (learning) {
+    } else if (may_create) {
         struct stray entry = {
             .seen = now,
             .opening = next_seq,
@@ -80,6 +80,18 @@ static __always_inline void refresh_pinned(struct stray *pinned, const struct pa
         pinned->seen = now;
 }
 
+/* Return the node whose agent has reported this connection and store its number, or return NULL. */
+static __always_inline struct node *reported_node(struct stray_key *key, __u32 *number, __u32 now, bool refresh) {
+    struct reported_socket *socket = reported.lookup(key);
+
+    if (!socket)
+        return NULL;
+    if (refresh && raw_age(socket->seen, now) >= PINNED_REFRESH_INTERVAL)
+        socket->seen = now;
+    *number = socket->node;
+    return node_with_generation(*number, socket->birth);
+}
+
 /*
  * Return the node for a packet whose slot is MOVED, or NULL if there is none. `number` receives the node's number, with
  * the flag MOVED if that node is not the slot's owner. An ICMP error or a non-first fragment follows its connection,
@@ -113,7 +125,7 @@ static __always_inline struct node *node_in_moved_slot(const struct packet *pack
     asm("" : "+r"(pinned)); /* LLVM would test a flag instead of the pointer, which the verifier cannot follow. */
     if (is_segment && opens_flow(packet)) {
         if (owner && !dry_run)
-            record_syn(&key, pinned, slot, owner, tcp, now, learning);
+            record_syn(&key, pinned, slot, owner, tcp, now, learning || reported.lookup(&key));
         return owner;
     }
     if (pinned && is_segment && continues_syn(tcp, packet->tcp_flags, pinned)) {
@@ -126,10 +138,13 @@ static __always_inline struct node *node_in_moved_slot(const struct packet *pack
         node = node_with_generation(pinned_to, pinned->birth);
         if (is_segment && !dry_run)
             refresh_pinned(pinned, packet, now);
-    } else if (learning) {
-        pinned_to = move->earlier;
-        node = node_at(pinned_to);
-        if (node && is_segment && !dry_run)
+    } else {
+        node = reported_node(&key, &pinned_to, now, is_segment && !dry_run);
+        if (!node && learning) {
+            pinned_to = move->earlier;
+            node = node_at(pinned_to);
+        }
+        if (node && learning && is_segment && !dry_run)
             pin_connection(&key, pinned, slot, pinned_to, node, packet, now);
     }
     if (!node || pinned_to == owner_number)

@@ -7,10 +7,11 @@
  * and records its previous owner. Packets in other slots pay nothing for this. TCP packets in a moved slot consult the
  * table of pinned connections, an LRU map whose stored name is `strays`, by these rules:
  *
- * 1. A connection that has an entry goes to the node in that entry, as long as the node exists.
- * 2. During the LEARNING period after the move, every new connection gets an entry. A connection without one must
- *    therefore be older than the move, and is pinned to the previous owner. After that period, a connection without an
- *    entry goes to the current owner.
+ * 1. A connection that has an entry goes to the node in that entry, as long as the node exists. So does one that is in
+ *    the map `reported`, where gale-lb keeps what the agents know from their sockets (gale/lb/socket_reports.py).
+ * 2. During the LEARNING period after the move, every new connection gets an entry. An unknown connection must
+ *    therefore be older than the move, and is pinned to the previous owner. After that period, an unknown connection
+ *    goes to the current owner. gale-lb ends the period as soon as the previous owner has reported its connections.
  * 3. A SYN always goes to the current owner, and does not change the pinned node, because its source address may be
  *    spoofed. The entry records the SYN separately. The connection moves to the SYN's node only when a later packet
  *    continues from the SYN's sequence number. A spoofer does not know the real client's numbers, so that client's
@@ -23,7 +24,7 @@
  *
  * If the slot moves again during the learning period, the previous owner and the start time stay as they are, so a
  * connection without an entry still belongs to the first owner. However often slots move, a connection keeps its node
- * if its client sends something within LEARNING of a move. One that is idle for longer goes to the current owner.
+ * if it is reported, or if its client sends something within LEARNING of a move. Any other goes to the current owner.
  * gale-lb clears the flag when no connection needs it any more (gale/dataplane/flows/pinned_connections.py). Entries
  * that are older than the flag are ignored.
  *
@@ -72,6 +73,14 @@ struct stray {
     __u8 next_birth; /* This is the generation of `next`. */
     __u8 ended;      /* This is 1 if the client has sent a FIN or RST. */
     __u8 zero;
+};
+
+/* This is a connection that a node's agent has reported. The fields mean the same as in `struct stray`. */
+struct reported_socket {
+    __u32 seen, slot;
+    __u32 session; /* This identifies the agent's stream of reports, so that gale-lb can find outdated entries. */
+    __u16 node;
+    __u8 birth, ended;
 };
 
 /* Return true if the segment belongs to the connection that the last SYN started, by rule 3 or 4. */

@@ -2,7 +2,8 @@
 
 These modes keep no flow entries, so a connection would break when its slot gets another owner. Such a slot therefore
 gets the flag MOVED, which makes the packet path look for pinned connections (bpf/dsr/pinned_connections.h). For a grace
-period after the move, called the learning time, it also pins every established connection that it sees there.
+period after the move, called the learning time, it also pins every established connection that it sees there. That
+period ends early when the previous owner's agent has reported its connections (gale/lb/socket_reports.py).
 flows/cleanup.py clears the flag once that time is over and no connection needs the slot any more.
 
 The owners are the same on all load balancers. The flags are not, because they depend on the connections that each one
@@ -12,7 +13,7 @@ has seen. All times here are in jiffies.
 import struct
 import sys
 from array import array
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache, cached_property
 
@@ -74,6 +75,9 @@ class FlaggedSlotTable:
     def owner(self, slot: int) -> int:
         return memoryview(self.owners).cast("H")[slot] & ~MOVED
 
+    def previous_owner(self, slot: int) -> int:
+        return _move(self.moves, slot)[2]
+
     def past_learning(self, now: int, learning: int) -> Iterator[tuple[int, int]]:
         """Yield each flagged slot whose learning time is over, and when that time began. `learning` is its length."""
         for slot in self.moved:
@@ -86,9 +90,9 @@ class FlaggedSlotTable:
         since, _, _ = _move(self.moves, slot)
         return age(since, now)
 
-    def lost_by(self, node: int) -> list[int]:
-        """Return the flagged slots whose previous owner is this node."""
-        return [slot for slot in self.moved if _move(self.moves, slot)[2] == node]
+    def lost_by(self, nodes: Container[int]) -> list[int]:
+        """Return the flagged slots whose previous owner is one of these nodes."""
+        return [slot for slot in self.moved if self.previous_owner(slot) in nodes]
 
     def last_loss_age(self, node: int, now: int) -> int | None:
         """Return the jiffies since the node last lost a slot, or None if it lost none of the flagged ones."""
@@ -174,6 +178,15 @@ def with_learning_restarted(table: FlaggedSlotTable, moved_since: int, now: int)
         since, began, previous = _move(moves, slot)
         if age(began, now) <= age(moved_since, now):
             _MOVE.pack_into(moves, slot * _MOVE.size, since, now, previous)
+    return FlaggedSlotTable(table.owners, bytes(moves))
+
+
+def with_learning_ended(table: FlaggedSlotTable, slots: Iterable[int], began: int) -> FlaggedSlotTable:
+    """Return the table in which the learning time of these slots began so long ago that it is over."""
+    moves = bytearray(table.moves)
+    for slot in slots:
+        since, _, previous = _move(moves, slot)
+        _MOVE.pack_into(moves, slot * _MOVE.size, since, began % JIFFIES_MODULUS, previous)
     return FlaggedSlotTable(table.owners, bytes(moves))
 
 

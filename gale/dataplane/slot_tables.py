@@ -6,7 +6,7 @@ map `active` then switches the service over to it. In modes l2 and l3, slots tha
 """
 
 import ctypes
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 
 from gale.core.forwarding.view import ipv6_table, service_of_table
 from gale.dataplane import slot_moves
@@ -44,6 +44,8 @@ class SlotTables:
         self._inherited = {service: table for service, table in inherited.items() if table.slots <= settings.slots}
         self._created_at = jiffies.now()
         self.tables: dict[str, FlaggedSlotTable] = {}
+        self.writes = 0
+        """This increases with every new version of a table."""
         self.size_max = settings.slots
         self.learning = jiffies.ticks(settings.learning_s)
         """For this many jiffies after a slot has moved, unknown TCP connections go to its previous owner."""
@@ -119,6 +121,14 @@ class SlotTables:
             if table.has_moved:
                 self._write(service, slot_moves.with_learning_restarted(table, self._created_at, jiffies.now()))
 
+    def end_learning(self, service: str, nodes: Container[int]) -> None:
+        """Send unknown connections to the owners in the slots that these nodes have lost and not got back."""
+        table, now = self.tables[service], jiffies.now()
+        is_over = dict(table.past_learning(now, self.learning))
+        lost = (slot for slot in table.lost_by(nodes) if slot not in is_over)
+        if slots := [slot for slot in lost if table.owner(slot) != table.previous_owner(slot)]:
+            self._write(service, slot_moves.with_learning_ended(table, slots, now - self.learning))
+
     def flag(self, service: str, slots: Mapping[int, int]) -> None:
         """Make the packet path look for pinned connections in these slots, each from the given time in jiffies."""
         learning_began = jiffies.now() - self.learning
@@ -165,6 +175,7 @@ class SlotTables:
         if service in self._locations:
             self._pages.free(self._locations[service])
         self.tables[service] = table
+        self.writes += 1
         self._locations[service] = location
         self._rounds[service] = turns
 

@@ -4,6 +4,8 @@ A count reads the whole flow table. One count therefore serves every caller, and
 as long as the last count took.
 
 Only the holder of a floating address counts its flows, so a move of an address invalidates all previous counts.
+
+The l2 and l3 connections that an agent reports are counted apart, because every load balancer knows of the same ones.
 """
 
 from collections import Counter
@@ -41,6 +43,8 @@ class DrainCounter:
         self._me = me
         self._floating: Mapping[str, Floating] = {}  # The counts are valid for these holders.
         self._table = table
+        self.reported: Callable[[Node], Mapping[str, int] | None] = lambda node: {}
+        """socket_reports.py replaces this. It returns a node's connections by service, or None while they are due."""
         self._state = ClusterState()
         self._node_flows: Mapping[tuple[int, int], int] = {}  # by `_drain_id`
         self._member_flows: Mapping[Member, int] = {}
@@ -64,7 +68,12 @@ class DrainCounter:
         if node.phase is Phase.ROUTING or generation < state.generation:
             return None
         self._count_when_due(state)
-        return self._node_flows.get(_drain_id(node))
+        return None if self.reported(node) is None else self._node_flows.get(_drain_id(node))
+
+    def sockets_left(self, state: ClusterState, name: str, service: str = "") -> int:
+        """Return the number of connections that a node's agent has reported, in one service or in all."""
+        counts = (self.reported(node) if (node := state.nodes.get(name)) and node.has_flows else None) or {}
+        return counts.get(service, 0) if service else sum(counts.values())
 
     def left_of_members(
         self, state: ClusterState, service: str, numbers: Collection[int], generation: int
@@ -75,7 +84,8 @@ class DrainCounter:
         members = [(service, number) for number in numbers]
         self._wanted_members.update(members)
         self._count_when_due(state)
-        counted = all(member in self._member_flows for member in members)
+        is_reported = all(self.reported(node) is not None for node in state.nodes.values() if node.number in numbers)
+        counted = is_reported and all(member in self._member_flows for member in members)
         return sum(self._member_flows[member] for member in members) if counted else None
 
     def _count_when_due(self, state: ClusterState) -> None:
@@ -119,8 +129,11 @@ class DrainCounter:
         counts = await table.count(replace(choice, held=held)) if numbers else {}
         # With affinity, a flow may have replaced another one in a part of the table that was already counted.
         missed = {(service, "tcp", number, "established"): 1 for service, number in table.followers() - followers}
+        direct = {service.name for service in self._state.shared.services if service.mode != "l4"}
+        counted = (node for node in self._state.nodes.values() if node.number in numbers)
+        reported = {(service, node.number) for node in counted for service in self.reported(node) or ()}
         for (service, _, number, flow_state), count in chain(counts.items(), missed.items()):
-            if flow_state != "ended":
+            if flow_state != "ended" and not (service in direct and (service, number) in reported):
                 by_number[number] += count
                 if number and (service, number) in by_member:
                     by_member[service, number] += count

@@ -52,6 +52,9 @@ class Operations:
     def flows_left(self, node: str) -> int | None:
         return self._reconciler.flows_left(self.state, node)
 
+    def sockets_left(self, node: str, service: str = "") -> int:
+        return self._reconciler.draining.sockets_left(self.state, node, service)
+
     def member_flows_left(self, service: str, numbers: Collection[int]) -> int | None:
         return self._reconciler.member_flows_left(self.state, service, numbers)
 

@@ -86,10 +86,11 @@ class Reconciler:
         # machine/bypasses.py replaces these. They return the services to write, and what attaching must wait for.
         self.services_for: Callable[[ClusterState, SharedConfig], tuple[Service, ...]] = lambda _, own: own.services
         self.awaited: Callable[[ClusterState], str] = lambda state: ""
+        self.awaited_reports: Callable[[ClusterState], str] = lambda state: ""  # socket_reports.py replaces this.
         self.floating: tuple[FloatingAddress, ...] | None = None
         """These are the floating addresses in the order that the data plane uses, or None until they are written."""
         self.repairs = 0
-        self._draining = DrainCounter(lambda: dataplane.inspection.flows, clock, me)
+        self.draining = DrainCounter(lambda: dataplane.inspection.flows, clock, me)
         self._silent = SilentMembers(me, health)
         self._of_state = View()  # the state's own view, from which the wanted one is derived
         self._wanted = View()
@@ -110,7 +111,7 @@ class Reconciler:
         If the state is a private one, `private_base` is the committed state that it builds on.
         """
         self._next_hop_lines.settle(now_ms)
-        self._draining.forget_ended_drains(state)
+        self.draining.forget_ended_drains(state)
         if private_base is not self._private_base:  # Each private state counts its generations by itself.
             self._private_base = private_base
             self.plan_again()
@@ -135,11 +136,11 @@ class Reconciler:
         """Return how many flows a draining node still has here, or None if that is not known yet."""
         if not self.attached:
             return None  # The previous programs may still give the node new flows.
-        return self._draining.left(state, node, self.generation)
+        return self.draining.left(state, node, self.generation)
 
     def member_flows_left(self, state: ClusterState, service: str, numbers: Collection[int]) -> int | None:
         """Return how many flows these members of a service still have here, or None if that is not known yet."""
-        return self._draining.left_of_members(state, service, numbers, self.generation) if self.attached else None
+        return self.draining.left_of_members(state, service, numbers, self.generation) if self.attached else None
 
     def verify(self) -> Sequence[str]:
         """Compare all maps and programs with what they should be, repair them, and return the differences."""
@@ -194,7 +195,7 @@ class Reconciler:
         if self._complete_since_ms is None:
             self._complete_since_ms = now_ms
         waits_for = self._dataplane.inspection.missing_preparation(self._health.detector.seen_addresses())
-        waits_for = waits_for or self.awaited(state)
+        waits_for = waits_for or self.awaited(state) or self.awaited_reports(state)
         if waits_for and now_ms - self._complete_since_ms < max(ATTACH_MS, policy.checks_timeout_ms):
             self._dataplane.refresh_neighbours()
             return False

@@ -18,12 +18,13 @@ class Limits:
     connections: int
 
 
-NODE_LIMITS = Limits(calls_per_s=10, burst=50, open_per_source=16, open_total=20_000, connections=20_000)
+NODE_LIMITS = Limits(calls_per_s=10, burst=50, open_per_source=16, open_total=40_000, connections=20_000)
 API_LIMITS = Limits(calls_per_s=200, burst=400, open_per_source=64, open_total=256, connections=1_000)
 # A node sends three heartbeats per checks_timeout, which is at least a second, and one whenever the health of its
 # service changes.
 CHECKS_PER_S = 10.0
 CHECKS_BURST = 20
+REPORT_PARTS_PER_S = 500  # A node can report 250,000 sockets a second.
 SOURCES_KEPT = 20_000
 
 

@@ -30,6 +30,7 @@ from gale.node.prepare.preparer import PreparationLoop, Preparer
 from gale.node.prepare.undo_log import UndoFile
 from gale.node.renewal import renew_if_due
 from gale.node.session import GOODBYE_S, LoadBalancerSession
+from gale.node.sockets import SocketReporter
 from gale.node.status_line import status_line
 from gale.node.weight_command import WeightCommand
 from gale.node.wireguard import NodeWireGuard
@@ -56,6 +57,7 @@ class NodeAgent:
         self._cleanup = ExitStack()
         self._load_balancers = LoadBalancerList(config.load_balancers, state_directory())
         self._weight: int | None = None
+        self._sockets = SocketReporter(self._leaving)
         self._conditions = ConditionTracker()
 
     async def run(self, obstacles: Sequence[str] = ()) -> None:
@@ -128,6 +130,7 @@ class NodeAgent:
             asyncio.create_task(self._weight_command.run()),
             asyncio.create_task(self._preparation.keep()),
             asyncio.create_task(self._watch_contact()),
+            asyncio.create_task(self._sockets.run()),
             asyncio.create_task(keep_renewed(self._renew_if_due, self._conditions)),
             *([asyncio.create_task(self._wireguard.keep())] if self._wireguard else []),
         ]
@@ -155,6 +158,7 @@ class NodeAgent:
                     self._stop,
                     self._wireguard,
                     self._load_balancers,
+                    self._sockets,
                 )
                 session.weight = self._weight
                 self._sessions.append(session)
@@ -196,7 +200,11 @@ class NodeAgent:
         timeout_s = self._config.drain_timeout_s
         self._service_manager.stopping("draining", timeout_s + 2 * GOODBYE_S)
         await wait_until_drained(
-            self._sessions, self._stop, timeout_s, lambda status: self._service_manager.notify(f"STATUS={status}")
+            self._sessions,
+            self._stop,
+            timeout_s,
+            lambda status: self._service_manager.notify(f"STATUS={status}"),
+            lambda: self._sockets.open,
         )
 
     async def say_goodbye(self) -> None:

@@ -1,6 +1,7 @@
 """Drains the node when gale-node is asked to stop.
 
 The checks continue during the drain, and each load balancer's replies say how many of the node's flows are left there.
+The agent counts the connections of l2 and l3 itself, by their sockets.
 """
 
 import asyncio
@@ -34,7 +35,11 @@ class DrainingPeer(Protocol):
 
 
 async def wait_until_drained(
-    load_balancers: Sequence[DrainingPeer], hurry: asyncio.Event, within_s: float, set_status: Callable[[str], None]
+    load_balancers: Sequence[DrainingPeer],
+    hurry: asyncio.Event,
+    within_s: float,
+    set_status: Callable[[str], None],
+    sockets: Callable[[], int] = lambda: 0,
 ) -> None:
     """Return when the node has no flows left and gets no new ones, when the time is up, or when `hurry` is set."""
     if not within_s:
@@ -47,9 +52,12 @@ async def wait_until_drained(
     end_s = time.monotonic() + within_s
     last_closed = False
     last_flows = 0
-    while (left := [peer for peer in answering if peer.flows != 0]) and not hurry.is_set():
+    while True:
+        left, own = [peer for peer in answering if peer.flows != 0], sockets() if answering else 0
+        if not (left or own) or hurry.is_set():
+            break
         closed = all(peer.flows is not None for peer in left)  # No load balancer gives the node new flows.
-        flows = sum(peer.flows or 0 for peer in left)
+        flows = own + sum(peer.flows or 0 for peer in left)
         if closed and not last_closed:
             log.info(NO_NEW_FLOWS, that_go_on=flows)
         if (closed, flows) != (last_closed, last_flows):
@@ -59,8 +67,8 @@ async def wait_until_drained(
         if remaining_s <= 0:
             break
         await first_of(hurry, timeout_s=min(remaining_s, POLL_S))
-    if left:
-        remaining = ", ".join(map(_describe_remaining, left))
+    if left or own:
+        remaining = ", ".join([*map(_describe_remaining, left), *([f"{own} in l2 and l3"] if own else [])])
         log.warning("stopping although the node's flows have not ended", left=remaining)
 
 

@@ -3,7 +3,7 @@
 import asyncio
 import random
 from collections.abc import AsyncIterator, Collection
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 
 import structlog
@@ -21,6 +21,7 @@ from gale.node.drain import POLL_S, first_of
 from gale.node.load_balancers import LoadBalancerList
 from gale.node.prepare.preparer import PreparationLoop
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
+from gale.node.sockets import SocketReporter
 from gale.node.wireguard import NodeWireGuard
 from gale.rpc.client import NodeLink, Server, node_link
 from gale.rpc.v1 import node_pb2 as pb
@@ -57,7 +58,9 @@ class LoadBalancerSession:
         stop: asyncio.Event,
         keys: NodeWireGuard | None = None,
         load_balancers: LoadBalancerList | None = None,
+        sockets: SocketReporter | None = None,
     ) -> None:
+        self._sockets = sockets
         self._load_balancers = load_balancers
         self._keys = keys
         self._config = config
@@ -157,9 +160,11 @@ class LoadBalancerSession:
     async def _connect(self, after_failure: bool) -> str:
         """Run one connection from GetConfig to the end of the stream. Return what went wrong, or an empty string."""
         try:
-            async with node_link(self._server) as link:
+            async with node_link(self._server) as link, AsyncExitStack() as cleanup:
                 config = await link.get_config(gale.__version__, CONNECT_S)
                 self._revision = config.revision
+                if self._sockets and config.wants_sockets:  # A load balancer that starts waits for this stream.
+                    await cleanup.enter_async_context(self._sockets.reporting(link, self._config.name))
                 self.has_list = bool(config.load_balancers)
                 if self._load_balancers:
                     self._load_balancers.learn(
@@ -234,6 +239,7 @@ class LoadBalancerSession:
             next_key=self._keys.offered if self._keys else "",
             backup=self._config.backup,
             revision=self._revision,
+            tunnel_sources=self._preparation.tunnel_sources(self.server),
         )
 
     def _take_reply(self, reply: pb.CheckReply) -> None:
@@ -273,4 +279,4 @@ def relevant_config(config: pb.GetConfigResponse, services: Collection[str]) -> 
         for service in config.services
         if not services or service.name in services
     )
-    return LoadBalancerConfig(tuple(offered), tuple(config.addresses))
+    return LoadBalancerConfig(tuple(offered), tuple(config.addresses), tuple(config.tunnel_sources))

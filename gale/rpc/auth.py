@@ -35,6 +35,7 @@ LOAD_BALANCERS = frozenset({Role.LOAD_BALANCER})
 ALLOWED: Mapping[str, frozenset[Role]] = {
     "/gale.v1.NodeService/GetConfig": NODES,
     "/gale.v1.NodeService/Checks": NODES,
+    "/gale.v1.NodeService/Sockets": NODES,
     "/gale.v1.ManagementService/GetClusterStatus": EVERYBODY,
     "/gale.v1.ManagementService/GetLocalStatus": EVERYBODY,
     "/gale.v1.ManagementService/GetCounters": EVERYBODY,

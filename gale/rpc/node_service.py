@@ -5,6 +5,7 @@ A node's address is the source address of its connection. With TLS, its name mus
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import cache
 from typing import Protocol
@@ -15,12 +16,14 @@ import gale
 from gale.config.reading import SERVICES_MAX
 from gale.contracts import NodeGate
 from gale.core.config.keys import node_address6
+from gale.core.flows.sockets import SocketQuery, SocketReport
 from gale.core.state.cluster_state import ClusterState, NodeInfo
 from gale.core.text.host_port import host_of
 from gale.core.text.names import is_name
 from gale.net.identities import Identity
-from gale.net.rate_limit import CHECKS_BURST, CHECKS_PER_S, RateLimiter
+from gale.net.rate_limit import CHECKS_BURST, CHECKS_PER_S, REPORT_PARTS_PER_S, RateLimiter
 from gale.rpc.auth import caller, peer_address
+from gale.rpc.socket_messages import query_message, report_of
 from gale.rpc.v1 import node_pb2 as pb
 from gale.rpc.v1 import node_pb2_grpc as services
 from gale.types import NodeStatus
@@ -64,6 +67,14 @@ class TunnelPrefixes(Protocol):
     def note_check(self, address: str, accepted: Sequence[str]) -> None: ...
 
 
+class SocketGate(Protocol):
+    """A SocketGate asks nodes for their sockets (gale/lb/socket_reports.py). A sender is a name and an address."""
+
+    def stream(self, sender: tuple[str, str]) -> AbstractContextManager[asyncio.Event]: ...
+    def query(self, sender: tuple[str, str]) -> SocketQuery | None: ...
+    def take(self, sender: tuple[str, str], report: SocketReport) -> None: ...
+
+
 class NodeApi(services.NodeServiceServicer):
     """NodeApi serves the calls of gale-node.
 
@@ -83,6 +94,7 @@ class NodeApi(services.NodeServiceServicer):
     ) -> None:
         self._tunnels = tunnels
         self._key = key
+        self.sockets: SocketGate | None = None
         self._state = state
         self._load_balancer = load_balancer
         self._keys = keys
@@ -103,7 +115,7 @@ class NodeApi(services.NodeServiceServicer):
         self._services = cache(lambda: resolved_services(offered))
         self._addresses = addresses
         direct = {
-            (listener.service, listener.address, listener.mode, listener.tunnel)
+            (listener.service, listener.address, listener.mode, listener.tunnel, listener.protocol)
             for listener in offered
             if listener.mode != "l4"
         }
@@ -142,6 +154,7 @@ class NodeApi(services.NodeServiceServicer):
             addresses=self._addresses,
             tunnel_sources=self._tunnels.prefixes if self._tunnels else (),
             revision=self._revision(),
+            wants_sockets=bool(self.sockets) and any(s.mode != "l4" and "tcp" in s.protocols for s in self._services()),
         )
 
     async def Checks(self, _: AsyncIterator[pb.Check], context: grpc.aio.ServicerContext) -> None:
@@ -184,14 +197,44 @@ class NodeApi(services.NodeServiceServicer):
             if revision != self._revision():
                 return  # The node reconnects, and fetches its settings again.
 
+    async def Sockets(self, _: AsyncIterator[pb.SocketReport], context: grpc.aio.ServicerContext) -> None:
+        """Send a node its queries, and pass its reports on."""
+        if (gate := self.sockets) is None or (first := await context.read()) is grpc.aio.EOF:
+            return
+        await _require_own_name(first.node, caller(context), context)
+        sender = first.node[:64], peer_address(context.peer())
+        pace, now_s = RateLimiter(REPORT_PARTS_PER_S, REPORT_PARTS_PER_S), asyncio.get_running_loop().time
+
+        async def ask(changed: asyncio.Event) -> None:
+            with suppress(grpc.aio.BaseError, asyncio.InvalidStateError):  # The reader notices the end too.
+                while await changed.wait():
+                    changed.clear()
+                    if query := gate.query(sender):
+                        await context.write(query_message(query))
+
+        with gate.stream(sender) as changed:
+            asking = asyncio.create_task(ask(changed))
+            try:
+                while (message := await context.read()) is not grpc.aio.EOF:
+                    gate.take(sender, report_of(message))
+                    await asyncio.sleep(pace.delay_s(now_s()))
+            except ValueError as error:
+                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+            finally:
+                asking.cancel()
+
+
+async def _require_own_name(name: str, who: Identity | None, context: grpc.aio.ServicerContext) -> None:
+    """Abort the stream if it names another node than its certificate."""
+    if who and who.name != name:
+        await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"node name {name[:64]!r}: the certificate is for {who}")
+
 
 async def _validated_info(
     check: pb.Check, address: str, who: Identity | None, context: grpc.aio.ServicerContext
 ) -> NodeInfo:
     """Return the node's description of itself. Abort the stream if it is invalid, or if it names another node."""
-    if who and who.name != check.node:
-        reason = f"node name {check.node[:64]!r}: the certificate is for {who}"
-        await context.abort(grpc.StatusCode.PERMISSION_DENIED, reason)
+    await _require_own_name(check.node, who, context)
     try:
         return node_info(check, address)
     except ValueError as error:

@@ -76,7 +76,7 @@ class SyncingBalancer(Balancer):
 def flow_admin(balancer: SyncingBalancer) -> Iterator[FlowAdmin]:
     """Provide the object through which gale-lb lists, counts and kills this load balancer's flows."""
     tables = FlowTables(balancer.program, balancer.maps, balancer.settings, share_kill=balancer.sharing.share_kill)
-    admin = FlowAdmin(tables, PinnedConnections(balancer.program.maps["strays"], balancer.maps, tables.generation))
+    admin = FlowAdmin(tables, PinnedConnections(balancer.program.maps, balancer.maps, tables.generation))
     try:
         yield admin
     finally:

@@ -85,7 +85,7 @@ class MovingSlots:
         self.maps.set_link(PRIVATE_LINK, LO)
         for node in nodes:
             self.set_node(node)
-        self.pinned = PinnedConnections(self.program.maps["strays"], self.maps, self.generation)
+        self.pinned = PinnedConnections(self.program.maps, self.maps, self.generation)
 
     def restart(self, owners: Sequence[Node | None], nodes: Sequence[Node] = NODES) -> None:
         """Simulate a restart of gale-lb, after which these owners and nodes are in the committed state."""

@@ -172,7 +172,7 @@ def test_without_l4_there_are_no_flows(dataplane: BpfDataplane) -> None:
 
 
 def pinned_connections(program: Program, maps: Maps) -> PinnedConnections:
-    return PinnedConnections(program.maps["strays"], maps, lambda _: 0)
+    return PinnedConnections(program.maps, maps, lambda _: 0)
 
 
 @pytest.fixture(scope="module")

@@ -178,7 +178,7 @@ def advance_time(balancer: Balancer, seconds: float) -> None:
 
 
 def sweep(balancer: Balancer) -> None:
-    pinned = PinnedConnections(balancer.table("strays"), balancer.maps, lambda number: 0)
+    pinned = PinnedConnections(balancer.program.maps, balancer.maps, lambda number: 0)
     for _ in PinnedConnectionSweeper(pinned, balancer.maps).sweep():
         pass
 

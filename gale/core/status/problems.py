@@ -177,6 +177,11 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         is_local=True,
     ),
     "flows": ProblemKind("The kernel has refused to end flows.", _KERNEL_REMEDY, is_harmless=True),
+    "socket reports": ProblemKind(
+        "The table of reported l2 and l3 connections is full, so idle ones in moved slots can break.",
+        "Let the present drains finish before you change more servers.",
+        is_harmless=True,
+    ),
     "heartbeat backlog": ProblemKind(
         "gale-lb reads the agents' heartbeats too late, so it cannot tell a dead node from a healthy one.",
         "If this lasts after all agents have connected, raise checks_timeout, or give gale-lb more CPU time.",

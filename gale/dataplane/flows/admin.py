@@ -40,6 +40,7 @@ class FlowAdmin:
     def __init__(self, tables: FlowTables, pinned: PinnedConnections) -> None:
         self.tables = tables
         self._pinned = pinned
+        self.reported = pinned.reported
         self.ender = FlowEnder(tables)
         self.records = KernelRecords(tables.program, lambda: self.ender.classifier)
         self.inherited = InheritedFlows(tables, lambda: self.ender.clients)
@@ -88,7 +89,7 @@ class FlowAdmin:
         """End the flows that these rules end, in the background. It raises DataplaneError while that fails."""
         for service, number in rules.newly_failed(self._rules):
             self._pinned.release_slots(service, number)
-        self._rules = rules
+        self._rules, self.reported.failed = rules, rules.view.failed
         self.ender.follow(rules)
         if error := self.ender.scans.error or self.ender.idle_scans.error or self.inherited.rounds.error:
             raise DataplaneError(f"some flows that must end could not be ended yet: {error}")

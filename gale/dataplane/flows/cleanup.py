@@ -60,6 +60,7 @@ class PinnedConnectionSweeper:
         """Go through all pinned connections once. The maps may change between two steps."""
         self._may_have_entries = self._pins_connections()
         sweep = _Sweep(jiffies.now(), dict(self._maps.slots.tables))
+        self._pinned.reported.added_slots.clear()
         for service, table in sweep.tables.items():
             sweep.past_learning[service] = dict(table.past_learning(sweep.now, self._maps.slots.learning))
             if table.has_moved:
@@ -68,6 +69,10 @@ class PinnedConnectionSweeper:
         for batch in self._pinned.all_batches():
             for service, key, connection in batch:
                 self._examine(sweep, service, key, connection)
+            yield
+        for batch in self._pinned.reported_batches():
+            for service, key, connection in batch:
+                self._examine_reported(sweep, service, key, connection)
             yield
         if sweep.has_previous_listeners:
             self._maps.settle_listeners(sweep.needed_listeners, sweep.now)
@@ -104,14 +109,27 @@ class PinnedConnectionSweeper:
             if is_on_other_node and is_needed(connection, idle_s):
                 sweep.needed_slots[service].add(slot)
 
+    def _examine_reported(self, sweep: _Sweep, service: str, key: Any, connection: Any) -> None:
+        """Delete a reported connection that no agent will withdraw, or record the slot that it needs."""
+        reported, table = self._pinned.reported, self._maps.slots.tables.get(service)
+        if connection.node in reported.sessions:
+            is_outdated = connection.session != reported.sessions[connection.node]
+        else:
+            is_outdated = idle_seconds(connection.seen, sweep.now) >= FORGOTTEN_S
+        if is_outdated or table is None or not self._maps.has_node(connection.node, connection.birth):
+            reported.table.delete(key)
+        elif connection.node != table.owner(slot := connection.slot % table.slots):
+            sweep.needed_slots[service].add(slot)
+
     def _unflag_slots(self, sweep: _Sweep, service: str) -> None:
         """Unflag the slots that no connection needs, unless they have moved again during the sweep."""
         tables = self._maps.slots
         learned_now = dict(tables.tables[service].past_learning(sweep.now, tables.learning))
+        needed = sweep.needed_slots[service] | self._pinned.reported.added_slots[service]
         unneeded = [
             slot
             for slot, began in sweep.past_learning[service].items()
-            if slot not in sweep.needed_slots[service] and learned_now.get(slot) == began
+            if slot not in needed and learned_now.get(slot) == began
         ]
         if unneeded:
             tables.settle(service, unneeded)

@@ -8,13 +8,16 @@ replicates them.
 
 import socket
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import cache
 from ipaddress import ip_address
+from itertools import chain
 from typing import Any
 
+from gale.core.flows.sockets import listener_of
 from gale.core.forwarding.view import NO_NODE
 from gale.dataplane.address import unpacked
+from gale.dataplane.flows.reported_sockets import UNSEEN_S, ReportedSockets
 from gale.dataplane.flows.table import NodeGenerations, idle_seconds
 from gale.dataplane.maps import Maps
 from gale.dataplane.slot_moves import age
@@ -25,7 +28,7 @@ from gale.types import FlowChoice
 BATCH = 2_048
 """This many entries are read together, which takes a few milliseconds."""
 
-ACTIVE_S = 60
+ACTIVE_S = UNSEEN_S
 """After this long without a packet, a connection is counted as ended."""
 ENDED_S = 0.5
 """This replaces ACTIVE_S for a connection that its client has closed."""
@@ -36,7 +39,7 @@ NEEDED_ENDED_S = 60
 """This replaces NEEDED_S for a connection that its client has closed."""
 
 SETTLED_S = 5
-"""This long after a node has lost slots, every active connection in them is assumed to have sent a packet."""
+"""This long after a node without reports has lost slots, every active connection in them should have sent a packet."""
 
 FORGOTTEN_S = 24 * 3600
 """An entry without a packet for this long is deleted, long before its 32-bit time stamp wraps."""
@@ -50,8 +53,9 @@ Row = tuple[str, str, int | None, str]
 class PinnedConnections:
     """PinnedConnections gives access to the table of pinned connections in one set of maps."""
 
-    def __init__(self, table: BpfMap, maps: Maps, generations: NodeGenerations) -> None:
-        self._table = table
+    def __init__(self, kernel: Mapping[str, BpfMap], maps: Maps, generations: NodeGenerations) -> None:
+        self._table = kernel["strays"]
+        self.reported = ReportedSockets(kernel, maps)
         self._maps = maps
         self._generations = generations
         self.attached_at: int | None = None
@@ -70,27 +74,31 @@ class PinnedConnections:
 
         The field `zero` in their keys is not 0.
         """
+        for batch in self._read(self._table):
+            yield [entry for entry in batch if entry[0]]
+
+    def reported_batches(self) -> Iterator[list[tuple[str, Any, Any]]]:
+        """Yield the same for the connections that agents have reported. The service is empty if it was removed."""
+        return self._read(self.reported.table)
+
+    def _read(self, table: BpfMap) -> Iterator[list[tuple[str, Any, Any]]]:
         if not self._maps.directory.dsr_tcp_listeners:
             return
-        for keys, values in self._table.batches(BATCH):
-            count = len(keys) // self._table.key_size
+        for keys, values in table.batches(BATCH):
+            count, listeners = len(keys) // table.key_size, self._maps.directory.dsr_tcp_listeners
             pairs = zip(
-                (self._table.Key * count).from_buffer_copy(keys),
-                (self._table.Leaf * count).from_buffer_copy(values),
-                strict=True,
+                (table.Key * count).from_buffer_copy(keys), (table.Leaf * count).from_buffer_copy(values), strict=True
             )
-            listeners = self._maps.directory.dsr_tcp_listeners
-            batch = []
-            for key, connection in pairs:
-                if listener := listeners.get(bytes(key.address) + socket.ntohs(key.port).to_bytes(2)):
-                    service, _ = listener
-                    batch.append((service, key, connection))
-            yield batch
+            yield [(listeners.get(listener_of(bytes(key)), ("", 0))[0], key, connection) for key, connection in pairs]
 
     def count(self, choice: FlowChoice, now: int) -> Iterator[Counter[Row]]:
         """Count the chosen connections that come to this load balancer, batch by batch. `now` is in jiffies."""
         generations = cache(self._generations)
-        for batch in self.batches():
+        active = (
+            [entry for entry in batch if entry[0] and _state(entry[2], now) != "ended"]
+            for batch in (self.reported_batches() if self._maps.slots.has_moved else ())
+        )
+        for batch in chain(self.batches(), active):
             rows = [
                 (service, _PROTOCOL, _node(connection, generations), _state(connection, now))
                 for service, key, connection in batch
@@ -113,9 +121,15 @@ class PinnedConnections:
         return all(passed >= enough for passed in ages)
 
     def release_slots(self, service: str, node: int) -> None:
-        """Unflag the slots that a node has lost. Their connections then go to the new owners, which reset them."""
-        if (table := self._maps.slots.tables.get(service)) and (slots := table.lost_by(node)):
-            self._maps.slots.settle(service, slots)
+        """Forget what was learned in the slots that a node has lost. The new owners then reset its connections.
+
+        The slots stay flagged while agents report, because other nodes may have connections in them too.
+        """
+        if (table := self._maps.slots.tables.get(service)) and (slots := table.lost_by({node})):
+            if self.reported.sessions:
+                self._maps.slots.flag(service, dict.fromkeys(slots, jiffies.now() + 1))
+            else:
+                self._maps.slots.settle(service, slots)
 
     def forget(self, key: Any) -> None:
         self._table.delete(key)

@@ -44,6 +44,7 @@ REUSED_MAPS = (
     "splices",
     "fragments",
     "strays",
+    "reported",
     "affinities",
     "handshakes",
     "pending_headers",

@@ -13,13 +13,13 @@ Endpoint = tuple[str, int]
 """An Endpoint is an IPv4 address and a port."""
 
 # linux/netlink.h, sock_diag.h, inet_diag.h and net/tcp_states.h
-_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
+NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY = 4, 20
 _ESTABLISHED = 1
 _NO_COOKIE = b"\xff" * 8
-_REQUEST = struct.Struct("=BBxxI")  # the start of struct inet_diag_req_v2: family, protocol, states
+DIAG_REQUEST = struct.Struct("=BBxxI")  # the start of struct inet_diag_req_v2: family, protocol, states
 _SOCKET_ID = struct.Struct("!HH16s16s4x8s")  # struct inet_diag_sockid: both ports, both addresses, cookie
 _REPLY = struct.Struct("=xB62xII")  # struct inet_diag_msg: state, user, inode
-_IPV4_MAPPED = bytes(10) + b"\xff\xff"
+IPV4_MAPPED = bytes(10) + b"\xff\xff"
 
 
 def is_local(address: str) -> bool:
@@ -45,10 +45,10 @@ def tcp_owner(source: Endpoint, destination: Endpoint) -> int | None:
 def _owner_by_netlink(source: Endpoint, destination: Endpoint) -> int | None:
     """Ask sock_diag, which also finds IPv6 sockets that use IPv4. Raises OSError if it does not find the socket."""
     addresses = socket.inet_aton(source[0]), socket.inet_aton(destination[0])
-    head = _REQUEST.pack(socket.AF_INET, socket.IPPROTO_TCP, 1 << _ESTABLISHED)
+    head = DIAG_REQUEST.pack(socket.AF_INET, socket.IPPROTO_TCP, 1 << _ESTABLISHED)
     head += _SOCKET_ID.pack(source[1], destination[1], *addresses, _NO_COOKIE)
-    with closing(NetlinkSocket(_NETLINK_SOCK_DIAG)) as kernel:
-        (reply,) = kernel.ask(NetlinkRequest(_SOCK_DIAG_BY_FAMILY, head, {}, reply_size=_REPLY.size))
+    with closing(NetlinkSocket(NETLINK_SOCK_DIAG)) as kernel:
+        (reply,) = kernel.ask(NetlinkRequest(SOCK_DIAG_BY_FAMILY, head, {}, reply_size=_REPLY.size))
     if reply.error:
         raise OSError(reply.error, "no such socket")
     state, user, inode = _REPLY.unpack(reply.head)
@@ -58,7 +58,7 @@ def _owner_by_netlink(source: Endpoint, destination: Endpoint) -> int | None:
 def _owner_by_proc(source: Endpoint, destination: Endpoint) -> int | None:
     """Search the lists of all sockets. Sockets that are bound to different interfaces can have the same ends."""
     users = set[int]()
-    for version, prefix in (("", b""), ("6", _IPV4_MAPPED)):
+    for version, prefix in (("", b""), ("6", IPV4_MAPPED)):
         ends = f" {_as_in_proc(source, prefix)} {_as_in_proc(destination, prefix)} {_ESTABLISHED:02X} "
         with suppress(OSError), open(f"/proc/thread-self/net/tcp{version}") as table:
             rows = (line.split() for line in table if ends in line)

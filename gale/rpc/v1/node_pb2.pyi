@@ -77,6 +77,7 @@ class GetConfigResponse(_message.Message):
     ROSTER_VERSION_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    WANTS_SOCKETS_FIELD_NUMBER: _builtins.int
     TUNNEL_SOURCES_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     load_balancer: _builtins.str
@@ -92,6 +93,8 @@ class GetConfigResponse(_message.Message):
     """This identifies the cluster. Only versions of the same cluster can be compared."""
     revision: _builtins.str
     """This changes whenever the node should fetch this response again. The node repeats it in its checks."""
+    wants_sockets: _builtins.bool
+    """The load balancer wants a call of Sockets. It does while it has TCP services in l2 or l3."""
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResolvedService]:
         """The load balancer serves these services. Nodes use them to configure themselves."""
@@ -122,11 +125,12 @@ class GetConfigResponse(_message.Message):
         roster_version: _builtins.int = ...,
         cluster: _builtins.str = ...,
         revision: _builtins.str = ...,
+        wants_sockets: _builtins.bool = ...,
         tunnel_sources: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "checks_before_routing", b"checks_before_routing", "checks_timeout_ms", b"checks_timeout_ms", "cluster", b"cluster", "interval_ms", b"interval_ms", "load_balancer", b"load_balancer", "load_balancers", b"load_balancers", "revision", b"revision", "roster_version", b"roster_version", "services", b"services", "tunnel_sources", b"tunnel_sources", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "checks_before_routing", b"checks_before_routing", "checks_timeout_ms", b"checks_timeout_ms", "cluster", b"cluster", "interval_ms", b"interval_ms", "load_balancer", b"load_balancer", "load_balancers", b"load_balancers", "revision", b"revision", "roster_version", b"roster_version", "services", b"services", "tunnel_sources", b"tunnel_sources", "version", b"version", "wants_sockets", b"wants_sockets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -305,3 +309,115 @@ class CheckReply(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__flows) -> _WhichOneofReturnType__flows | None: ...
 
 Global___CheckReply: _TypeAlias = CheckReply  # noqa: Y015
+
+@_typing.final
+class SocketQuery(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    SERVICES_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    """If this differs from the last query's, the node reports all connections again."""
+    serial: _builtins.int
+    """This increases with each query of a session."""
+    @_builtins.property
+    def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceSlots]: ...
+    def __init__(
+        self,
+        *,
+        session: _builtins.int = ...,
+        serial: _builtins.int = ...,
+        services: _abc.Iterable[Global___ServiceSlots] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["serial", b"serial", "services", b"services", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SocketQuery: _TypeAlias = SocketQuery  # noqa: Y015
+
+@_typing.final
+class ServiceSlots(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    LISTENERS_FIELD_NUMBER: _builtins.int
+    AFFINITY_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
+    OWN_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    affinity: _builtins.bool
+    """The client's address alone selects the slot."""
+    slots: _builtins.int
+    """The service has this many slots."""
+    @_builtins.property
+    def listeners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Each is an address in 16 bytes, with IPv4 as ::ffff:a.b.c.d, and a port in two."""
+
+    @_builtins.property
+    def own(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """These are the start and the end of each run of slots whose connections need not be reported."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        listeners: _abc.Iterable[_builtins.bytes] | None = ...,
+        affinity: _builtins.bool = ...,
+        slots: _builtins.int = ...,
+        own: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["affinity", b"affinity", "listeners", b"listeners", "name", b"name", "own", b"own", "slots", b"slots"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ServiceSlots: _TypeAlias = ServiceSlots  # noqa: Y015
+
+@_typing.final
+class SocketReport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    ADDED_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    COUNTS_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    session: _builtins.int
+    """These repeat the query that the node had when it looked at its sockets."""
+    serial: _builtins.int
+    added: _builtins.bytes
+    """A connection has 38 bytes in network order: the client's and the service's address, the client's and the service's
+    port, and the low 16 bits of its hash.
+    """
+    removed: _builtins.bytes
+    last: _builtins.bool
+    """This is the last part of the report."""
+    @_builtins.property
+    def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The last part has the number of reported connections for each service of the query, or -1 if the node cannot tell."""
+
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        session: _builtins.int = ...,
+        serial: _builtins.int = ...,
+        added: _builtins.bytes = ...,
+        removed: _builtins.bytes = ...,
+        last: _builtins.bool = ...,
+        counts: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "counts", b"counts", "last", b"last", "node", b"node", "removed", b"removed", "serial", b"serial", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SocketReport: _TypeAlias = SocketReport  # noqa: Y015

@@ -44,6 +44,11 @@ class NodeServiceStub:
                 request_serializer=gale_dot_v1_dot_node__pb2.Check.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_node__pb2.CheckReply.FromString,
                 _registered_method=True)
+        self.Sockets = channel.stream_stream(
+                '/gale.v1.NodeService/Sockets',
+                request_serializer=gale_dot_v1_dot_node__pb2.SocketReport.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_node__pb2.SocketQuery.FromString,
+                _registered_method=True)
 
 
 class NodeServiceServicer:
@@ -64,6 +69,14 @@ class NodeServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Sockets(self, request_iterator, context):
+        """A node with l2 or l3 services also reports the TCP connections that the slots would send to another node, so that
+        they stay with it. Its first message has only its name. It then answers each query, and reports later changes.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_NodeServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -76,6 +89,11 @@ def add_NodeServiceServicer_to_server(servicer, server):
                     servicer.Checks,
                     request_deserializer=gale_dot_v1_dot_node__pb2.Check.FromString,
                     response_serializer=gale_dot_v1_dot_node__pb2.CheckReply.SerializeToString,
+            ),
+            'Sockets': grpc.stream_stream_rpc_method_handler(
+                    servicer.Sockets,
+                    request_deserializer=gale_dot_v1_dot_node__pb2.SocketReport.FromString,
+                    response_serializer=gale_dot_v1_dot_node__pb2.SocketQuery.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -132,6 +150,33 @@ class NodeService:
             '/gale.v1.NodeService/Checks',
             gale_dot_v1_dot_node__pb2.Check.SerializeToString,
             gale_dot_v1_dot_node__pb2.CheckReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Sockets(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/gale.v1.NodeService/Sockets',
+            gale_dot_v1_dot_node__pb2.SocketReport.SerializeToString,
+            gale_dot_v1_dot_node__pb2.SocketQuery.FromString,
             options,
             channel_credentials,
             insecure,

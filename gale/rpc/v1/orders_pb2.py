@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14gale/v1/orders.proto\x12\x07gale.v1\"8\n\x0fSetDrainRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\n\n\x02on\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\"2\n\x10SetDrainResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12\x0f\n\x07\x64rained\x18\x02 \x01(\x08\"Y\n\x12GetDrainingRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0c\n\x04here\x18\x02 \x01(\x08\x12\x0f\n\x07service\x18\x03 \x01(\t\x12\x16\n\x0e\x61ssigned_index\x18\x04 \x01(\x04\"@\n\x13GetDrainingResponse\x12)\n\x0eload_balancers\x18\x01 \x03(\x0b\x32\x11.gale.v1.Draining\"h\n\x08\x44raining\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\r\n\x05phase\x18\x03 \x01(\t\x12\x12\n\x05\x66lows\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12\x0f\n\x07\x65xcused\x18\x05 \x01(\x08\x42\x08\n\x06_flows\"F\n\rSetBanRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\n\n\x02on\x18\x02 \x01(\x08\x12\x0e\n\x06\x66or_ms\x18\x03 \x01(\x04\x12\x0b\n\x03why\x18\x04 \x01(\t\"=\n\x10SetWeightRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0e\n\x06weight\x18\x02 \x01(\r\x12\x0b\n\x03why\x18\x03 \x01(\t\"8\n\x0fHandOverRequest\x12\n\n\x02to\x18\x01 \x01(\t\x12\x0b\n\x03why\x18\x02 \x01(\t\x12\x0c\n\x04here\x18\x03 \x01(\x08\"\"\n\x10HandOverResponse\x12\x0e\n\x06leader\x18\x01 \x01(\t\"\x15\n\x13GetAddressesRequest\"A\n\x14GetAddressesResponse\x12)\n\taddresses\x18\x01 \x03(\x0b\x32\x16.gale.v1.AddressStatus\"\xe3\x06\n\rAddressStatus\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0e\n\x06public\x18\x02 \x03(\t\x12\x0e\n\x06source\x18\x03 \x03(\t\x12\x0e\n\x06holder\x18\x04 \x01(\t\x12\r\n\x05since\x18\x05 \x01(\t\x12\x15\n\x08lease_ms\x18\x06 \x01(\rH\x00\x88\x01\x01\x12\n\n\x02to\x18\x07 \x01(\t\x12\r\n\x05\x63\x61use\x18\x08 \x01(\t\x12\x0e\n\x06prefer\x18\t \x01(\t\x12\x32\n\x06\x62\x65hind\x18\n \x03(\x0b\x32\".gale.v1.AddressStatus.BehindEntry\x12\x38\n\tconflicts\x18\x0b \x03(\x0b\x32%.gale.v1.AddressStatus.ConflictsEntry\x12\x0e\n\x06ranges\x18\x0c \x03(\t\x12\x0e\n\x06in_use\x18\r \x03(\t\x12<\n\x0breplication\x18\x0e \x03(\x0b\x32\'.gale.v1.AddressStatus.ReplicationEntry\x12\x11\n\tanswering\x18\x0f \x03(\t\x12\x38\n\tcandidacy\x18\x10 \x03(\x0b\x32%.gale.v1.AddressStatus.CandidacyEntry\x12\x15\n\x08\x65vidence\x18\x11 \x01(\tH\x01\x88\x01\x01\x12:\n\nineligible\x18\x12 \x03(\x0b\x32&.gale.v1.AddressStatus.IneligibleEntry\x12\x1a\n\x12\x61nswered_elsewhere\x18\x13 \x01(\x08\x12\x0e\n\x06routed\x18\x14 \x01(\x08\x1a-\n\x0b\x42\x65hindEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a\x30\n\x0e\x43onflictsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1aH\n\x10ReplicationEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12#\n\x05value\x18\x02 \x01(\x0b\x32\x14.gale.v1.Replication:\x02\x38\x01\x1a\x30\n\x0e\x43\x61ndidacyEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x31\n\x0fIneligibleEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x0b\n\t_lease_msB\x0b\n\t_evidence\"O\n\x0bReplication\x12\x0e\n\x06lag_ms\x18\x01 \x01(\r\x12\x10\n\x08\x64\x65lay_ms\x18\x02 \x01(\r\x12\x10\n\x08mirrored\x18\x03 \x01(\x08\x12\x0c\n\x04lost\x18\x04 \x01(\x04\">\n\x12MoveAddressRequest\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\n\n\x02to\x18\x02 \x01(\t\x12\x0b\n\x03why\x18\x03 \x01(\t\"J\n\x18\x44rainLoadBalancerRequest\x12\x15\n\rload_balancer\x18\x01 \x01(\t\x12\n\n\x02on\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\"V\n\x19\x44rainLoadBalancerResponse\x12\x15\n\rload_balancer\x18\x01 \x01(\t\x12\x0f\n\x07\x64rained\x18\x02 \x01(\x08\x12\x11\n\taddresses\x18\x03 \x03(\t\"/\n\x10GetEventsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\x0c\n\x04most\x18\x02 \x01(\r\"3\n\x11GetEventsResponse\x12\x1e\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x0e.gale.v1.Event\"\x82\x01\n\x05\x45vent\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x0c\n\x04time\x18\x03 \x01(\t\x12\x0f\n\x07subject\x18\x04 \x01(\t\x12\x0e\n\x06\x62\x65\x66ore\x18\x05 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x06 \x01(\t\x12\r\n\x05\x63\x61use\x18\x07 \x01(\t\x12\x0b\n\x03who\x18\x08 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14gale/v1/orders.proto\x12\x07gale.v1\"8\n\x0fSetDrainRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\n\n\x02on\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\"2\n\x10SetDrainResponse\x12\r\n\x05phase\x18\x01 \x01(\t\x12\x0f\n\x07\x64rained\x18\x02 \x01(\x08\"Y\n\x12GetDrainingRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0c\n\x04here\x18\x02 \x01(\x08\x12\x0f\n\x07service\x18\x03 \x01(\t\x12\x16\n\x0e\x61ssigned_index\x18\x04 \x01(\x04\"@\n\x13GetDrainingResponse\x12)\n\x0eload_balancers\x18\x01 \x03(\x0b\x32\x11.gale.v1.Draining\"y\n\x08\x44raining\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\r\n\x05phase\x18\x03 \x01(\t\x12\x12\n\x05\x66lows\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12\x0f\n\x07\x65xcused\x18\x05 \x01(\x08\x12\x0f\n\x07sockets\x18\x1e \x01(\x04\x42\x08\n\x06_flows\"F\n\rSetBanRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\n\n\x02on\x18\x02 \x01(\x08\x12\x0e\n\x06\x66or_ms\x18\x03 \x01(\x04\x12\x0b\n\x03why\x18\x04 \x01(\t\"=\n\x10SetWeightRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0e\n\x06weight\x18\x02 \x01(\r\x12\x0b\n\x03why\x18\x03 \x01(\t\"8\n\x0fHandOverRequest\x12\n\n\x02to\x18\x01 \x01(\t\x12\x0b\n\x03why\x18\x02 \x01(\t\x12\x0c\n\x04here\x18\x03 \x01(\x08\"\"\n\x10HandOverResponse\x12\x0e\n\x06leader\x18\x01 \x01(\t\"\x15\n\x13GetAddressesRequest\"A\n\x14GetAddressesResponse\x12)\n\taddresses\x18\x01 \x03(\x0b\x32\x16.gale.v1.AddressStatus\"\xe3\x06\n\rAddressStatus\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0e\n\x06public\x18\x02 \x03(\t\x12\x0e\n\x06source\x18\x03 \x03(\t\x12\x0e\n\x06holder\x18\x04 \x01(\t\x12\r\n\x05since\x18\x05 \x01(\t\x12\x15\n\x08lease_ms\x18\x06 \x01(\rH\x00\x88\x01\x01\x12\n\n\x02to\x18\x07 \x01(\t\x12\r\n\x05\x63\x61use\x18\x08 \x01(\t\x12\x0e\n\x06prefer\x18\t \x01(\t\x12\x32\n\x06\x62\x65hind\x18\n \x03(\x0b\x32\".gale.v1.AddressStatus.BehindEntry\x12\x38\n\tconflicts\x18\x0b \x03(\x0b\x32%.gale.v1.AddressStatus.ConflictsEntry\x12\x0e\n\x06ranges\x18\x0c \x03(\t\x12\x0e\n\x06in_use\x18\r \x03(\t\x12<\n\x0breplication\x18\x0e \x03(\x0b\x32\'.gale.v1.AddressStatus.ReplicationEntry\x12\x11\n\tanswering\x18\x0f \x03(\t\x12\x38\n\tcandidacy\x18\x10 \x03(\x0b\x32%.gale.v1.AddressStatus.CandidacyEntry\x12\x15\n\x08\x65vidence\x18\x11 \x01(\tH\x01\x88\x01\x01\x12:\n\nineligible\x18\x12 \x03(\x0b\x32&.gale.v1.AddressStatus.IneligibleEntry\x12\x1a\n\x12\x61nswered_elsewhere\x18\x13 \x01(\x08\x12\x0e\n\x06routed\x18\x14 \x01(\x08\x1a-\n\x0b\x42\x65hindEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a\x30\n\x0e\x43onflictsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1aH\n\x10ReplicationEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12#\n\x05value\x18\x02 \x01(\x0b\x32\x14.gale.v1.Replication:\x02\x38\x01\x1a\x30\n\x0e\x43\x61ndidacyEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x31\n\x0fIneligibleEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x0b\n\t_lease_msB\x0b\n\t_evidence\"O\n\x0bReplication\x12\x0e\n\x06lag_ms\x18\x01 \x01(\r\x12\x10\n\x08\x64\x65lay_ms\x18\x02 \x01(\r\x12\x10\n\x08mirrored\x18\x03 \x01(\x08\x12\x0c\n\x04lost\x18\x04 \x01(\x04\">\n\x12MoveAddressRequest\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\n\n\x02to\x18\x02 \x01(\t\x12\x0b\n\x03why\x18\x03 \x01(\t\"J\n\x18\x44rainLoadBalancerRequest\x12\x15\n\rload_balancer\x18\x01 \x01(\t\x12\n\n\x02on\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\"V\n\x19\x44rainLoadBalancerResponse\x12\x15\n\rload_balancer\x18\x01 \x01(\t\x12\x0f\n\x07\x64rained\x18\x02 \x01(\x08\x12\x11\n\taddresses\x18\x03 \x03(\t\"/\n\x10GetEventsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\x0c\n\x04most\x18\x02 \x01(\r\"3\n\x11GetEventsResponse\x12\x1e\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x0e.gale.v1.Event\"\x82\x01\n\x05\x45vent\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x0c\n\x04time\x18\x03 \x01(\t\x12\x0f\n\x07subject\x18\x04 \x01(\t\x12\x0e\n\x06\x62\x65\x66ore\x18\x05 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x06 \x01(\t\x12\r\n\x05\x63\x61use\x18\x07 \x01(\t\x12\x0b\n\x03who\x18\x08 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -50,43 +50,43 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETDRAININGRESPONSE']._serialized_start=234
   _globals['_GETDRAININGRESPONSE']._serialized_end=298
   _globals['_DRAINING']._serialized_start=300
-  _globals['_DRAINING']._serialized_end=404
-  _globals['_SETBANREQUEST']._serialized_start=406
-  _globals['_SETBANREQUEST']._serialized_end=476
-  _globals['_SETWEIGHTREQUEST']._serialized_start=478
-  _globals['_SETWEIGHTREQUEST']._serialized_end=539
-  _globals['_HANDOVERREQUEST']._serialized_start=541
-  _globals['_HANDOVERREQUEST']._serialized_end=597
-  _globals['_HANDOVERRESPONSE']._serialized_start=599
-  _globals['_HANDOVERRESPONSE']._serialized_end=633
-  _globals['_GETADDRESSESREQUEST']._serialized_start=635
-  _globals['_GETADDRESSESREQUEST']._serialized_end=656
-  _globals['_GETADDRESSESRESPONSE']._serialized_start=658
-  _globals['_GETADDRESSESRESPONSE']._serialized_end=723
-  _globals['_ADDRESSSTATUS']._serialized_start=726
-  _globals['_ADDRESSSTATUS']._serialized_end=1593
-  _globals['_ADDRESSSTATUS_BEHINDENTRY']._serialized_start=1297
-  _globals['_ADDRESSSTATUS_BEHINDENTRY']._serialized_end=1342
-  _globals['_ADDRESSSTATUS_CONFLICTSENTRY']._serialized_start=1344
-  _globals['_ADDRESSSTATUS_CONFLICTSENTRY']._serialized_end=1392
-  _globals['_ADDRESSSTATUS_REPLICATIONENTRY']._serialized_start=1394
-  _globals['_ADDRESSSTATUS_REPLICATIONENTRY']._serialized_end=1466
-  _globals['_ADDRESSSTATUS_CANDIDACYENTRY']._serialized_start=1468
-  _globals['_ADDRESSSTATUS_CANDIDACYENTRY']._serialized_end=1516
-  _globals['_ADDRESSSTATUS_INELIGIBLEENTRY']._serialized_start=1518
-  _globals['_ADDRESSSTATUS_INELIGIBLEENTRY']._serialized_end=1567
-  _globals['_REPLICATION']._serialized_start=1595
-  _globals['_REPLICATION']._serialized_end=1674
-  _globals['_MOVEADDRESSREQUEST']._serialized_start=1676
-  _globals['_MOVEADDRESSREQUEST']._serialized_end=1738
-  _globals['_DRAINLOADBALANCERREQUEST']._serialized_start=1740
-  _globals['_DRAINLOADBALANCERREQUEST']._serialized_end=1814
-  _globals['_DRAINLOADBALANCERRESPONSE']._serialized_start=1816
-  _globals['_DRAINLOADBALANCERRESPONSE']._serialized_end=1902
-  _globals['_GETEVENTSREQUEST']._serialized_start=1904
-  _globals['_GETEVENTSREQUEST']._serialized_end=1951
-  _globals['_GETEVENTSRESPONSE']._serialized_start=1953
-  _globals['_GETEVENTSRESPONSE']._serialized_end=2004
-  _globals['_EVENT']._serialized_start=2007
-  _globals['_EVENT']._serialized_end=2137
+  _globals['_DRAINING']._serialized_end=421
+  _globals['_SETBANREQUEST']._serialized_start=423
+  _globals['_SETBANREQUEST']._serialized_end=493
+  _globals['_SETWEIGHTREQUEST']._serialized_start=495
+  _globals['_SETWEIGHTREQUEST']._serialized_end=556
+  _globals['_HANDOVERREQUEST']._serialized_start=558
+  _globals['_HANDOVERREQUEST']._serialized_end=614
+  _globals['_HANDOVERRESPONSE']._serialized_start=616
+  _globals['_HANDOVERRESPONSE']._serialized_end=650
+  _globals['_GETADDRESSESREQUEST']._serialized_start=652
+  _globals['_GETADDRESSESREQUEST']._serialized_end=673
+  _globals['_GETADDRESSESRESPONSE']._serialized_start=675
+  _globals['_GETADDRESSESRESPONSE']._serialized_end=740
+  _globals['_ADDRESSSTATUS']._serialized_start=743
+  _globals['_ADDRESSSTATUS']._serialized_end=1610
+  _globals['_ADDRESSSTATUS_BEHINDENTRY']._serialized_start=1314
+  _globals['_ADDRESSSTATUS_BEHINDENTRY']._serialized_end=1359
+  _globals['_ADDRESSSTATUS_CONFLICTSENTRY']._serialized_start=1361
+  _globals['_ADDRESSSTATUS_CONFLICTSENTRY']._serialized_end=1409
+  _globals['_ADDRESSSTATUS_REPLICATIONENTRY']._serialized_start=1411
+  _globals['_ADDRESSSTATUS_REPLICATIONENTRY']._serialized_end=1483
+  _globals['_ADDRESSSTATUS_CANDIDACYENTRY']._serialized_start=1485
+  _globals['_ADDRESSSTATUS_CANDIDACYENTRY']._serialized_end=1533
+  _globals['_ADDRESSSTATUS_INELIGIBLEENTRY']._serialized_start=1535
+  _globals['_ADDRESSSTATUS_INELIGIBLEENTRY']._serialized_end=1584
+  _globals['_REPLICATION']._serialized_start=1612
+  _globals['_REPLICATION']._serialized_end=1691
+  _globals['_MOVEADDRESSREQUEST']._serialized_start=1693
+  _globals['_MOVEADDRESSREQUEST']._serialized_end=1755
+  _globals['_DRAINLOADBALANCERREQUEST']._serialized_start=1757
+  _globals['_DRAINLOADBALANCERREQUEST']._serialized_end=1831
+  _globals['_DRAINLOADBALANCERRESPONSE']._serialized_start=1833
+  _globals['_DRAINLOADBALANCERRESPONSE']._serialized_end=1919
+  _globals['_GETEVENTSREQUEST']._serialized_start=1921
+  _globals['_GETEVENTSREQUEST']._serialized_end=1968
+  _globals['_GETEVENTSRESPONSE']._serialized_start=1970
+  _globals['_GETEVENTSRESPONSE']._serialized_end=2021
+  _globals['_EVENT']._serialized_start=2024
+  _globals['_EVENT']._serialized_end=2154
 # @@protoc_insertion_point(module_scope)

@@ -128,6 +128,7 @@ class Draining(_message.Message):
     PHASE_FIELD_NUMBER: _builtins.int
     FLOWS_FIELD_NUMBER: _builtins.int
     EXCUSED_FIELD_NUMBER: _builtins.int
+    SOCKETS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     error: _builtins.str
     phase: _builtins.str
@@ -138,6 +139,10 @@ class Draining(_message.Message):
     """
     excused: _builtins.bool
     """It did not answer, and a drain need not wait for it: it is down, and holds no floating address."""
+    sockets: _builtins.int
+    """The node's agent has reported this many l2 and l3 connections here. All load balancers know of the same ones, so
+    the one that collects the answers adds the greatest number to one of the `flows`.
+    """
     def __init__(
         self,
         *,
@@ -146,10 +151,11 @@ class Draining(_message.Message):
         phase: _builtins.str = ...,
         flows: _builtins.int | None = ...,
         excused: _builtins.bool = ...,
+        sockets: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_flows", b"_flows", "flows", b"flows"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_flows", b"_flows", "address", b"address", "error", b"error", "excused", b"excused", "flows", b"flows", "phase", b"phase"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_flows", b"_flows", "address", b"address", "error", b"error", "excused", b"excused", "flows", b"flows", "phase", b"phase", "sockets", b"sockets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__flows: _TypeAlias = _typing.Literal["flows"]  # noqa: Y015
     _WhichOneofArgType__flows: _TypeAlias = _typing.Literal["_flows", b"_flows"]  # noqa: Y015

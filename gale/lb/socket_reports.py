@@ -1,0 +1,216 @@
+"""Asks the agents for their open l2 and l3 connections, so that none of them breaks when slots move.
+
+Each agent has a stream on which it gets a query whenever its node's slots change (gale/core/flows/sockets.py). Its
+answer pins the connections in all other slots to the node, for as long as their sockets exist. A complete answer also
+ends the learning period of the slots that the node has lost, and is the count that a drain waits for.
+"""
+
+import asyncio
+import random
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+
+from gale.core.conditions import Condition
+from gale.core.flows.sockets import UNKNOWN, ServiceSlots, SocketQuery, SocketReport, has_only_agents, reports_to_all
+from gale.core.state.cluster_state import ClusterState, Node
+from gale.core.steps import Steps
+from gale.core.text.listing import join_some
+from gale.dataplane.flows.reported_sockets import ReportedSockets, Runs
+from gale.errors import DataplaneError
+from gale.lb.controller import Controller
+from gale.lb.feature import Feature
+from gale.runner import run_steps
+
+REVIEW_MS = 10_000  # The queries are reviewed this often, because learning periods end without a change of the maps.
+RETRY_MS = 60_000  # An agent whose report did not fit is asked again after this long.
+NOT_STORED = Condition("socket reports", "the open connections that an agent has reported cannot all be pinned")
+
+
+Sender = tuple[str, str]
+"""A Sender is the name and the address of a node. Two machines may use one name, but only one of them is the node."""
+
+
+@dataclass
+class _Agent:
+    """An _Agent is the state of one node's reports."""
+
+    changed: asyncio.Event | None  # This is None once the stream has ended.
+    query: SocketQuery | None = None
+    number: int = 0  # This is 0 while the node is not in the maps.
+    target: object = None  # The session is for these maps, and for this number and generation of the node.
+    situation: object = None  # A change of this needs a new answer, even if the question stays the same.
+    counts: Mapping[str, int] | None = None  # This is the answer to the query, for the services that the agent sees.
+    failed_ms: int | None = None
+
+
+class SocketReports(Feature):
+    """SocketReports keeps the agents' queries current, and passes their reports on to the maps."""
+
+    name = "socket reports"
+
+    def __init__(self, controller: Controller, table: Callable[[], ReportedSockets]) -> None:
+        super().__init__(controller.clock)
+        self._controller, self._reconciler = controller, controller.reconciler
+        self._table = table
+        self._agents: dict[Sender, _Agent] = {}
+        self._asked_for: object = None  # The queries are right for this result of `_inputs`.
+        self._answered = set[Sender]()  # The learning periods do not follow these nodes' answers yet.
+        self._asking = self.add_job(lambda: run_steps(self._ask()) if self._agents else None, REVIEW_MS)
+        self._reconciler.awaited_reports = self._awaited
+        self._reconciler.draining.reported = self._counts
+
+    def step(self, state: ClusterState) -> None:
+        if self._agents and (self._answered or self._asked_for != self._inputs()):
+            self._asking.request()
+
+    @contextmanager
+    def stream(self, sender: Sender) -> Iterator[asyncio.Event]:
+        """Register an agent's stream. The event is set whenever `query` has a new result."""
+        changed = asyncio.Event()
+        self._agents[sender] = agent = _Agent(changed)
+        self._asking.request()
+        self._controller.hurry()
+        try:
+            yield changed
+        finally:
+            agent.changed = None
+
+    def query(self, sender: Sender) -> SocketQuery | None:
+        return agent.query if (agent := self._agents.get(sender)) else None
+
+    def take(self, sender: Sender, report: SocketReport) -> None:
+        """Write one part of a report to the maps. Raises ValueError if it does not match its query."""
+        (name, _), agent, table = sender, self._agents.get(sender), self._table()
+        if not agent or not (query := agent.query) or report.session != query.session:
+            return
+        if agent.target != _target(table, agent.number):
+            return  # The next query begins a new session.
+        try:
+            if agent.number:
+                table.remove(agent.number, report.removed)
+                table.add(agent.number, query.session, report.added)
+        except DataplaneError as error:
+            agent.failed_ms = self._clock.monotonic_ms()
+            self._conditions.report(NOT_STORED.because(NOT_STORED.message, f"{name}: {error}", subject=name))
+        if report.counts is None:
+            return
+        if report.serial == query.serial:
+            if len(report.counts) != len(query.services):
+                raise ValueError(
+                    f"{len(report.counts)} counts of sockets: the query has {len(query.services)} services"
+                )
+            if agent.counts is None and agent.failed_ms is None:
+                self._conditions.clear(NOT_STORED, name)
+                self._answered.add(sender)
+            counts = zip(query.services, report.counts, strict=True)
+            agent.counts = {service.name: count for service, count in counts if count > UNKNOWN}
+            table.sessions[agent.number] = query.session
+        if self._answered or table.lacks_flags:
+            self._asking.request()
+            self._controller.wake()
+
+    def _inputs(self) -> object:
+        table, state = self._table(), self._reconciler.written
+        return (
+            table,
+            table.maps.slots.writes,
+            table.maps.directory,
+            table.failed,
+            self._reconciler.attached,
+            state.nodes,
+        )
+
+    def _ask(self) -> Steps[None]:
+        """Flag the reported slots, end the learning periods that are no longer needed, and then renew the queries."""
+        table = self._table()
+        yield from table.flag()
+        if self._asked_for == self._inputs():  # Otherwise the next run knows whose answers still count.
+            answered, self._answered = self._answered, set()
+            yield from self._end_learning(table, answered)
+        inputs, state, services = self._inputs(), self._reconciler.written, []
+        for service in table.services():
+            services.append(service)
+            yield
+        for (name, address), agent in list(self._agents.items()):
+            node = state.nodes.get(name)
+            is_known = node and node.info.address == address and table.maps.node(node.number)
+            self._renew(agent, node.number if node and is_known else 0, table, services)
+            if not agent.changed and not agent.counts and self._agents[name, address] is agent:
+                del self._agents[name, address]
+                table.sessions.pop(agent.number, None)
+                self._conditions.clear(NOT_STORED, name)
+            yield
+        self._asked_for = inputs
+
+    def _end_learning(self, table: ReportedSockets, answered: Collection[Sender]) -> Steps[None]:
+        """End the learning period of the slots that these nodes have lost, because all their connections are known.
+
+        Connections from before a change of their service need the whole period.
+        """
+        state, slots = self._reconciler.written, table.maps.slots
+        if not answered or not self._reconciler.attached or table.maps.has_previous_listeners:
+            return
+        complete = defaultdict[str, set[int]](set)
+        for name, address in answered:
+            agent, node = self._agents.get((name, address)), state.nodes.get(name)
+            if agent and node and agent.failed_ms is None and reports_to_all(state, node):
+                for counted in agent.counts or ():
+                    complete[counted].add(agent.number)
+        tables = dict(slots.tables)
+        for service in state.shared.services:
+            is_unchanged = service.name in complete and slots.tables.get(service.name) is tables[service.name]
+            if is_unchanged and tables[service.name].has_moved and has_only_agents(state, service):
+                slots.end_learning(service.name, complete[service.name])
+                yield
+
+    def _renew(
+        self, agent: _Agent, number: int, table: ReportedSockets, services: list[tuple[ServiceSlots, Runs]]
+    ) -> None:
+        """Give an agent a new query if its last one is outdated. The connections of a failed member are not wanted."""
+        asked = tuple(
+            replace(service, own=runs.get(number, ()))
+            for service, runs in services
+            if number and number not in table.failed.get(service.name, ())
+        )
+        state, query, target = self._reconciler.written, agent.query, _target(table, number)
+        situation = self._reconciler.attached, [number in state.slot_owners(service.name) for service in asked]
+        is_retry = agent.failed_ms is not None and self._clock.monotonic_ms() - agent.failed_ms >= RETRY_MS
+        if not query or target != agent.target or is_retry:
+            table.sessions.pop(agent.number, None)
+            table.sessions.pop(number, None)
+            query, agent.failed_ms = SocketQuery(random.getrandbits(32), 0, ()), None
+        elif (asked, situation) == (query.services, agent.situation):
+            return
+        agent.query = SocketQuery(query.session, query.serial + 1, asked)
+        agent.number, agent.target, agent.situation, agent.counts = number, target, situation, None
+        if agent.changed:
+            agent.changed.set()
+
+    def _counts(self, node: Node) -> Mapping[str, int] | None:
+        """Return a node's reported connections for each service that its agent sees, or None until it has answered."""
+        if (agent := self._agents.get((node.info.id, node.info.address))) is None:
+            return {}
+        return agent.counts if self._asked_for == self._inputs() else None
+
+    def _awaited(self, state: ClusterState) -> str:
+        """Return which reports the new programs should wait for, or an empty string.
+
+        An agent opens its stream before it sends heartbeats, so one that has only done the latter is too old to report.
+        """
+        if not (table := self._table()).maps.directory.dsr_tcp_listeners:
+            return ""
+        seen = self._controller.health.detector.seen_addresses()
+
+        def is_missing(node: Node) -> bool:
+            if (node.info.id, node.info.address) in self._agents:
+                return self._counts(node) is None or table.lacks_flags
+            return node.has_flows and not node.info.agentless and node.info.address not in seen
+
+        missing = [name for name, node in state.nodes.items() if is_missing(node)]
+        return f"the open connections of {join_some(missing, 3)} are not known" if missing else ""
+
+
+def _target(table: ReportedSockets, number: int) -> object:
+    return table, number, table.maps.generation(number)
