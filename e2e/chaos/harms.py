@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
 
-from e2e.chaos.cluster import LEARNING_S
 from e2e.chaos.datagrams import ONLY_SERVER_SENDS
 from e2e.chaos.faults import (
     BACK,
@@ -22,7 +21,6 @@ from e2e.chaos.faults import (
     NODE_BACK,
     NODE_OFF,
     POWER_OFF,
-    SLOTS_MOVED,
     STANDBY_FAULT_BEGINS,
     STANDBY_FAULT_ENDS,
 )
@@ -41,7 +39,6 @@ TOO_FEW_BYTES = "its record has too few bytes"
 UNREPLICATED = "it opened while replication was being lost, and then its load balancer failed"
 LOG_WRITTEN_WITHIN_S = 5.0
 LOG_SYNCED_WITHIN_S = 30.0
-STREAMED_WITHIN_S = 2.0  # gale-lb itself replicates a change within this time, even on a busy machine.
 UDP_YOUNG_S = 2.0  # A UDP flow is replicated once it has lasted for about a second.
 NOTICED_WITHIN_S = 0.2  # The test's own event loop may record something this much later than it happened.
 SYN_TIMEOUT_S = 1.0
@@ -211,8 +208,6 @@ def excuse(harm: Harm, timeline: Timeline) -> str | None:
             return "its node died"
         if harm.kind is Kind.HUNG and connection.service.mode != "l4":
             return "its node died, and gale sends no resets in l2 and l3"
-    if harm.kind in (Kind.RESET, Kind.LEFT_OPEN) and _pin_may_be_lost(ends[0], timeline):
-        return "in l2 or l3, it opened just before a failover, while moved slots were learning"
     if harm.detail.startswith(NO_RECORD):
         if timeline.between(opened, ended + LOG_SYNCED_WITHIN_S, POWER_OFF):
             return "a power loss loses the latest records"
@@ -263,19 +258,6 @@ def _second_record_may_be_lost(opened: float, ended: float, timeline: Timeline) 
         power_off.subject == move.subject
         for move in timeline.between(opened, ended, MOVED)
         for power_off in timeline.between(move.at, ended + LOG_SYNCED_WITHIN_S, POWER_OFF)
-    )
-
-
-def _pin_may_be_lost(end: End, timeline: Timeline) -> bool:
-    """Return whether only the former holder knew that a connection began after its slot had moved.
-
-    Slots also move at the start of a run, while the members of the new services pass their checks one by one.
-    """
-    slot_moves = [timeline.start, *(event.at for event in timeline.between(0, NEVER, SLOTS_MOVED))]
-    is_learning = any(at - STREAMED_WITHIN_S <= end.opened <= at + LEARNING_S for at in slot_moves)
-    is_young = bool(timeline.between(end.opened, end.opened + STREAMED_WITHIN_S, MOVED))
-    return (
-        end.service.mode != "l4" and is_learning and (is_young or _is_in_gap(end.opened, timeline, STREAMED_WITHIN_S))
     )
 
 

@@ -183,8 +183,8 @@ class Forwarding(ServiceKeys, frozen=True):
     """
     learning_time: Duration = Duration(60_000)
     """For this long, from `"0s"` to `"10m"`, `l2` and `l3` services look for open connections in slots that have moved.
-    A longer time helps connections that are often idle, and a shorter one puts fewer new connections at risk in a
-    failover. With `"0s"`, every move resets the open connections in its slots.
+    On servers without the agent, a longer time helps idle connections, and a shorter one puts fewer new ones at risk in
+    a failover. With `"0s"`, every move resets the open connections in its slots, even with the agent.
     """
     tunnel_source: str | tuple[str, ...] | None = None
     """Each `l3` flow takes its [tunnel's source](docs/NETWORKS.md#spreading-tunnels) from this prefix of 4 to 256

@@ -75,9 +75,6 @@ class FlaggedSlotTable:
     def owner(self, slot: int) -> int:
         return memoryview(self.owners).cast("H")[slot] & ~MOVED
 
-    def previous_owner(self, slot: int) -> int:
-        return _move(self.moves, slot)[2]
-
     def past_learning(self, now: int, learning: int) -> Iterator[tuple[int, int]]:
         """Yield each flagged slot whose learning time is over, and when that time began. `learning` is its length."""
         for slot in self.moved:
@@ -92,7 +89,7 @@ class FlaggedSlotTable:
 
     def lost_by(self, nodes: Container[int]) -> list[int]:
         """Return the flagged slots whose previous owner is one of these nodes."""
-        return [slot for slot in self.moved if self.previous_owner(slot) in nodes]
+        return [slot for slot in self.moved if _move(self.moves, slot)[2] in nodes]
 
     def last_loss_age(self, node: int, now: int) -> int | None:
         """Return the jiffies since the node last lost a slot, or None if it lost none of the flagged ones."""

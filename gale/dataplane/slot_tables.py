@@ -122,11 +122,10 @@ class SlotTables:
                 self._write(service, slot_moves.with_learning_restarted(table, self._created_at, jiffies.now()))
 
     def end_learning(self, service: str, nodes: Container[int]) -> None:
-        """Send unknown connections to the owners in the slots that these nodes have lost and not got back."""
+        """Send unknown connections to the owners in the slots that these nodes have lost."""
         table, now = self.tables[service], jiffies.now()
         is_over = dict(table.past_learning(now, self.learning))
-        lost = (slot for slot in table.lost_by(nodes) if slot not in is_over)
-        if slots := [slot for slot in lost if table.owner(slot) != table.previous_owner(slot)]:
+        if slots := [slot for slot in table.lost_by(nodes) if slot not in is_over]:
             self._write(service, slot_moves.with_learning_ended(table, slots, now - self.learning))
 
     def flag(self, service: str, slots: Mapping[int, int]) -> None:

@@ -18,6 +18,7 @@ from gale.core.state.cluster_state import ClusterState, Node
 from gale.core.steps import Steps
 from gale.core.text.listing import join_some
 from gale.dataplane.flows.reported_sockets import ReportedSockets, Runs
+from gale.dataplane.slot_moves import MOVED
 from gale.errors import DataplaneError
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
@@ -174,8 +175,8 @@ class SocketReports(Feature):
             for service, runs in services
             if number and number not in table.failed.get(service.name, ())
         )
-        state, query, target = self._reconciler.written, agent.query, _target(table, number)
-        situation = self._reconciler.attached, [number in state.slot_owners(service.name) for service in asked]
+        query, target = agent.query, _target(table, number)
+        situation = self._reconciler.attached, [runs.get(number | MOVED) for _, runs in services]
         is_retry = agent.failed_ms is not None and self._clock.monotonic_ms() - agent.failed_ms >= RETRY_MS
         if not query or target != agent.target or is_retry:
             table.sessions.pop(agent.number, None)

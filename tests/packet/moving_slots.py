@@ -72,7 +72,7 @@ class MovingSlots:
         self.reset()
 
     def reset(self) -> None:
-        for name in ("strays", "slot_moves", "active", "nodes"):
+        for name in ("strays", "reported", "slot_moves", "active", "nodes"):
             self.program.maps[name].clear()
         indexes = self.settings.floating_numbers
         self.directory = listeners.assign_numbers(self.settings.listeners, self.settings.services, floating=indexes)
@@ -116,6 +116,7 @@ class MovingSlots:
         """Let time pass without any traffic."""
         pass_time(self.maps, self.program.maps["strays"], seconds)
         ticks = jiffies.ticks(seconds)
+        _age(self.program.maps["reported"], ticks)
         self.pinned.copies = {key: seen - ticks & STAMP for key, seen in self.pinned.copies.items()}
 
     def sweep(self) -> None:
@@ -136,10 +137,7 @@ def pass_time(maps: Maps, pinned: BpfMap, seconds: float) -> None:
             since, began, previous = MOVE.unpack_from(moves, MOVE.size * slot)
             MOVE.pack_into(moves, MOVE.size * slot, since - ticks & STAMP, began - ticks & STAMP, previous)
         write_table(maps, service, FlaggedSlotTable(table.owners, bytes(moves)))
-    for key, value in pinned.items():
-        leaf = pinned.Leaf.from_buffer_copy(value)
-        leaf.seen = leaf.seen - ticks & STAMP
-        pinned.update(key, leaf)
+    _age(pinned, ticks)
     if previous_dsr_numbers := maps.directory.previous_dsr_numbers():
         entries = maps.directory.entries
         aged = {
@@ -147,6 +145,13 @@ def pass_time(maps: Maps, pinned: BpfMap, seconds: float) -> None:
             for index in previous_dsr_numbers
         }
         maps.write_directory(replace(maps.directory, entries={**entries, **aged}))
+
+
+def _age(table: BpfMap, ticks: int) -> None:
+    for key, value in table.items():
+        leaf = table.Leaf.from_buffer_copy(value)
+        leaf.seen = leaf.seen - ticks & STAMP
+        table.update(key, leaf)
 
 
 def forget_moves(maps: Maps) -> None:

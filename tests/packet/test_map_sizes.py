@@ -126,4 +126,4 @@ def test_lru_maps_outgrow_what_many_processors_set_aside() -> None:
     with patch.object(program, "possible_cpus", lambda: 96):
         maps = program.load(SETTINGS, modes={SPLICE}).maps
     assert maps["unknown_names"].max_entries >= 256 + 96 * 128
-    assert maps["strays"].max_entries == 1
+    assert maps["strays"].max_entries == maps["reported"].max_entries == 1

@@ -105,9 +105,9 @@ async def drain(session: Session, name: str, why: str, wait: bool, within_ms: in
     one that is down and holds no floating address. In mode l4, flows end when the TCP connections have closed. A UDP
     flow ends after three minutes without a packet, or after 30 seconds if it was never answered.
 
-    In modes l2 and l3, gale waits until every connection that it knows has been idle for a minute. It waits at least
-    five seconds, or forwarding.learning_time if that is less. gale learns of a connection when its client sends
-    something; other connections are reset when the node stops.
+    In modes l2 and l3, gale waits until the node's agent reports that its TCP connections have ended. Without the
+    agent, it knows only connections whose clients send something. It then waits until those have been idle for a
+    minute, and at least five seconds, or forwarding.learning_time if that is less.
 
     Exit code 1 means that the drain was refused, or that flows were still open or could not be counted after --within.
     In the second case the node stays drained.

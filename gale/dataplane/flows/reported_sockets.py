@@ -11,7 +11,6 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from gale.core.flows.sockets import RECORD, ServiceSlots, listener_of, runs_by_owner
-from gale.core.forwarding.view import NO_NODE
 from gale.core.steps import Steps
 from gale.dataplane.maps import Maps
 from gale.dataplane.slot_moves import JIFFIES_MODULUS, MOVED, FlaggedSlotTable
@@ -46,7 +45,8 @@ class ReportedSockets:
     def services(self) -> Iterator[tuple[ServiceSlots, Runs]]:
         """Yield each TCP service of l2 and l3, with each node's own slots. The maps may change between two of them.
 
-        A slot that is still learning is nobody's own, because unknown connections do not go to its owner.
+        The slots that are still learning are listed apart, under their owner's number with the flag MOVED, because
+        unknown connections do not go to that owner yet.
         """
         directory, slots = self.maps.directory, self.maps.slots
         listeners = defaultdict[str, list[bytes]](list)
@@ -61,8 +61,8 @@ class ReportedSockets:
                 learning = table.moved - dict(table.past_learning(jiffies.now(), slots.learning)).keys()
                 if self._runs.get(service, ())[:2] != (table, len(learning)):
                     owners = array("H", table.owners)
-                    for slot in table.moved:
-                        owners[slot] = NO_NODE if slot in learning else owners[slot] & ~MOVED
+                    for slot in table.moved - learning:
+                        owners[slot] &= ~MOVED
                     self._runs[service] = table, len(learning), runs_by_owner(owners)
                 described = ServiceSlots(service, tuple(addresses), affinity[service], table.slots)
                 yield described, self._runs[service][2]

@@ -12,9 +12,9 @@ from gale.linux.netlink.messages import attributes
 from gale.linux.netlink.socket_owner import DIAG_REQUEST, IPV4_MAPPED, NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY
 
 # linux/inet_diag.h and net/tcp_states.h
-_TIME_WAIT, _CLOSE, _LISTEN = 6, 7, 10
+_FIN_WAIT2, _TIME_WAIT, _CLOSE, _LISTEN = 5, 6, 7, 10
 _STATES = (1 << 12) - 1 & ~(1 << _TIME_WAIT | 1 << _CLOSE)
-_SOCKET = struct.Struct("=xB2x2s2s16s16s")  # struct inet_diag_msg: state, own and remote port, own and remote address
+_SOCKET = struct.Struct("=xB2x2s2s16s16s28xI")  # struct inet_diag_msg: state, both ports, both addresses, inode
 _SOCKET_ID_SIZE = 48
 
 # linux/netfilter/nfnetlink_conntrack.h and nf_conntrack_tcp.h
@@ -38,6 +38,7 @@ class Connections:
 def accepted_connections(destinations: Container[bytes]) -> Connections:
     """Return the connections to these destinations, each of which is an address and a port. Raises OSError.
 
+    A connection has ended once its program has closed it and the client has acknowledged everything.
     It takes some tenths of a second for 100,000 sockets, so call it in a thread.
     """
     found = Connections()
@@ -45,12 +46,12 @@ def accepted_connections(destinations: Container[bytes]) -> Connections:
         for family in (socket.AF_INET, socket.AF_INET6):
             head = DIAG_REQUEST.pack(family, socket.IPPROTO_TCP, _STATES) + bytes(_SOCKET_ID_SIZE)
             for datagram, message in kernel.dumped(NetlinkRequest(SOCK_DIAG_BY_FAMILY, head, {})):
-                state, port, client_port, address, client = _SOCKET.unpack_from(datagram, message.begin)
+                state, port, client_port, address, client, inode = _SOCKET.unpack_from(datagram, message.begin)
                 if family == socket.AF_INET:
                     address, client = IPV4_MAPPED + address[:4], IPV4_MAPPED + client[:4]
                 if state == _LISTEN:
                     found.listening.add(port)
-                elif address + port in destinations:
+                elif address + port in destinations and (inode or state != _FIN_WAIT2):
                     found.keys.add(client + address + client_port + port)
     try:
         found.keys.update(key for destination, key in _translated() if destination in destinations)

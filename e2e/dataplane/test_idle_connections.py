@@ -1,0 +1,127 @@
+"""Tests that servers with the agent keep their idle l2 and l3 connections, and that a drain waits for them.
+
+The lab's slots learn for three seconds, so the connections here stay silent for much longer than that.
+"""
+
+import signal
+import sys
+import time
+from collections import Counter
+from contextlib import ExitStack
+from http.client import HTTPConnection
+
+import pytest
+
+from gale_lab import netns, processes, view
+from gale_lab.cluster import Lab
+from tests.support import helpers
+from tests.support.clients import endpoint_of
+from tests.support.ctl import Ctl
+from tests.support.labs import lenient_lab
+from tests.support.startup import start
+from tests.support.waiting import STARTS_WITHIN_S, until
+
+pytestmark = [pytest.mark.release, pytest.mark.discards]
+
+OPTIONS = lenient_lab(modes=("l4", "l2", "l3"), routed=True, ipv6=True, drain_timeout="2m")
+PER_CELL = 30
+IDLE_S = 8  # This is longer than the learning time, and than the five seconds that a drain waits without the agent.
+
+
+class IdleClients:
+    """IdleClients are connections in both modes and IP versions that send only when the test says so."""
+
+    def __init__(self, lab: Lab, stack: ExitStack) -> None:
+        self._lab, self._stack = lab, stack
+        self.nodes: dict[HTTPConnection, str] = {}
+
+    def open(self) -> None:
+        namespace = self._lab.topology.instance("client").namespace
+        for cell in [(mode, version) for mode in ("l2", "l3") for version in (4, 6)] * PER_CELL:
+            connection = HTTPConnection(endpoint_of(self._lab, *cell), timeout=10)
+            netns.inside(namespace, connection.connect)
+            connection.auto_open = False
+            self._stack.callback(connection.close)
+            self.nodes[connection] = _ask(connection)
+
+    def assert_all_work(self) -> None:
+        answers = Counter((node, _ask(connection)) for connection, node in self.nodes.items())
+        assert all(node == answer for node, answer in answers), answers
+
+    def of(self, node: str) -> list[HTTPConnection]:
+        return [connection for connection, owner in self.nodes.items() if owner == node]
+
+    def close(self, connections: list[HTTPConnection]) -> None:
+        for connection in connections:
+            connection.close()
+            del self.nodes[connection]
+
+
+def _ask(connection: HTTPConnection) -> str:
+    """Return the node that answers, or the error."""
+    try:
+        connection.request("GET", "/")
+        return connection.getresponse().read().decode().split()[0]
+    except OSError as error:
+        return type(error).__name__
+
+
+@pytest.fixture
+def idle(lab: Lab):
+    with ExitStack() as stack:
+        yield IdleClients(lab, stack)
+
+
+def route_through(lab: Lab, name: str) -> None:
+    for version in (4, 6):
+        route = lab.topology.virtual_route(lab.topology.lbs[0], lab.topology.instance(name), version)
+        assert not lab.run("client", ["ip", "route", "replace", route.network, "via", route.gateway]).returncode
+
+
+def test_idle_connections_survive_changes_of_servers_a_rehash_and_a_reboot(lab: Lab, idle: IdleClients) -> None:
+    ctl = Ctl.of(lab)
+    route_through(lab, "lb-0")
+    with lab.watch(0.05) as watch:
+        lab.stop("node-1")
+        until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), STARTS_WITHIN_S)
+        idle.open()
+        lab.start("node-1")
+        until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
+    idle.open()
+    ctl("node weight node-1 5")
+    idle.open()
+    ctl("node drain node-2")
+    assert len(set(idle.nodes.values())) == 3
+    time.sleep(IDLE_S)
+    route_through(lab, "lb-1")
+    idle.assert_all_work()
+
+    # This load balancer comes back without its maps, and never sees a packet of these connections before.
+    lab.stop("lb-2")
+    assert not lab.run("lb-2", [sys.executable, "-m", "gale.cli.lb", "--detach"]).returncode
+    starts = helpers.logged(lab, "lb-2", "forwarding ")
+    start(lab, "lb-2")
+    until(lambda: None if helpers.logged(lab, "lb-2", "forwarding ") > starts else "lb-2 forwards", STARTS_WITHIN_S)
+    route_through(lab, "lb-2")
+    idle.assert_all_work()
+    ctl("node undrain node-2")
+    idle.assert_all_work()
+
+
+def test_a_drain_lasts_as_long_as_the_connections(lab: Lab, idle: IdleClients) -> None:
+    ctl = Ctl.of(lab)
+    idle.open()
+    time.sleep(IDLE_S)
+    result = ctl.json(f"node drain node-1 --wait --within {IDLE_S}s", code=1)
+    assert sum(part["flows"] for part in result["load_balancers"]) == len(idle.of("node-1")) > 0
+    idle.assert_all_work()
+    idle.close(idle.of("node-1"))
+    ctl("node drain node-1 --wait --within 5s")
+
+    agent = lab.running("node-2")["agent"]
+    processes.send(agent, signal.SIGTERM)
+    assert processes.wait_gone([agent], IDLE_S), "it has stopped while its connections were open"
+    idle.assert_all_work()
+    idle.close(idle.of("node-2"))
+    assert not processes.wait_gone([agent], 10)
+    assert "have not ended" not in lab.log("node-2")
