@@ -4,18 +4,22 @@ The lab's slots learn for three seconds, so the connections here stay silent for
 """
 
 import signal
+import subprocess
 import sys
 import time
 from collections import Counter
 from contextlib import ExitStack
 from http.client import HTTPConnection
+from subprocess import PIPE
 
 import pytest
 
+from e2e.dataplane import connection_pairs
+from gale.core.text.host_port import split_host_port
 from gale_lab import netns, processes, view
 from gale_lab.cluster import Lab
 from tests.support import helpers
-from tests.support.clients import endpoint_of
+from tests.support.clients import endpoint_of, script
 from tests.support.ctl import Ctl
 from tests.support.labs import lenient_lab
 from tests.support.startup import start
@@ -98,7 +102,9 @@ def test_idle_connections_survive_changes_of_servers_a_rehash_and_a_reboot(lab: 
 
     # This load balancer comes back without its maps, and never sees a packet of these connections before.
     lab.stop("lb-2")
-    assert not lab.run("lb-2", [sys.executable, "-m", "gale.cli.lb", "--detach"]).returncode
+    assert not lab.run(
+        "lb-2", [sys.executable, "-m", "gale.cli.lb", "--config", lab.store.config("lb-2"), "--detach"]
+    ).returncode
     starts = helpers.logged(lab, "lb-2", "forwarding ")
     start(lab, "lb-2")
     until(lambda: None if helpers.logged(lab, "lb-2", "forwarding ") > starts else "lb-2 forwards", STARTS_WITHIN_S)
@@ -125,3 +131,39 @@ def test_a_drain_lasts_as_long_as_the_connections(lab: Lab, idle: IdleClients) -
     idle.close(idle.of("node-2"))
     assert not processes.wait_gone([agent], 10)
     assert "have not ended" not in lab.log("node-2")
+
+
+@pytest.mark.timeout(300)
+def test_a_drained_server_keeps_a_hundred_thousand_idle_connections(lab: Lab) -> None:
+    """Each process holds a share of the connections, which stays within the usual limit of open files."""
+    ctl, ports, each = Ctl.of(lab), range(7000, 7020), 5_000
+    address, _ = split_host_port(endpoint_of(lab, "l2", 4))
+    namespace = lab.topology.instance("node-0").namespace
+    for name in ("node-1", "node-2"):
+        ctl(f"node drain {name}")
+    ctl(f"service set many --mode l2 --set ports={ports[0]}-{ports[-1]}")
+    route_through(lab, "lb-0")
+    time.sleep(3)
+    with ExitStack() as stack:
+        holders = []
+        for port in ports:
+            arguments = script(connection_pairs.__file__, namespace, address, str(port), str(each))
+            holder = subprocess.Popen(lab.command("client", arguments), stdin=PIPE, stdout=PIPE, text=True)
+            holders.append(stack.enter_context(holder))
+            assert int(holder.stdout.readline()) == each
+        ctl("node undrain node-1")
+        ctl("node drain node-0")
+
+        def counted() -> str | None:
+            parts = ctl.json("node drain node-0 --wait --within 100ms", code=1)["load_balancers"]
+            flows = [part["flows"] for part in parts]
+            return None if None not in flows and sum(flows) == each * len(ports) else f"all connections, not {flows}"
+
+        until(counted, within_s=60)
+        time.sleep(IDLE_S)
+        route_through(lab, "lb-1")
+        for holder in holders:
+            print(file=holder.stdin, flush=True)
+            assert int(holder.stdout.readline()) == each
+    ctl("node drain node-0 --wait --within 60s")
+    assert not helpers.logged(lab, "lb-1", "does not pass its check")
