@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.core.floating.assignment import SETTLED_MS
+from gale.core.floating.assignment import SOURCELESS_MS
 from gale_lab.cluster import Lab
 from tests.support.clients import keep_flows
 from tests.support.faults import HostFaults
@@ -110,8 +110,8 @@ def test_connections_survive_when_the_router_redistributes_them(
 ) -> None:
     lab.run("client", ["ip", "route", "delete", SERVICE])  # Remove the static route that the lab has added.
     lab.run("client", ["sysctl", "net.ipv4.fib_multipath_hash_policy=1"])
-    # A load balancer that has lost its source address in a stall gets one again only after SETTLED_MS.
-    until(lambda: missing_next_hops(lab, *LOAD_BALANCERS), STARTS_WITHIN_S + SETTLED_MS / 1_000)
+    # A load balancer that has lost its source address in a stall gets one again only after SOURCELESS_MS.
+    until(lambda: missing_next_hops(lab, *LOAD_BALANCERS), STARTS_WITHIN_S + SOURCELESS_MS / 1_000)
     until(lambda: missing_bfd_sessions(lab, tmp_path), STARTS_WITHIN_S)
     wait_for_standbys(lab)
     with keep_flows(lab, f"{SERVICE}:8080", FLOWS, interval_s=0.2) as flows:

@@ -47,6 +47,8 @@ class Condition:
     severity: Severity = Severity.PROBLEM
     blocks_readiness: bool = False
     """While it holds, /readyz asks routers to send clients to other load balancers."""
+    withdraws_after_ms: int | None = None
+    """Once it has blocked readiness for this long, routes are withdrawn. With None, the machine can still forward."""
     blocks_addresses: bool = False
     """While it holds, the leader gives floating addresses to other load balancers."""
     event: str = ""

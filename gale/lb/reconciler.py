@@ -49,7 +49,7 @@ ADDRESS_MISSING = Condition(
     "address missing", "it cannot set up a floating address", severity=Severity.STATE, blocks_addresses=True
 )
 WRITE_FAILED = Condition("dataplane", blocks_readiness=True)
-INTERFACE_FAULT = Condition("interfaces", blocks_readiness=True, blocks_addresses=True)
+INTERFACE_FAULT = Condition("interfaces", blocks_readiness=True, withdraws_after_ms=0, blocks_addresses=True)
 CHANGE_PENDING = Condition("services")
 FLOWS_NOT_ENDED = Condition("flows")
 VERIFICATION_FAILED = Condition("verification")

@@ -17,7 +17,7 @@ from gale.lb.feature import Feature
 from gale.lb.proposer import Proposer
 
 UNFINISHED = Condition("unfinished change of load balancers", severity=Severity.WARNING)
-NOT_LISTED = Condition("not listed", blocks_readiness=True, blocks_addresses=True)
+NOT_LISTED = Condition("not listed", blocks_readiness=True, withdraws_after_ms=0, blocks_addresses=True)
 NO_CONTACTS = Condition("no log", blocks_readiness=True)
 
 

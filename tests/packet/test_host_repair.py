@@ -130,7 +130,7 @@ async def test_routing_daemons_containers_and_renewals_cause_no_check() -> None:
                 for route in (f"10.7.0.0/24 via {NODE}", "unreachable 10.8.0.0/24", "fd07::/64 dev private"):
                     ip(f"route {verb} {route} proto bird")
                 ip(f"address {verb} fe80::7/64 dev private nodad")
-            announced.announce(True)
+            announced.announce((VIP, VIP6), ())
             await until(lambda: checks)
             assert len(checks) == 1
 

@@ -5,6 +5,7 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import grpc
 import structlog
@@ -25,6 +26,7 @@ from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
 from gale.lb.operations import Operations
+from gale.net.probe import Result
 from gale.net.prober import Prober
 from gale.node.prepare.preparer import PreparationLoop, Preparer
 from gale.node.prepare.undo_log import UndoFile
@@ -98,7 +100,7 @@ async def load_balancer(
     floating = FloatingAddresses(
         controller, flow_source=flow_source, replication_source=lambda api: fetch_replication(Server(api))
     )
-    controller.features += [floating, RouteAnnouncements(controller, floating)]
+    controller.features += [floating, RouteAnnouncements(controller, floating, AsyncMock(return_value=Result()))]
     changes = Configurator(controller, Reserved())
     controller.features += [changes] if configures else []
     operator = Operations(controller, floating)

@@ -226,7 +226,7 @@ class MemoryDataplane:
         self.attachment_error = ""
         self.served: dict[int, int] = {}
         self.others: set[int] = set()
-        self.announced = False
+        self.announced = set[str]()
         self.awaits_flows = 0
         self.awaited: set[str] = set()
         self.flows = MemoryFlows()
@@ -293,8 +293,11 @@ class MemoryDataplane:
     def serve_address(self, number: int, until_ms: int) -> None:
         self.served[number] = until_ms
 
-    def announce_routes(self, on: bool) -> None:
-        self.announced = on
+    def announce_routes(self, announced: Collection[str], withdrawn: Collection[str]) -> None:
+        self.announced = {*self.announced, *announced} - {*withdrawn}
+
+    def announced_elsewhere(self) -> Collection[str]:
+        return ()
 
     def expect_flow_updates(self) -> None:
         self.awaits_flows += 1

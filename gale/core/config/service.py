@@ -386,6 +386,11 @@ class Service:
     Default: `false`. A new service still leaves its ports to a program that listens there and is not its member, but
     only until it first has a healthy member.
     """
+    withdraw_when_down: bool = key(boolean, False, since=(0, 9))
+    """With `true` and `announce = "route"`, gale withdraws the service's addresses once it has had no healthy member
+    for 3 seconds, so that another anycast site takes over. They return after 10 seconds with one. Other services at
+    those addresses go along. Backups count as healthy, and drained members do not.
+    """
 
     def validated(self) -> "Service":
         """Check the rules between the keys, and return the service with its ports filled in and its lists sorted."""

@@ -26,6 +26,10 @@ class Span:
     least: int = 0
     most: int = UNLIMITED
 
+    @property
+    def is_steady(self) -> bool:
+        return self.most in (self.least, UNLIMITED)
+
 
 class Measurements:
     """Measurements keeps one value for each of the last rounds."""

@@ -5,16 +5,19 @@ client would then find none of them. So a load balancer stays ready without a qu
 """
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from gale.core.conditions import Condition, Severity
 from gale.core.config.shared_config import SharedConfig
 from gale.core.state.cluster_state import ClusterState, Phase
 
 CATCHING_UP = Condition("catching up", severity=Severity.STATE, blocks_readiness=True)
-NOT_ATTACHED = Condition("not attached", severity=Severity.STATE, blocks_readiness=True)
-CUT_OFF = Condition("cut off", severity=Severity.STATE, blocks_readiness=True)
+NOT_ATTACHED = Condition("not attached", severity=Severity.STATE, blocks_readiness=True, withdraws_after_ms=0)
+CUT_OFF = Condition("cut off", severity=Severity.STATE, blocks_readiness=True, withdraws_after_ms=0)
+# When the last server dies or the first one returns, one load balancer is always ahead of the others or behind them.
+NO_CHECKS = replace(CUT_OFF, withdraws_after_ms=3_000)
 IGNORED = Condition("ignored", severity=Severity.STATE, blocks_readiness=True)
-REMOVED = Condition("removed", blocks_readiness=True, blocks_addresses=True)
+REMOVED = Condition("removed", blocks_readiness=True, withdraws_after_ms=0, blocks_addresses=True)
 KEEPS_ADDRESS = (
     "in a cluster from gale-ctl cluster init, a load balancer keeps its address: add the old one to the interface"
     " again, and leave it in lb.toml; to move to a new one, see docs/RECOVERY.md#a-load-balancer-has-a-new-address"
@@ -61,7 +64,7 @@ def cut_off_condition(state: ClusterState, me: str, no_route: str, quorum: bool,
     # The other load balancers get checks from nodes that are silent here. A node that has never reported to this load
     # balancer has no entry for it, and does not count as silent.
     if quorum and all(node.checks.get(me) == 0 for node in routing):
-        return CUT_OFF.because(
+        return NO_CHECKS.because(
             f"it gets no checks from any healthy node ({len(routing)} in total)", "the other load balancers do"
         )
     # Silence of the nodes alone proves nothing: all agents may have been stopped while the servers keep running.

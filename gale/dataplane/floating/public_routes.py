@@ -7,8 +7,9 @@ or dies, and they need no entry in the undo log.
 import errno
 import os
 import struct
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
+from gale.core.floating.routes import LIFETIME_MS
 from gale.dataplane.address import packed, version
 from gale.errors import DataplaneError
 from gale.linux.netlink import constants as nl
@@ -16,7 +17,7 @@ from gale.linux.netlink.client import NetlinkRequest, NetlinkSocket
 from gale.linux.netlink.interfaces import interface_index
 from gale.linux.netlink.messages import IFADDRMSG
 
-LIFETIME_S = 2
+LIFETIME_S = LIFETIME_MS // 1_000
 """The kernel counts lifetimes in whole seconds. Callers must renew the addresses twice a second."""
 
 _LOOPBACK = "lo"
@@ -32,24 +33,23 @@ class PublicRoutes:
         self._addresses = tuple(addresses)
         self._loopback = interface_index(_LOOPBACK)
         self._kernel = NetlinkSocket()
-        self._announced = False
 
     def close(self) -> None:
         """Stop renewing. The addresses stay until their lifetime ends, since new programs may take over before that."""
         self._kernel.close()
 
-    def announce(self, on: bool) -> None:
-        """Renew the addresses, or remove them. Raises DataplaneError."""
-        if not (on or self._announced):
-            return
-        kind = nl.RTM_NEWADDR if on else nl.RTM_DELADDR
-        ignored = 0 if on else errno.EADDRNOTAVAIL
-        replies = self._kernel.ask_all([self._request(kind, address) for address in self._addresses])
-        self._announced = on
-        for address, reply in zip(self._addresses, replies, strict=True):
-            if reply.error not in (0, ignored):
-                reason = os.strerror(reply.error)
-                raise DataplaneError(f"{_LOOPBACK}: {address} cannot be {'set' if on else 'removed'}: {reason}")
+    def announce(self, announced: Collection[str], withdrawn: Collection[str]) -> None:
+        """Renew some addresses and remove others. Raises DataplaneError.
+
+        An address that only the next programs will serve is left out.
+        """
+        changes = [(nl.RTM_NEWADDR, address) for address in self._addresses if address in announced]
+        changes += ((nl.RTM_DELADDR, address) for address in withdrawn)
+        replies = self._kernel.ask_all([self._request(*change) for change in changes]) if changes else []
+        for (kind, address), reply in zip(changes, replies, strict=True):
+            if reply.error not in (0, errno.EADDRNOTAVAIL if kind == nl.RTM_DELADDR else 0):
+                verb = "set" if kind == nl.RTM_NEWADDR else "removed"
+                raise DataplaneError(f"{_LOOPBACK}: {address} cannot be {verb}: {os.strerror(reply.error)}")
 
     def _request(self, kind: int, address: str) -> NetlinkRequest:
         is_ipv6 = version(address) == 6

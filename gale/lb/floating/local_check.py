@@ -77,7 +77,7 @@ class LocalCheck(Feature):
             # Clients are sent elsewhere only after its addresses have left, which shows that another machine is better.
             others = (reach for name, reach in self._floating.reaches.by_name.items() if name != self._me)
             is_replaced = not self._floating.leases() and any(reach.program.passes for reach in others)
-            condition = replace(LOCAL_PROGRAM, blocks_readiness=is_replaced).because(
+            condition = replace(LOCAL_PROGRAM, blocks_readiness=is_replaced, withdraws_after_ms=0).because(
                 "its local check fails", self._reason
             )
         else:

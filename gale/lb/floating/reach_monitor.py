@@ -74,7 +74,8 @@ class ReachMonitor(Feature):
         return bool(self._state.shared.floating) and self._controller.reconciler.attached
 
     @property
-    def _uses_public_link(self) -> bool:
+    def _shares_public_link(self) -> bool:
+        """Return False for routed addresses. Each load balancer may then have a link and a router of its own."""
         return any(not address.routed for address in self._state.shared.floating)
 
     def idle_ms(self, now_ms: int) -> float:
@@ -89,10 +90,11 @@ class ReachMonitor(Feature):
 
     async def _probe_round(self) -> None:
         own, network, state = self._own, self._network, self._state
-        witnesses = []
-        if self._uses_public_link:
-            peers = self._exchange.peers().values()
-            witnesses = own.witnesses.to_probe(network.routers(), network.askers(), peers, network.load_balancers())
+        peers, routers = self._exchange.peers().values(), network.routers()
+        if self._shares_public_link:
+            witnesses = own.witnesses.to_probe(routers, network.askers(), peers, network.load_balancers())
+        else:
+            witnesses = own.witnesses.own_routers(routers, peers, network.load_balancers())
         sides = own.addresses.due(state, (self._floating.leases().keys() & state.floating.keys()) - {*self.arriving})
         probes: dict[tuple[Target, str], asyncio.Task[bool | None]] = {}
         targets, pings, errors = {}, list[Witness](), list[str]()
@@ -117,12 +119,14 @@ class ReachMonitor(Feature):
                 {target: Results(results[target, side.ip], results.get((target, ""))) for target in probed}, now_ms
             )
         answers = {witness: results[witness, ""] for witness in witnesses}
+        if not (self._shares_public_link or own.witnesses.is_conclusive(answers, peers)):
+            answers = {}
         servers = count_servers(self._controller.health, self._state, now_ms)
         best = {answers[witness] for witness in answers if witness.is_router} or {*answers.values()}
         traffic = self._sample_traffic(is_link_silent=best - {None} == {False})
         serves_clients = own.addresses.note_clients(state, network.served_clients(), traffic, now_ms)
         own.end_round(answers, serves_clients, bool(traffic), servers, self._exchange.has_contact, now_ms)
-        self._floating.reaches.reaches_public = own.reaches_public
+        self._floating.reaches.reaches_public = own.reaches_public if self._shares_public_link else None
         own.addresses.review(self._state, self._exchange.peers(), now_ms)
 
     def _sample_traffic(self, is_link_silent: bool) -> dict[tuple[str, int], bool]:
@@ -165,7 +169,7 @@ class ReachMonitor(Feature):
 
     async def _probe_last_witness(self, timeout_s: float) -> bool | None:
         witness = self._own.witnesses.last_answering
-        if witness is None:
+        if witness is None or not self._shares_public_link:
             return None
         has_replied = await self._network.probe(witness.address, "", False, timeout_s)
         if has_replied is None:  # The ARP budget is spent. A ping may pass, but its loss proves nothing.
@@ -187,11 +191,11 @@ class ReachMonitor(Feature):
         own, interface = self._own.report(state, self._floating.would_take_over, now_ms), self._interface()
         links, faults = self._network.links(state.shared.floating)
         own = self._with_published(replace(own, links=links, claims=self._floating.claims()))
-        self._exchange.send(own, interface if self._uses_public_link else "")
+        self._exchange.send(own, interface if self._shares_public_link else "")
         by_name = self._exchange.peers()
         peers, witnesses = list(by_name.values()), self._own.witnesses
         before, known.by_name = known.by_name, {**by_name, controller.address: own} if state.shared.floating else {}
-        known.silent_rounds = 0 if peers else witnesses.silent_rounds
+        known.silent_rounds = 0 if peers or not self._shares_public_link else witnesses.silent_rounds
         known.is_public_link_down = self._network.is_down()
         if (has_contact := self._exchange.has_contact) is not None:
             known.shares_no_public_link = not has_contact
@@ -242,7 +246,7 @@ class ReachMonitor(Feature):
             self._hurry_if_changed(before)
 
     def status(self, status: LocalStatus) -> LocalStatus:
-        held = self._floating.leases() if self._uses_public_link else ()
+        held = self._floating.leases() if self._shares_public_link else ()
         now_ms = self._clock.monotonic_ms()
         return replace(
             status,

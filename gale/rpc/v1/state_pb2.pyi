@@ -1025,6 +1025,7 @@ class Service(_message.Message):
     SERVER_NAMES_FIELD_NUMBER: _builtins.int
     SYN_COOKIES_FIELD_NUMBER: _builtins.int
     BYPASS_FIELD_NUMBER: _builtins.int
+    WITHDRAW_WHEN_DOWN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     port: _builtins.int
     target_port: _builtins.int
@@ -1053,6 +1054,8 @@ class Service(_message.Message):
     """This says when gale answers TCP handshakes itself: "auto" during a SYN flood, "always", or empty for never."""
     bypass: _builtins.bool
     """New connections go to the load balancers' own programs."""
+    withdraw_when_down: _builtins.bool
+    """Its routed addresses are withdrawn while it has no healthy member."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1119,10 +1122,11 @@ class Service(_message.Message):
         server_names: _abc.Iterable[_builtins.str] | None = ...,
         syn_cookies: _builtins.str = ...,
         bypass: _builtins.bool = ...,
+        withdraw_when_down: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "bypass", b"bypass", "check", b"check", "deny", b"deny", "drained_nodes", b"drained_nodes", "except_nodes", b"except_nodes", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "more_nodes", b"more_nodes", "name", b"name", "nodes", b"nodes", "on_failure", b"on_failure", "on_recovery", b"on_recovery", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "server_names", b"server_names", "slow_start_ms", b"slow_start_ms", "syn_cookies", b"syn_cookies", "target_port", b"target_port", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "bypass", b"bypass", "check", b"check", "deny", b"deny", "drained_nodes", b"drained_nodes", "except_nodes", b"except_nodes", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "more_nodes", b"more_nodes", "name", b"name", "nodes", b"nodes", "on_failure", b"on_failure", "on_recovery", b"on_recovery", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "server_names", b"server_names", "slow_start_ms", b"slow_start_ms", "syn_cookies", b"syn_cookies", "target_port", b"target_port", "tunnel", b"tunnel", "withdraw_when_down", b"withdraw_when_down"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

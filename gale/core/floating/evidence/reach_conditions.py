@@ -31,9 +31,8 @@ def link_condition(
     if Shortfalls.of(own, peers).public:
         witness = max(peers, key=lambda peer: peer.public.least).witness
         # An older leader reads no Reach, and moves addresses only when it is asked to.
-        silent = replace(
-            PUBLIC_LINK, blocks_readiness=True, blocks_addresses=bool(state.why_unsupported(RANKING_SINCE))
-        )
+        must_ask = bool(state.why_unsupported(RANKING_SINCE))
+        silent = replace(PUBLIC_LINK, blocks_readiness=True, withdraws_after_ms=0, blocks_addresses=must_ask)
         return silent.because(
             f"{subject} does not reach {witness}, which another load balancer reaches",
             "it gives up its floating addresses to any that can serve them; check its switch port and VLAN",

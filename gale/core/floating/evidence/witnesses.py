@@ -60,6 +60,21 @@ class PublicWitnesses:
         first = [witness for witness in self.known if any(witness.address == one.address for one in (*last, *shared))]
         return list(dict.fromkeys((*first, *in_turn(searched, self._turn))))
 
+    def own_routers(
+        self, routers: Sequence[str], peers: Iterable[Reach], load_balancers: Container[str]
+    ) -> list[Witness]:
+        """Return the witnesses for this round if addresses are routed. The peers' routers may be on other links.
+
+        A router that has answered stays known, because a route that was learned from it ends when the link fails.
+        """
+        routers = [*routers, *([self.last_answering.address] if self.last_answering else ())]
+        return self.to_probe(routers, (), [peer for peer in peers if peer.witness in routers], load_balancers)
+
+    def is_conclusive(self, results: Mapping[Witness, bool | None], peers: Iterable[Reach]) -> bool:
+        """Return whether one of the own routers is known to answer probes. Otherwise their silence means nothing."""
+        answers_peer = any(Witness(peer.witness, True) in self.known for peer in peers)
+        return bool(self.last_answering) or any(results.values()) or answers_peer
+
     @property
     def expected(self) -> int:
         """Return what a working link would measure."""

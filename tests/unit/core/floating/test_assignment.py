@@ -7,7 +7,7 @@ import pytest
 from gale.core.admin.admin_commands import why_command_unsupported
 from gale.core.cluster.roster import LEAVING, VOTER, Roster, RosterEntry
 from gale.core.config.shared_config import Service, SharedConfig
-from gale.core.floating.assignment import REPORTS_MS, SETTLED_MS, STARTUP_GRACE_MS, LoadBalancerReadiness
+from gale.core.floating.assignment import REPORTS_MS, SETTLED_MS, SOURCELESS_MS, STARTUP_GRACE_MS, LoadBalancerReadiness
 from gale.core.floating.confirmation import STARTS, STOPS, STOPS_UNCONFIRMED, Confirmation, Move, must_confirm
 from gale.core.floating.reach import Failure, Reach, Span
 from gale.core.replication.next_proposal import next_proposal
@@ -187,8 +187,8 @@ def test_with_routes_a_load_balancer_without_a_source_gets_one() -> None:
     log = Log(shared)
     for address in shared.floating:
         log.give(address, A)
-    assert log.decide(LoadBalancerReadiness(eligible_ms={A: SETTLED_MS, B: SETTLED_MS - 1})) is None
-    assert log.decide(LoadBalancerReadiness(eligible_ms={A: SETTLED_MS, B: SETTLED_MS})) == (
+    assert log.decide(LoadBalancerReadiness(eligible_ms={A: SETTLED_MS, B: SOURCELESS_MS - 1})) is None
+    assert log.decide(LoadBalancerReadiness(eligible_ms={A: SETTLED_MS, B: SOURCELESS_MS})) == (
         "10.0.0.110",
         B,
         False,
@@ -198,6 +198,15 @@ def test_with_routes_a_load_balancer_without_a_source_gets_one() -> None:
     assert log.decide(LoadBalancerReadiness(eligible_ms=dict.fromkeys(ALL, SETTLED_MS))) is None, (
         "a third one has none, others one each"
     )
+
+
+def test_with_routes_a_table_without_a_source_does_not_replace_one() -> None:
+    bare = replace(ONE, public=("203.0.113.99",), source=(), routed=True)
+    log = Log(SharedConfig(floating=(bare, replace(ONE, routed=True), replace(TWO, public=(), routed=True))))
+    for address in log.state.shared.floating:
+        log.give(address, B if address == bare else A)
+    decision = log.decide(LoadBalancerReadiness(eligible_ms={A: SETTLED_MS, B: SETTLED_MS}))
+    assert decision == ("10.0.0.110", B, False, f"{B} has none")
 
 
 @pytest.mark.parametrize(("routed", "expected"), [(False, [B]), (True, [B, C])])
