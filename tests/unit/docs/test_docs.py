@@ -278,7 +278,10 @@ LIMITS = {
     "ports and server names that change at one moment": (AT_ONCE_MAX,),
     "`l4` flows on one load balancer": (FLOWS_MAX, DataplaneSettings.__dataclass_fields__["flows"].default),
     "`l4` flows from one load balancer to one node, for each service and protocol": (65_536 - _first_port(),),
-    "[pinned connections](../CONCEPTS.md#slot-moves) on one load balancer": (program.PINNED_CONNECTIONS, program.REPORTED_SOCKETS),
+    "[pinned connections](../CONCEPTS.md#slot-moves) on one load balancer": (
+        program.PINNED_CONNECTIONS,
+        program.REPORTED_SOCKETS,
+    ),
     "weight of a node": (1, WEIGHT_MAX),
     "connections from nodes to one load balancer": (NODE_LIMITS.connections,),
     "simultaneous calls from one node's address": (NODE_LIMITS.open_per_source,),
