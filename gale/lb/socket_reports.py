@@ -113,15 +113,9 @@ class SocketReports(Feature):
             self._controller.wake()
 
     def _inputs(self) -> object:
-        table, state = self._table(), self._reconciler.written
-        return (
-            table,
-            table.maps.slots.writes,
-            table.maps.directory,
-            table.failed,
-            self._reconciler.attached,
-            state.nodes,
-        )
+        """Return everything that the queries depend on, apart from the time."""
+        table, nodes = self._table(), self._reconciler.written.nodes
+        return table, table.maps.slots.writes, table.maps.directory, table.failed, self._reconciler.attached, nodes
 
     def _ask(self) -> Steps[None]:
         """Flag the reported slots, end the learning periods that are no longer needed, and then renew the queries."""
@@ -136,12 +130,15 @@ class SocketReports(Feature):
             yield
         for (name, address), agent in list(self._agents.items()):
             node = state.nodes.get(name)
-            is_known = node and node.info.address == address and table.maps.node(node.number)
-            self._renew(agent, node.number if node and is_known else 0, table, services)
+            is_listed = node and node.info.address == address
+            self._renew(
+                agent, node.number if node and is_listed and table.maps.node(node.number) else 0, table, services
+            )
             if not agent.changed and not agent.counts and self._agents[name, address] is agent:
-                del self._agents[name, address]
                 table.sessions.pop(agent.number, None)
                 self._conditions.clear(NOT_STORED, name)
+                if not is_listed:
+                    del self._agents[name, address]
             yield
         self._asked_for = inputs
 
@@ -191,26 +188,32 @@ class SocketReports(Feature):
 
     def _counts(self, node: Node) -> Mapping[str, int] | None:
         """Return a node's reported connections for each service that its agent sees, or None until it has answered."""
-        if (agent := self._agents.get((node.info.id, node.info.address))) is None:
+        agent = self._agents.get((node.info.id, node.info.address))
+        if agent is None or not (agent.changed or agent.counts):
             return {}
         return agent.counts if self._asked_for == self._inputs() else None
 
     def _awaited(self, state: ClusterState) -> str:
-        """Return which reports the new programs should wait for, or an empty string.
+        """Return what this machine should wait for before it gets l2 and l3 clients, or an empty string.
 
         An agent opens its stream before it sends heartbeats, so one that has only done the latter is too old to report.
         """
         if not (table := self._table()).maps.directory.dsr_tcp_listeners:
             return ""
-        seen = self._controller.health.detector.seen_addresses()
+        is_behind = self._controller.in_force.private or self._reconciler.generation != state.generation
+        if self._reconciler.attached and is_behind:
+            return "its slots may be outdated"
+        detector, now_ms = self._controller.health.detector, self._clock.monotonic_ms()
+        is_current = self._asked_for == self._inputs() and not table.lacks_flags
 
-        def is_missing(node: Node) -> bool:
-            if (node.info.id, node.info.address) in self._agents:
-                return self._counts(node) is None or table.lacks_flags
-            return node.has_flows and not node.info.agentless and node.info.address not in seen
+        def is_known(node: Node) -> bool:
+            agent = self._agents.get((node.info.id, node.info.address))
+            has_reported = agent is None or (is_current and agent.changed is not None and agent.counts is not None)
+            return has_reported and detector.is_heard(node.info.id, now_ms)
 
-        missing = [name for name, node in state.nodes.items() if is_missing(node)]
-        return f"the open connections of {join_some(missing, 3)} are not known" if missing else ""
+        agents = (node for node in state.nodes.values() if node.has_flows and not node.info.agentless)
+        missing = [node.info.id for node in agents if not is_known(node)]
+        return f"the open connections of {join_some(missing, 3)} are not known yet" if missing else ""
 
 
 def _target(table: ReportedSockets, number: int) -> object:

@@ -79,3 +79,15 @@ async def test_a_second_signal_or_a_timeout_of_zero_ends_the_drain_at_once() -> 
     hurry.set()
     await asyncio.wait_for(waiting, WAIT_S)
     await asyncio.wait_for(wait_until_drained([LoadBalancer(A)], asyncio.Event(), 0, lambda _: None), WAIT_S)
+
+
+async def test_the_drain_waits_for_the_nodes_own_sockets() -> None:
+    sockets, statuses = [12], []
+    load_balancers = [LoadBalancer(A, "draining", 0)]
+    waiting = asyncio.create_task(
+        wait_until_drained(load_balancers, asyncio.Event(), 20, statuses.append, lambda: sockets[0])
+    )
+    await asyncio.sleep(0.3)
+    assert (waiting.done(), statuses) == (False, ["draining: 12 flows are left"])
+    sockets[0] = 0
+    await asyncio.wait_for(waiting, WAIT_S)

@@ -1,0 +1,117 @@
+"""Tests when gale-lb trusts an agent's report enough to stop learning, with real maps and programs."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+import gale
+from gale.clock import SystemClock
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
+from gale.core.flows.sockets import UNKNOWN, SocketReport
+from gale.core.state.cluster_state import ClusterState, LoadBalancer, Node, NodeInfo, Phase, Reference
+from gale.core.steps import at_once
+from gale.errors import DataplaneError
+from gale.lb.socket_reports import SocketReports
+from tests.packet.dsr import L2, NODE, OTHER, DsrBalancer
+from tests.packet.moving_slots import Client, MovingSlots
+
+pytestmark = pytest.mark.thorough("it loads programs of its own")
+
+SHARED = SharedConfig(HealthPolicy(3, 1_000), (Service(L2.name, L2.dport, L2.dport, mode="l2"),))
+SENDER = "old", NODE.address
+
+
+def cluster(version: str = gale.__version__, reports_to: int = 2, agentless: bool = False) -> ClusterState:
+    old = Node(NodeInfo(*SENDER, reports_to=reports_to), NODE.number, Phase.DRAINING)
+    new = Node(NodeInfo("new", OTHER.address, reports_to=2, agentless=agentless), OTHER.number, Phase.ROUTING)
+    versions = {"10.0.0.1:9090": gale.__version__, "10.0.0.2:9090": version}
+    return ClusterState(
+        reference=Reference(SHARED, False),
+        members=tuple(versions),
+        load_balancers={address: LoadBalancer(address, "", version, SHARED) for address, version in versions.items()},
+        nodes={"old": old, "new": new},
+    )
+
+
+class Drain:
+    """A Drain has moved all slots from the node "old" to "new", and has asked the old node's agent."""
+
+    def __init__(self, dsr: DsrBalancer, state: ClusterState) -> None:
+        self.moving, self.state = MovingSlots(dsr), state
+        self.reconciler = SimpleNamespace(written=state, attached=True, generation=0, draining=SimpleNamespace())
+        self.controller = Mock(clock=SystemClock(), reconciler=self.reconciler, in_force=SimpleNamespace(private=None))
+        self.reports = SocketReports(self.controller, lambda: self.moving.pinned.reported)
+        self.moving.assign_slots([NODE])
+        self.moving.assign_slots([OTHER])
+        self.stream = self.reports.stream(SENDER)
+        self.stream.__enter__()
+        self.settle()
+
+    def settle(self) -> None:
+        for _ in range(2):
+            at_once(self.reports._ask())
+
+    def answer(self, count: int, query=None) -> None:
+        query = query or self.reports.query(SENDER)
+        counts = tuple(count if service.name == L2.name else 0 for service in query.services)
+        self.reports.take(SENDER, SocketReport(query.session, query.serial, counts=counts))
+        self.settle()
+
+    @property
+    def is_learning(self) -> bool:
+        return self.moving.node_for(Client(L2, 4, 40000).packet()) is NODE
+
+    @property
+    def count(self):
+        counts = self.reconciler.draining.reported(self.state.nodes["old"])
+        return counts and counts.get(L2.name, "not reported")
+
+
+def test_a_complete_report_ends_the_learning_and_gives_the_drain_its_count(dsr: DsrBalancer) -> None:
+    drain = Drain(dsr, cluster())
+    assert drain.count is None
+    assert "old" in drain.reconciler.awaited_reports(drain.state)
+    drain.answer(12)
+    assert (drain.is_learning, drain.count, drain.reconciler.awaited_reports(drain.state)) == (False, 12, "")
+    drain.stream.__exit__(None, None, None)
+    drain.settle()
+    assert drain.count == 12, "a drain does not end because the agent reconnects"
+    assert "old" in drain.reconciler.awaited_reports(drain.state)
+
+
+@pytest.mark.parametrize("change", [{"version": "0.8.0"}, {"reports_to": 1}, {"agentless": True}], ids=str)
+def test_slots_keep_learning_for_load_balancers_and_servers_without_reports(dsr: DsrBalancer, change) -> None:
+    drain = Drain(dsr, cluster(**change))
+    drain.answer(12)
+    assert (drain.is_learning, drain.count) == (True, 12)
+
+
+def test_an_agent_that_cannot_see_the_connections_counts_as_none(dsr: DsrBalancer) -> None:
+    drain = Drain(dsr, cluster())
+    drain.answer(UNKNOWN)
+    assert (drain.is_learning, drain.count) == (True, "not reported")
+
+
+def test_an_answer_to_an_older_query_ends_nothing(dsr: DsrBalancer) -> None:
+    drain = Drain(dsr, cluster())
+    query = drain.reports.query(SENDER)
+    drain.answer(0, replace(query, serial=query.serial - 1))
+    assert (drain.is_learning, drain.count) == (True, None)
+
+
+def test_a_report_that_does_not_fit_is_a_problem_and_ends_nothing(dsr: DsrBalancer, monkeypatch) -> None:
+    drain = Drain(dsr, cluster())
+    monkeypatch.setattr(drain.moving.pinned.reported, "add", Mock(side_effect=DataplaneError("the map is full")))
+    drain.answer(12)
+    assert (drain.is_learning, drain.count) == (True, 12)
+    assert [condition.detail for condition in drain.reports.conditions()] == ["old: the map is full"]
+
+
+def test_the_agent_of_a_failed_member_is_not_asked_for_its_connections(dsr: DsrBalancer) -> None:
+    drain = Drain(dsr, cluster())
+    assert L2.name in [service.name for service in drain.reports.query(SENDER).services]
+    drain.moving.pinned.reported.failed = {L2.name: {NODE.number}}
+    drain.settle()
+    assert L2.name not in [service.name for service in drain.reports.query(SENDER).services]
