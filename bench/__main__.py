@@ -24,6 +24,7 @@ PARTS = {
     "control": 350,
     "scale": 270,
     "floods": 100,
+    "cluster_size": 200,
     "sustained": 6_900,
 }
 """PARTS maps each benchmark's module to its usual duration in seconds on two cores.
