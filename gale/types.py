@@ -134,12 +134,14 @@ class LocalStatus:
     sharing: SharingStatus = field(default_factory=SharingStatus)
     # This says why it announces no routes. It is empty if it does, and None if gale never announces routes.
     unannounced: str | None = None
+    withdrawn: tuple[str, ...] = ()  # These are the routed addresses that it does not announce.
+    routed_clients: int | None = None  # The message LoadBalancerStatus explains it.
     doubted: tuple[str, ...] = ()  # These nodes run gale-node, but this load balancer also probes them.
     # These count the records of the connection log: "written", "dropped" and "not_in_journal".
     connection_records: Mapping[str, int] = field(default_factory=dict)
     # For each floating address, this is the reason for this load balancer's place in the ranking of holders.
     candidacy: Mapping[str, str] = field(default_factory=dict)
-    # For each address held here that is not routed, this says what shows that it works, or is empty if nothing does.
+    # For each address that is held here or routed, this says what shows that it works, or is empty if nothing does.
     evidence: Mapping[str, str] = field(default_factory=dict)
     # For each floating address that would not work on this load balancer right now, this says why.
     ineligible: Mapping[str, str] = field(default_factory=dict)

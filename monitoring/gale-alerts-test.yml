@@ -85,6 +85,23 @@ tests:
         eval_time: 5m
         exp_samples: [{ labels: '{alertname="GaleAddressWithoutHolder",address="203.0.113.11"}', value: 1 }]
 
+  - name: with BGP, one site has withdrawn its routes, one has an unused load balancer, and one is quiet
+    interval: 30s
+    input_series:
+      - { series: 'gale_routes_announced{job="down",instance="a"}', values: "1x4 0x60" }
+      - { series: 'gale_routes_announced{job="busy",instance="b"}', values: "1x60" }
+      - { series: 'gale_routes_announced{job="busy",instance="drained"}', values: "0x60" }
+      - { series: 'gale_routed_clients{job="busy",instance="b"}', values: "200x60" }
+      - { series: 'gale_routed_clients{job="busy",instance="c"}', values: "0x60" }
+      - { series: 'gale_routed_clients{job="quiet",instance="d"}', values: "3x60" }
+      - { series: 'gale_routed_clients{job="quiet",instance="e"}', values: "0x60" }
+    promql_expr_test:
+      - expr: count by (alertname, job, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="GaleRoutesWithdrawn",job="down"}', value: 1 }
+          - { labels: '{alertname="GaleRoutesUnused",job="busy",instance="c"}', value: 1 }
+
   - name: one load balancer starts and receives the flows, and another one stays behind
     interval: 10s
     input_series:

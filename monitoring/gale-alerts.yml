@@ -64,6 +64,26 @@ groups:
             Clients of this floating address get no answer. Run "gale-ctl address list" and "gale-ctl events" to see why
             no load balancer can hold it.
 
+      - alert: GaleRoutesWithdrawn
+        expr: max by (job) (gale_routes_announced) == 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/BGP.md#the-status
+          summary: "No load balancer announces all routed addresses"
+          description: >-
+            Run "gale-ctl status" to see why.
+
+      - alert: GaleRoutesUnused
+        expr: gale_routed_clients == 0 and on (job) sum by (job) (gale_routed_clients) >= 100
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/BGP.md#the-status
+          summary: "Routers send no clients to {{ $labels.instance }}"
+          description: >-
+            The other load balancers get many. Check its routing daemon.
+
       - alert: GaleFlowsBehind
         expr: max by (job, peer) (gale_flows_behind) > 0
         for: 10s

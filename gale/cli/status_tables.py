@@ -13,6 +13,7 @@ from gale.cli.wording import Wording
 from gale.core.status.terms import shown_role
 from gale.core.text.host_port import host_of, with_port
 from gale.core.text.listing import counted, join_some
+from gale.rpc.verdict import shown_routes
 
 IMPACT_STYLES = {"not_served": "bold red", "in_doubt": "bold red", "none": "bold yellow"}
 ROLE_STYLES = {
@@ -86,14 +87,16 @@ def _service_table(services: list[Plain], most: int | None) -> Table:
 
 
 def load_balancer_table(status: Plain) -> Table:
-    """Lay out the load balancers by host name, with the floating addresses that they hold."""
+    """Lay out the load balancers by host name, with the floating addresses that they hold and announce."""
     floating = any(lb["holds"] or lb["drained"] for lb in status["load_balancers"])
-    table = Table("load balancer", "address", "role", *(["holds"] if floating else []), box=None)
+    routed = any(map(shown_routes, status["load_balancers"]))
+    table = Table("load balancer", "address", "role", *["holds"] * floating, *["routes"] * routed, box=None)
     for lb in status["load_balancers"]:
         role = shown_role(lb["role"], lb["in_contact"])
         holds = [join_some(lb["holds"], ADDRESSES_MAX) if lb["holds"] else "drained" if lb["drained"] else ""]
         cells = (lb["name"], host_of(lb["address"]), Text(role, ROLE_STYLES.get(role, "yellow")))
-        table.add_row(*cells, *(holds if floating else []))
+        routes = Text(shown_routes(lb), "" if shown_routes(lb) == "announced" else "yellow")
+        table.add_row(*cells, *holds * floating, *[routes] * routed)
     return table
 
 

@@ -58,6 +58,9 @@ HELD = Family("gale_address_held", "1 while this load balancer answers for the f
 ANNOUNCED = Family(
     "gale_routes_announced", '1 while this load balancer offers its addresses to BGP; only with announce = "route".'
 )
+ROUTED_CLIENTS = Family(
+    "gale_routed_clients", "At least this many client addresses have sent it a SYN in the last minute; only with BGP."
+)
 LEASE = Family(
     "gale_address_lease_seconds",
     "The time for which this load balancer may still answer for the address.",
@@ -252,6 +255,8 @@ def _own_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
     yield LEASE, [((name,), local.leases.get(name, 0) / 1_000) for name in names]
     if local.unannounced is not None:
         yield ANNOUNCED, one(not local.unannounced)
+    if local.routed_clients is not None:
+        yield ROUTED_CLIENTS, one(local.routed_clients)
     if names:
         yield FLOWS_SENT, one(local.sharing.sent)
         yield FLOWS_RECEIVED, one(local.sharing.received)

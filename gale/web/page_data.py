@@ -23,7 +23,7 @@ from gale.linux.bpf.headers import Verdict, verdicts
 from gale.manual import with_manual_paths
 from gale.rpc.management.cluster_verdict import cluster_verdict, describe_cluster
 from gale.rpc.management.status import Answers
-from gale.rpc.verdict import load_balancer_names
+from gale.rpc.verdict import load_balancer_names, shown_routes
 from gale.runner import in_slices, run_steps
 from gale.types import Counters, LocalStatus, OpenConnections, Traffic
 from gale.web.page_services import OUT_MAX, PageServices
@@ -195,6 +195,7 @@ def _load_balancer(lb: Mapping[str, Any], name: str, snapshot: Snapshot) -> dict
         "role": role,
         "serving": serving_role(role, bool(lb["holds"]), bool(floating), not lb["not_ready_reasons"], lb["drained"]),
         "held_addresses": sorted(ip for ip, entry in floating.items() if entry.name in lb["holds"]),
+        "routes": shown_routes(lb),
         "traffic": snapshot.traffic.load_balancer(address),
         "here": address == local.address,
         "leads": address == local.consensus.leader,

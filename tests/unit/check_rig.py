@@ -22,6 +22,7 @@ from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import Announce, Command
 from gale.core.state.listed_nodes import nodes_to_show
 from gale.core.state.outcome import Outcome
+from gale.lb.checks.direct_probe import Way
 from gale.lb.checks.node_checks import NodeChecks, retire_delisted_nodes
 from gale.lb.checks.prober import Prober
 from gale.lb.configuration import Configurator
@@ -29,6 +30,7 @@ from gale.lb.controller import Controller
 from gale.lb.feature import Feature
 from gale.net.probe import Result
 from gale.net.source_ports import SourcePorts
+from gale.types import NextHopStatus
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 
 ME, A, B = "10.0.0.1:9090", "10.1.0.1", "10.1.0.2"
@@ -94,6 +96,9 @@ class Rig:
         if address not in self.resets_acks:
             raise TimeoutError("no answer")
 
+    def _way(self, number: int, address: str, is_out: bool) -> Way | None:
+        return (NextHopStatus(address), ()) if is_out or number in self.dataplane.view.nodes else None
+
     async def count_flows(self, _: str) -> dict[str, int | None]:
         return {ME: 0 if self.flows_ended else 1}
 
@@ -108,7 +113,7 @@ class Rig:
         if not self.tasks:
             me = Announce(0, ME, "", gale.__version__, shared, False, False, self.members)
             self.lb = Controller(me, self.consensus, self.dataplane, self.clock)
-            checks = NodeChecks(self.lb, lambda: SOURCES, Prober(self.lb, lambda: SOURCES).probe)
+            checks = NodeChecks(self.lb, lambda: SOURCES, Prober(self.lb, lambda: SOURCES, find_way=self._way).probe)
             self.lb.features += [Configurator(self.lb, Reserved()), checks]
             work = self.lb.run(), checks.run(), retire_delisted_nodes(self.lb, self.count_flows)
             self.tasks = [self.loop.create_task(coroutine) for coroutine in work]

@@ -141,6 +141,8 @@ def candidate_lines(addresses: Iterable[Mapping[str, Any]]) -> Iterable[str]:
     for status in addresses:
         if status["evidence"]:
             yield f"{status['address']} is reachable: {status['evidence']}"
+        elif status["evidence"] is not None and status["routed"]:
+            yield f"{status['address']} may work, but no client was served there in the last minute"
         elif status["evidence"] is not None:
             yield (
                 f"{status['address']} may work, but gale cannot confirm it: no neighbour has answered a probe from it,"

@@ -16,6 +16,7 @@ ABSENT = "absent load balancer"
 NO_QUORUM = "no quorum"
 NOT_READY = "not ready"
 NO_LEASE = "no lease"
+NO_ROUTE = "no route"
 TWO_HOLDERS = "two holders"
 SERVERS_LOST = "servers lost"
 FAILED_MEMBER = "failed member"
@@ -31,7 +32,7 @@ OUTSIDERS = {
 }
 """With these problems, a load balancer is outside its cluster, and what it knows about the cluster is out of date."""
 
-MENTIONED = frozenset({NO_QUORUM, NO_LEASE, SERVERS_LOST, NO_HEALTHY_MEMBER})
+MENTIONED = frozenset({NO_QUORUM, NO_LEASE, NO_ROUTE, SERVERS_LOST, NO_HEALTHY_MEMBER})
 """Operators must learn of these consequences, so their text follows that of their first cause."""
 TEXT_MAX = 400  # A text of this length gets no further mentions. Otherwise 64 addresses would add a sentence each.
 
@@ -81,7 +82,7 @@ _PUBLIC_PATH = ("public link", "public address")
 _PRIVATE_PATH = ("server reach", SERVERS_LOST, "source address")
 _MEMBERS = (FAILED_MEMBER, EJECTED_MEMBER)
 _SYMPTOMS = ("ways to nodes", "answers", "ejections", NOT_READY)
-_CLUSTER_VIEW = (ABSENT, NO_QUORUM, NO_LEASE, *_MEMBERS, NO_HEALTHY_MEMBER, "service addresses", "fail_open")
+_CLUSTER_VIEW = (ABSENT, NO_QUORUM, NO_LEASE, NO_ROUTE, *_MEMBERS, NO_HEALTHY_MEMBER, "service addresses", "fail_open")
 
 RULES = (
     Rule(OUTSIDERS, _CLUSTER_VIEW, _on_asked_machine),
@@ -90,7 +91,8 @@ RULES = (
     Rule(("interfaces",), (*_PUBLIC_PATH, *_PRIVATE_PATH), _same_interface),
     Rule(("interfaces", *_PRIVATE_PATH), _SYMPTOMS, _same_machine),
     Rule(("filter order",), ("ways to nodes", "answers", "source address", "public address"), _same_machine),
-    Rule((OWN_ADDRESS, "interfaces"), (NO_LEASE, NO_HEALTHY_MEMBER), _on_every_machine),
+    Rule((OWN_ADDRESS, "interfaces"), (NO_LEASE, NO_ROUTE, NO_HEALTHY_MEMBER), _on_every_machine),
+    Rule(("interfaces", "public link"), ("bgp session",), _same_machine),
     Rule(_PUBLIC_PATH, ("answers", NOT_READY), _same_machine),
     Rule(_PUBLIC_PATH, ("ways to nodes",), _same_interface),
     Rule(("server reach",), (SERVERS_LOST,), _same_machine),
@@ -103,6 +105,7 @@ RULES = (
     Rule((NO_QUORUM,), (NOT_READY,), _never_attached),
     Rule(_MEMBERS, (NO_HEALTHY_MEMBER,), _anywhere),
     Rule((NO_HEALTHY_MEMBER,), ("answers", REJECTED_FLOWS), _anywhere),
+    Rule((NO_HEALTHY_MEMBER,), (NO_ROUTE,), _anywhere),
     Rule((EJECTED_MEMBER,), ("ejections",), _anywhere),
 )
 """The rules must form no circle. Among problems with the same impact, the causes of earlier rules are listed first."""

@@ -43,6 +43,7 @@ class LoadBalancerHealth(NamedTuple):
     attachments: Mapping[str, str]
     unanswered: Mapping[str, str]
     servers_lost: str
+    withdrawn: Sequence[str] = ()
 
 
 class AddressHealth(NamedTuple):

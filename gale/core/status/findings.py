@@ -10,6 +10,7 @@ from gale.core.machine.installation import READ_LOG
 from gale.core.status import causes
 from gale.core.status.facts import ClusterFacts, Impact, LoadBalancerHealth, Problem
 from gale.core.status.problems import FAILED_JOB, KNOWN_BY, LOADING, LOST_OWN_ADDRESS, PROBLEM_KINDS
+from gale.core.status.routing import BGP_SESSION
 from gale.core.status.terms import CHECKS, EJECTED, FAILED, HEALTHY, IGNORED, SLOW, UNREACHABLE, members_text
 from gale.core.text.listing import counted, join_some
 
@@ -22,6 +23,7 @@ def find_problems(cluster: ClusterFacts) -> Iterator[Problem]:
     """Yield all problems. One that several load balancers report is yielded for each of them."""
     yield from _address_problems(cluster)
     yield from _service_problems(cluster)
+    yield from _route_problems(cluster)
     if not cluster.quorum:
         yield _no_quorum(cluster)
     for lb in cluster.load_balancers:
@@ -54,7 +56,28 @@ def _address_problems(cluster: ClusterFacts) -> Iterator[Problem]:
             if not cluster.quorum:
                 text = f"No reachable load balancer answers for {subject}."
             impact, names = Impact.NOT_SERVED, [service.name for service in cluster.services_at([address])]
+            if address.routed:  # Only its sources are held, and new clients go to the holders of other sources.
+                impact, names = Impact.IN_DOUBT if address.holder else Impact.NONE, []
         yield Problem(impact, text, step, names, causes.NO_LEASE, [address.holder])
+
+
+def _route_problems(cluster: ClusterFacts) -> Iterator[Problem]:
+    """Yield one problem for the addresses of services that no load balancer announces to a router."""
+    in_session = [lb for lb in cluster.reporting if BGP_SESSION not in lb.problems]
+    routed = {ip for address in cluster.addresses if address.routed for ip in address.service_addresses}
+    lacking = routed.intersection(*(lb.withdrawn for lb in in_session)) if cluster.reporting else set()
+    if services := {service.name for service in cluster.services if not lacking.isdisjoint(service.addresses)}:
+        used = sorted(lacking.intersection(ip for service in cluster.services for ip in service.addresses))
+        # Routers may keep a route without its session, and a load balancer that cannot be asked may announce it.
+        is_certain = len(in_session) == len(cluster.load_balancers)
+        yield Problem(
+            Impact.NOT_SERVED if is_certain else Impact.IN_DOUBT,
+            f"No {'' if is_certain else 'reachable '}load balancer announces {join_some(used, 3)} to a router.",
+            "See each load balancer's reason in gale-ctl status, and docs/BGP.md.",
+            sorted(services) if is_certain else (),
+            causes.NO_ROUTE,
+            concerns=services,
+        )
 
 
 def _service_problems(cluster: ClusterFacts) -> Iterator[Problem]:

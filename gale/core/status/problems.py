@@ -89,6 +89,12 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "Remove the obstacle in the message, or delete the file.",
         "docs/RECOVERY.md#all-load-balancers-are-lost",
     ),
+    "bgp session": ProblemKind(
+        "A load balancer has had no BGP session for six seconds, although it had one before.",
+        "Check its routing daemon and its router. If it no longer uses BGP, restart gale-lb.",
+        "docs/BGP.md#the-status",
+        is_harmless=True,
+    ),
     "bypass": ProblemKind(
         "A service's new connections go to another program on the load balancer.",
         "Check its members with gale-ctl service show. When they are healthy, remove the service's bypass key, if any.",

@@ -56,6 +56,11 @@ def judge(cluster: ClusterFacts, unreached: Sequence[str] = (), others: Sequence
         text = f"Running with {count}. There is no service, so floating addresses lead to their holders' own programs."
     elif not cluster.services:
         text = f"Running with {count}, but without a service: add one with gale-ctl service set."
+    elif unreached and any(entry.routed and unreached[0] in entry.service_addresses for entry in cluster.addresses):
+        text = (
+            f"Ready with {count}, but no client was served at {join_some(unreached, 1)} in the last minute:"
+            " either there is none, or the routers lack the route."
+        )
     elif unreached:
         text = f"Ready with {count}, but no new connection has shown yet that clients reach {join_some(unreached, 1)}."
     else:

@@ -8,10 +8,17 @@ import asyncio
 import secrets
 import socket
 import struct
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 from ipaddress import ip_address
 
+from gale.core.config.service import ip_version
 from gale.core.health.checks.tally import CheckTarget
 from gale.dataplane import packets
+from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.next_hops.resolver import Resolver, describe_next_hop
+from gale.dataplane.settings import DataplaneSettings
+from gale.errors import GaleError
 from gale.linux.netlink.socket_filter import JUMP_IF_EQUAL, LOAD_HALF, RETURN, attach_filter
 from gale.net.probe import Result
 from gale.net.source_ports import LOWEST
@@ -19,6 +26,30 @@ from gale.types import NextHopStatus
 
 PORT = LOWEST - 1
 _RST = 0x04
+
+Way = tuple[NextHopStatus, Sequence[str]]
+"""A Way is the next hop to a node, and the sources of its tunnels if they come from `forwarding.tunnel_source`."""
+
+
+class DirectWays:
+    """DirectWays finds out how clients' packets get to a node, or how they would if it were not out."""
+
+    def __init__(self, programs: Callable[[], BpfDataplane], settings: Callable[[], DataplaneSettings]) -> None:
+        self._programs, self._settings = programs, settings
+        self._tunnel_sources: dict[tuple[int, int], Sequence[str]] = {}  # These outlast a node's entry in the maps.
+
+    def find(self, number: int, address: str, is_out: bool) -> Way | None:
+        """Return the way to a node. If it is not in the maps, there is one only if these probes have taken it out."""
+        nodes, key = self._programs().nodes, (number, ip_version(address))
+        hop = next((hop for hop in nodes.reached(number) if hop.address == address), None)
+        if hop:
+            self._tunnel_sources[key] = nodes.tunnel_sources(*key)
+        elif is_out:
+            own = self._settings()
+            sources = filter(None, (own.source_address, own.source_address6))
+            with suppress(OSError, GaleError), closing(Resolver(None, own.private_interface, sources)) as resolver:
+                hop = describe_next_hop(address, resolver.resolve([address])[address])
+        return (hop, self._tunnel_sources.get(key, ())) if hop and not hop.trouble else None
 
 
 class DirectProbe:
@@ -33,37 +64,35 @@ class DirectProbe:
             asyncio.get_running_loop().remove_reader(packet_socket)
             packet_socket.close()
 
-    async def ask(self, target: CheckTarget, hop: NextHopStatus, timeout_s: float) -> Result:
+    async def ask(self, target: CheckTarget, hop: NextHopStatus, tunnel_source: str, timeout_s: float) -> Result:
         """Send a SYN through this next hop, wait for the reply, and reset the connection."""
         sequence = secrets.randbits(31)
         self._waiting[sequence + 1] = reply = asyncio.get_running_loop().create_future()
         try:
-            self._send(target, hop, sequence, packets.SYN)
+            self._send(target, hop, tunnel_source, sequence, packets.SYN)
             try:
                 async with asyncio.timeout(timeout_s):
                     return Result("" if await reply & packets.SYN else "Connection refused")
             finally:
-                self._send(target, hop, sequence + 1, _RST)
+                self._send(target, hop, tunnel_source, sequence + 1, _RST)
         except OSError as error:
             return Result(error.strerror or f"no answer within {timeout_s:.3g} s", error_number=error.errno or 0)
         finally:
             self._waiting.pop(sequence + 1, None)
 
-    def _send(self, target: CheckTarget, hop: NextHopStatus, sequence: int, flags: int) -> None:
-        """Send one segment, to the node's MAC address in l2 or through an IP tunnel in l3."""
+    def _send(self, target: CheckTarget, hop: NextHopStatus, tunnel_source: str, sequence: int, flags: int) -> None:
+        """Send one segment to the next hop, in l3 inside a tunnel. Like clients' packets, it bypasses netfilter."""
         source, destination = ip_address(target.source), ip_address(target.service_address)
         segment = packets.segment((PORT, target.check.tcp), sequence, 0, flags)
-        tag = packets.VLAN.pack(packets.TYPE_VLAN, hop.vlan) if hop.vlan and target.mode == "l2" else b""
+        tag = packets.VLAN.pack(packets.TYPE_VLAN, hop.vlan) if hop.vlan else b""
         frame = packets.frame(tag, source.packed, destination.packed, packets.PROTOCOL_TCP, segment)
+        if target.mode == "l3":
+            inner = packets.PROTOCOL_IPV6 if destination.version == 6 else packets.PROTOCOL_IPIP
+            ends = ip_address(tunnel_source).packed, ip_address(target.address).packed
+            frame = packets.ip_frame(tag, *ends, inner, frame[len(tag) + 2 :])
         packet_socket = self._sockets.get(destination.version) or self._listen(destination.version)
-        if target.mode == "l2":
-            mac = bytes.fromhex(hop.mac.replace(":", ""))
-            packet_socket.sendto(frame[2:], (hop.interface, int.from_bytes(frame[:2]), 0, 0, mac))
-            return
-        family = socket.AF_INET6 if ":" in target.address else socket.AF_INET
-        inner = packets.PROTOCOL_IPV6 if destination.version == 6 else packets.PROTOCOL_IPIP
-        with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, inner) as tunnel:
-            tunnel.sendto(frame[2:], (target.address, 0))
+        mac = bytes.fromhex(hop.mac.replace(":", ""))
+        packet_socket.sendto(frame[2:], (hop.interface, int.from_bytes(frame[:2]), 0, 0, mac))
 
     def _listen(self, version: int) -> socket.socket:
         """Open the packet socket that receives the replies of one IP version."""

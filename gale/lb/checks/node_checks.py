@@ -23,6 +23,7 @@ from gale.lb.proposer import Proposer
 from gale.runner import in_slices, run_steps
 
 REVIEW_S = 0.2  # This is less than a third of the shortest `checks_timeout`.
+CLIENTS_MS = 2_000  # A client repeats its SYN after a second, and gale counts that within another one.
 RETIREMENT_ROUND_S = 2.0  # the longest time spent on counting flows before the state is read again
 
 CountFlows = Callable[[str], Awaitable[Mapping[str, int | None]]]
@@ -48,6 +49,13 @@ class NodeChecks(Feature):
         self._proposer = Proposer(controller.in_force, lambda *_: controller.wake())
         self._plan_is_outdated = asyncio.Event()
         self._health.follow_listed_nodes(controller.state.in_force(controller.me.shared))
+        self.add_job(lambda: self._watch_clients() if self._health.blocked_paths.direct.suspects else None, CLIENTS_MS)
+
+    async def _watch_clients(self) -> None:
+        """Find out whether the clients of the servers that do not answer at a service's address get anywhere."""
+        nodes = (await self._lb.dataplane.inspection.counters()).nodes
+        later = {number: traffic.in_packets - traffic.flows for number, traffic in nodes.items()}
+        self._health.blocked_paths.direct.note_later_packets(later)
 
     def step(self, state: ClusterState) -> None:
         lb, health = self._lb, self._health
@@ -89,7 +97,7 @@ class NodeChecks(Feature):
         health, started_ms = self._health, self._now_ms()
         result = await self._port_prober.check(target, tally, timeout_s)
         took_ms = self._now_ms() - started_ms
-        if result.problem:
+        if result.problem and not target.service_address:  # Those may fail for good on a healthy site.
             self._lb.hurry()
         if health.tallies.get(target) is not tally:
             return None

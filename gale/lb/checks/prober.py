@@ -1,13 +1,16 @@
 """Sends single probes to nodes, from the right source address and from a port that no service uses."""
 
+import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 
 from gale.core.config.shared_config import SharedConfig
 from gale.core.health.checks.data_paths import OwnSources
 from gale.core.health.checks.tally import CheckTarget
+from gale.core.text.host_port import host_of
 from gale.dataplane.packets import ACK
-from gale.lb.checks.direct_probe import DirectProbe
+from gale.lb.checks.direct_probe import DirectProbe, Way
 from gale.lb.checks.syn_probe import ask_for_options
 from gale.lb.controller import Controller
 from gale.net.probe import Result, probe
@@ -21,7 +24,7 @@ class Prober:
     """A Prober sends real probes, for the health checks and for outlier detection.
 
     `sources` returns this load balancer's current addresses. `source_for` takes the address of a node and the source
-    address of the target, and returns the source address to use.
+    address of the target, and returns the source address to use. `find_way` is `DirectWays.find`.
     """
 
     def __init__(
@@ -29,10 +32,12 @@ class Prober:
         controller: Controller,
         sources: Callable[[], OwnSources],
         source_for: Callable[[str, str], str] = lambda _address, source: source,
+        find_way: Callable[[int, str, bool], Way | None] = lambda *_: None,
     ) -> None:
         self._lb = controller
         self._sources = sources
         self._source_for = source_for
+        self._find_way = find_way
         self._direct = DirectProbe()
         self._source_ports: dict[str, SourcePorts] = {}  # by source address
         self._service_ports = set[int]()
@@ -65,11 +70,19 @@ class Prober:
         return any(source in address.source and address.name not in self._sources().held for address in addresses)
 
     async def _probe_service_address(self, target: CheckTarget, timeout_s: float) -> Result:
-        node = self._lb.state.node_at(target.address)
-        for hop in self._lb.dataplane.inspection.nodes.reached(node.number) if node else ():
-            if hop.address == target.address and not hop.trouble:
-                return await self._direct.ask(target, hop, timeout_s)
-        return Result(skipped=True)  # Without a next hop, the packets of clients are not sent there either.
+        state, own = self._lb.state, self._sources()
+        node = state.node_at(target.address)
+        if node is None or node.info.address in map(host_of, state.load_balancers):
+            return Result(skipped=True)  # A load balancer's machine does not treat the probe like a client's packet.
+        is_out = target in self._lb.health.blocked_paths.at_fault
+        if (way := self._find_way(node.number, target.address, is_out)) is None:
+            return Result(skipped=True)  # Without a next hop, the packets of clients are not sent there either.
+        hop, prefix = way[0], way[1] if target.mode == "l3" else ()
+        source = random.choice(prefix) if prefix else own.address6 if ":" in target.address else own.address
+        result = await self._direct.ask(target, hop, source, timeout_s)
+        if prefix and result.problem:
+            return replace(result, problem=f"{result.problem}, in a tunnel from forwarding.tunnel_source")
+        return result
 
     def _source_ports_at(self, source: str) -> SourcePorts:
         """Return the ports to send from at this address. They must not include a port of a service."""

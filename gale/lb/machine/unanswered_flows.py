@@ -58,6 +58,7 @@ class UnansweredFlowsMonitor(Feature):
         super().__init__(clock)
         self._obstacles = obstacles
         self._source = source
+        self.on_members: Callable[[MemberCounts], None] = lambda _: None  # It gets the members' counts too.
         self._histories: dict[str, dict[str, HandshakeHistory]] = {}
         self._outages: dict[str, str] = {}
         self._lost: dict[tuple[str, str], float] = {}
@@ -98,6 +99,7 @@ class UnansweredFlowsMonitor(Feature):
                     self._reused[name] += second.get("reused", 0)
                     self._reused_ms |= {name: self._clock.monotonic_ms()} if second.get("reused") else {}
             yield
+        self.on_members(members or {})
         if active or self._outages or self._lost:
             yield from self._report_losses(active)
         if active or self._scarce or self._ports or self._table.left_s:

@@ -1,8 +1,9 @@
-"""Finds out whether a TCP connection comes from this machine, and which user has opened it."""
+"""Finds out whether a TCP connection exists, whether it comes from this machine, and which user has opened it."""
 
 import socket
 import struct
 from contextlib import closing, suppress
+from itertools import product
 
 from gale.linux.netlink import constants as nl
 from gale.linux.netlink.client import NetlinkRequest, NetlinkSocket
@@ -29,6 +30,17 @@ def is_local(address: str) -> bool:
         # The second question also finds the addresses of interfaces in a VRF.
         to_it, from_it = kernel.ask(route_request(packed), route_request(packed, source=packed))
     return not from_it.error or (not to_it.error and RTMSG.unpack(to_it.head)[3] == nl.RTN_LOCAL)
+
+
+def has_connection_on(port: int) -> bool:
+    """Return whether a TCP connection from or to this port is established. Without the module tcp_diag, none is."""
+    with suppress(OSError), closing(NetlinkSocket(NETLINK_SOCK_DIAG)) as kernel:
+        for family, ports in product((socket.AF_INET, socket.AF_INET6), ((0, port), (port, 0))):
+            head = DIAG_REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _ESTABLISHED)
+            head += _SOCKET_ID.pack(*ports, b"", b"", _NO_COOKIE)
+            if kernel.read_list(NetlinkRequest(SOCK_DIAG_BY_FAMILY, head, {}), _REPLY.size, most=0)[0]:
+                return True
+    return False
 
 
 def tcp_owner(source: Endpoint, destination: Endpoint) -> int | None:

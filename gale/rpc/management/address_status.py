@@ -23,6 +23,9 @@ def _address_status(state: ClusterState, address: FloatingAddress, answers: Answ
     reports = {lb: answer for lb, answer in sorted(answers.items()) if isinstance(answer, pb.LocalStatus)}
     answering = answering_for(name, answers)
     sender = floating.holder if floating.holder in answering else next(iter(answering), floating.holder)
+    # Any load balancer may get the clients of a routed address, also one that is too old to report them.
+    witnesses = reports.values() if address.routed else [answering[sender]] if answering else []
+    evidence = [report.evidence.get(name) for report in witnesses]
     status = pb.AddressStatus(
         address=name,
         public=address.public,
@@ -41,7 +44,7 @@ def _address_status(state: ClusterState, address: FloatingAddress, answers: Answ
         answered_elsewhere=not answering and any(name in report.answered_elsewhere for report in reports.values()),
         routed=address.routed,
         candidacy={lb: _candidacy(name, answer) for lb, answer in answers.items()},
-        evidence=answering[sender].evidence.get(name) if answering else None,
+        evidence=next(filter(None, evidence), "" if set(evidence) == {""} else None),
         ineligible={lb: report.ineligible[name] for lb, report in reports.items() if name in report.ineligible},
     )
     conflicts = {ip: mac for report in reports.values() for ip, mac in report.conflicts.items()}

@@ -14,6 +14,7 @@ from gale.core.state.cluster_state import ClusterState, Node
 from gale.core.state.listed_nodes import nodes_to_show
 from gale.core.status.load_balancers import load_balancer_row
 from gale.core.status.nodes import NodeRows
+from gale.core.status.routing import BGP_SESSION, NO_CLIENTS, without_clients
 from gale.core.status.terms import IGNORED, UNREACHABLE
 from gale.errors import RemoteError
 from gale.rpc.to_dict import message_from
@@ -63,7 +64,7 @@ def status_without_nodes(state: ClusterState, asked: pb.LocalStatus, others: Ans
     answers = {asked.address: asked, **others}
     names = {lb: name for answer in _answered(asked, others) for lb, name in answer.host_names.items() if name}
     recover_on, obstacle = ("", "") if asked.quorum else _recovery(state, asked, others)
-    return pb.ClusterStatus(
+    status = pb.ClusterStatus(
         asked=asked.address,
         recover_on="" if obstacle else recover_on,
         not_recoverable=obstacle,
@@ -76,6 +77,12 @@ def status_without_nodes(state: ClusterState, asked: pb.LocalStatus, others: Ans
         degraded=asked.degraded,
         voters=state.roster.voters,
     )
+    announcing = [lb for lb in status.load_balancers if lb.HasField("unannounced") and not lb.unannounced]
+    idle = without_clients({lb.address: lb.routed_clients for lb in announcing if lb.HasField("routed_clients")})
+    for lb in announcing:
+        if lb.address in idle and BGP_SESSION not in lb.problems:
+            lb.warnings.append(NO_CLIENTS)
+    return status
 
 
 def _recovery(state: ClusterState, asked: pb.LocalStatus, others: Answers) -> tuple[str, str]:
@@ -130,7 +137,8 @@ def _load_balancer(
         row = row._replace(role=IGNORED, reason=reason)
     leased = (name for name in answer.leases if address in answering_for(name, answers))
     holds = sorted({*leased, *(name for name in row.addresses if asked.quorum and not answering_for(name, answers))})
-    return message_from(pb.LoadBalancerStatus, answer, **row._asdict(), host_name=host_name, holds=holds)
+    unset = {name: None for name in ("unannounced", "routed_clients") if not answer.HasField(name)}
+    return message_from(pb.LoadBalancerStatus, answer, **row._asdict(), **unset, host_name=host_name, holds=holds)
 
 
 def _why_ignored(asked: pb.LocalStatus, answers: Answers) -> str:

@@ -593,6 +593,9 @@ class LoadBalancerStatus(_message.Message):
     HOLDS_FIELD_NUMBER: _builtins.int
     UNANSWERED_FIELD_NUMBER: _builtins.int
     SERVERS_LOST_FIELD_NUMBER: _builtins.int
+    UNANNOUNCED_FIELD_NUMBER: _builtins.int
+    WITHDRAWN_FIELD_NUMBER: _builtins.int
+    ROUTED_CLIENTS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     role: _builtins.str
     """This is leader, follower, learner, joining, leaving, unreachable or ignored."""
@@ -620,6 +623,14 @@ class LoadBalancerStatus(_message.Message):
     servers_lost: _builtins.str
     """Without a quorum, a load balancer that hears no node keeps them all in use. This is "checks" if they all fail its
     checks, and "heartbeats" if it only knows of some that their gale-node is silent. Otherwise it is empty.
+    """
+    unannounced: _builtins.str
+    """With `announce = "route"`, this says why it does not announce some or all addresses, and is empty if it announces
+    all. It is absent without routed addresses. This field and those below are absent before version 0.9.
+    """
+    routed_clients: _builtins.int
+    """At least this many client addresses have sent it a SYN in the last minute. The count ends at 256. Instead of being
+    0, it is absent until the load balancer has announced all addresses for two minutes.
     """
     @_builtins.property
     def degraded(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -665,6 +676,10 @@ class LoadBalancerStatus(_message.Message):
     def unanswered(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """This has the likely cause for each service whose new flows get no reply, as in the metric gale_service_unanswered."""
 
+    @_builtins.property
+    def withdrawn(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These are the routed addresses that it does not announce."""
+
     def __init__(
         self,
         *,
@@ -692,12 +707,22 @@ class LoadBalancerStatus(_message.Message):
         holds: _abc.Iterable[_builtins.str] | None = ...,
         unanswered: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         servers_lost: _builtins.str = ...,
+        unannounced: _builtins.str | None = ...,
+        withdrawn: _abc.Iterable[_builtins.str] | None = ...,
+        routed_clients: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "routed_clients", b"routed_clients", "unannounced", b"unannounced"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "addresses", b"addresses", "alive", b"alive", "applied_index", b"applied_index", "attachments", b"attachments", "config_hash", b"config_hash", "degraded", b"degraded", "drained", b"drained", "generation", b"generation", "holds", b"holds", "hook_reason", b"hook_reason", "host_name", b"host_name", "in_contact", b"in_contact", "lost_s", b"lost_s", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "problems", b"problems", "reason", b"reason", "refused", b"refused", "role", b"role", "servers_lost", b"servers_lost", "unanswered", b"unanswered", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "address", b"address", "addresses", b"addresses", "alive", b"alive", "applied_index", b"applied_index", "attachments", b"attachments", "config_hash", b"config_hash", "degraded", b"degraded", "drained", b"drained", "generation", b"generation", "holds", b"holds", "hook_reason", b"hook_reason", "host_name", b"host_name", "in_contact", b"in_contact", "lost_s", b"lost_s", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "problems", b"problems", "reason", b"reason", "refused", b"refused", "role", b"role", "routed_clients", b"routed_clients", "servers_lost", b"servers_lost", "unannounced", b"unannounced", "unanswered", b"unanswered", "version", b"version", "warnings", b"warnings", "withdrawn", b"withdrawn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__routed_clients: _TypeAlias = _typing.Literal["routed_clients"]  # noqa: Y015
+    _WhichOneofArgType__routed_clients: _TypeAlias = _typing.Literal["_routed_clients", b"_routed_clients"]  # noqa: Y015
+    _WhichOneofReturnType__unannounced: _TypeAlias = _typing.Literal["unannounced"]  # noqa: Y015
+    _WhichOneofArgType__unannounced: _TypeAlias = _typing.Literal["_unannounced", b"_unannounced"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__routed_clients) -> _WhichOneofReturnType__routed_clients | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__unannounced) -> _WhichOneofReturnType__unannounced | None: ...
 
 Global___LoadBalancerStatus: _TypeAlias = LoadBalancerStatus  # noqa: Y015
 
@@ -1166,6 +1191,9 @@ class LocalStatus(_message.Message):
     ANSWERED_ELSEWHERE_FIELD_NUMBER: _builtins.int
     UNANSWERED_FIELD_NUMBER: _builtins.int
     SERVERS_LOST_FIELD_NUMBER: _builtins.int
+    UNANNOUNCED_FIELD_NUMBER: _builtins.int
+    WITHDRAWN_FIELD_NUMBER: _builtins.int
+    ROUTED_CLIENTS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     leader: _builtins.str
     term: _builtins.int
@@ -1184,6 +1212,8 @@ class LocalStatus(_message.Message):
     last_term: _builtins.int
     last_index: _builtins.int
     servers_lost: _builtins.str
+    unannounced: _builtins.str
+    routed_clients: _builtins.int
     @_builtins.property
     def verdicts(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """This counts packets by verdict, since the maps were created."""
@@ -1260,8 +1290,8 @@ class LocalStatus(_message.Message):
 
     @_builtins.property
     def evidence(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """For each address that it holds and that is not routed, this says what shows that the address works. The text is
-        empty if nothing does yet.
+        """For each address that it holds, and since version 0.9 for each routed one, this says what shows that the address
+        works. The text is empty if nothing does yet.
         """
 
     @_builtins.property
@@ -1274,8 +1304,10 @@ class LocalStatus(_message.Message):
 
     @_builtins.property
     def unanswered(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """LoadBalancerStatus explains these two."""
+        """LoadBalancerStatus explains these."""
 
+    @_builtins.property
+    def withdrawn(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1316,14 +1348,26 @@ class LocalStatus(_message.Message):
         answered_elsewhere: _abc.Iterable[_builtins.str] | None = ...,
         unanswered: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         servers_lost: _builtins.str = ...,
+        unannounced: _builtins.str | None = ...,
+        withdrawn: _abc.Iterable[_builtins.str] | None = ...,
+        routed_clients: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "leader", b"leader"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "leader", b"leader", "routed_clients", b"routed_clients", "unannounced", b"unannounced"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "address", b"address", "answered_elsewhere", b"answered_elsewhere", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "birth", b"birth", "candidacy", b"candidacy", "config_hash", b"config_hash", "conflicts", b"conflicts", "connected", b"connected", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "evidence", b"evidence", "generation", b"generation", "hook_reason", b"hook_reason", "host_names", b"host_names", "ignored", b"ignored", "ineligible", b"ineligible", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "replication", b"replication", "servers_lost", b"servers_lost", "term", b"term", "unanswered", b"unanswered", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "address", b"address", "answered_elsewhere", b"answered_elsewhere", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "birth", b"birth", "candidacy", b"candidacy", "config_hash", b"config_hash", "conflicts", b"conflicts", "connected", b"connected", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "evidence", b"evidence", "generation", b"generation", "hook_reason", b"hook_reason", "host_names", b"host_names", "ignored", b"ignored", "ineligible", b"ineligible", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "replication", b"replication", "routed_clients", b"routed_clients", "servers_lost", b"servers_lost", "term", b"term", "unannounced", b"unannounced", "unanswered", b"unanswered", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings", "withdrawn", b"withdrawn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader: _TypeAlias = _typing.Literal["leader"]  # noqa: Y015
     _WhichOneofArgType__leader: _TypeAlias = _typing.Literal["_leader", b"_leader"]  # noqa: Y015
+    _WhichOneofReturnType__routed_clients: _TypeAlias = _typing.Literal["routed_clients"]  # noqa: Y015
+    _WhichOneofArgType__routed_clients: _TypeAlias = _typing.Literal["_routed_clients", b"_routed_clients"]  # noqa: Y015
+    _WhichOneofReturnType__unannounced: _TypeAlias = _typing.Literal["unannounced"]  # noqa: Y015
+    _WhichOneofArgType__unannounced: _TypeAlias = _typing.Literal["_unannounced", b"_unannounced"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__leader) -> _WhichOneofReturnType__leader | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__routed_clients) -> _WhichOneofReturnType__routed_clients | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__unannounced) -> _WhichOneofReturnType__unannounced | None: ...
 
 Global___LocalStatus: _TypeAlias = LocalStatus  # noqa: Y015
 

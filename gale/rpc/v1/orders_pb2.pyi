@@ -439,8 +439,8 @@ class AddressStatus(_message.Message):
     prefer: _builtins.str
     """The address returns to the load balancer with this IP address. It is empty if none is preferred."""
     evidence: _builtins.str
-    """This says what shows that the address works, and is empty if nothing does yet. It is absent if the address is
-    routed, if nobody answers for it, or if that load balancer's version does not say.
+    """This says what shows that the address works, and is empty if nothing does yet. It is absent if nobody answers
+    for it, or if a load balancer's version does not say.
     """
     answered_elsewhere: _builtins.bool
     """A load balancer without a quorum hears a machine answer for it, and that is none of those that could be asked."""

@@ -139,7 +139,8 @@ function showOverview(shown) {
   rows($("load-balancers"), shown.load_balancers, (lb) => lb.address, [
     (lb) => [[lb.name], [[lb.name === lb.address ? "" : lb.address.replace(/:\d+$/, ""), lb.version].filter(Boolean).join(" · "), "faint"]],
     (lb) => [[lb.serving, `pill ${TONE[lb.serving] ?? "warn"}`], [lb.drained && lb.serving !== "drained" ? "drained" : "", "warn"]],
-    (lb) => [[lb.held_addresses.length ? `holds ${some(lb.held_addresses, 8)}` : ""], [lb.role === "unreachable" ? "" : shown.wording.reasons[lb.address], "faint"]],
+    (lb) => [[lb.held_addresses.length ? `holds ${some(lb.held_addresses, 8)}` : ""], [lb.routes && `routes: ${lb.routes}`, lb.routes === "announced" ? "faint" : "warn"],
+      [lb.role === "unreachable" ? "" : shown.wording.reasons[lb.address], "faint"]],
     ({ traffic, address }) => (shown.missing_traffic.includes(address) ? ["no figures", "faint"]
       : [[formatBits(traffic.in_bytes === null ? null : traffic.in_bytes + traffic.out_bytes) || "–"], [traffic.open === null ? "" : `${formatCount(traffic.open)} open`, "faint"]]),
   ]);

@@ -19,7 +19,7 @@ STATUS_NEEDS = {
     *("core", "core.text", "core.text.host_port", "core.text.listing", "core.text.names"),
     *("core.state", "core.state.phase", "core.status.problems"),
     *("core.status", "core.status.causes", "core.status.facts", "core.status.findings"),
-    *("core.status.names", "core.status.terms", "core.status.verdict"),
+    *("core.status.names", "core.status.routing", "core.status.terms", "core.status.verdict"),
     *("core.machine", "core.machine.container_options", "core.machine.installation"),
     *("installation", "linux", "linux.container", "manual"),
     *("dataplane", "dataplane.interface_lock", "errors", "net", "net.released_texts", "net.streams"),

@@ -21,6 +21,7 @@ from gale.rpc.management.address_status import address_statuses
 from gale.rpc.management.cluster_verdict import cluster_verdict, describe_cluster
 from gale.rpc.management.status import local_status
 from gale.rpc.to_dict import to_dict
+from gale.rpc.verdict import shown_routes
 from gale.types import ConsensusStatus, LocalStatus
 from tests.support.terminal import on_terminal
 
@@ -40,6 +41,7 @@ def state_with(routed=False):
 
 
 STATE = state_with()
+(ROUTED_NAME,) = state_with(routed=True).floating
 
 
 def lb(address, *problems, holds=False, quorum=True, raft=None, **fields):
@@ -227,3 +229,57 @@ def test_no_change_is_advised_without_a_quorum(command: str) -> None:
     problems, empty = ("floating addresses", "dns", "services"), [WEB._replace(states={})]
     assert command in said(verdict(lb(A, *problems, holds=True), lb(B), services=empty))
     assert command not in said(verdict(lb(A, *problems, holds=True, quorum=False), dead=[B], services=empty))
+
+
+def routed(address, *problems, served=False, reason="", clients=None):
+    evidence = {ROUTED_NAME: "clients connect" if served else ""}
+    fields = {"unannounced": reason, "withdrawn": (VIP,) if reason else (), "routed_clients": clients}
+    return replace(
+        lb(address, *problems), leases={ROUTED_NAME: 300} if address == A else {}, evidence=evidence, **fields
+    )
+
+
+def test_a_routed_cluster_is_serving_only_while_some_load_balancer_has_clients() -> None:
+    def text(*load_balancers):
+        return verdict(*load_balancers, state=state_with(routed=True)).text
+
+    assert text(routed(A), routed(B)).startswith(f"Ready with no problems, but no client was served at {VIP}")
+    assert text(routed(A), routed(B, served=True)) == "Serving 1 of 1 service, with no problems."
+    assert text(routed(A), lb(B)).startswith("Serving"), "an older version may have all the clients"
+    assert text(routed(A, served=True), routed(B, reason="it is drained")).endswith("with no problems.")
+    assert text(routed(A, served=True), routed(B, "bgp session")) == "Serving 1 of 1 service, with 1 problem."
+    assert text(routed(A, "bgp session", served=True), routed(B, "bgp session")).startswith("Some clients may not")
+    assert text(routed(A, served=True, reason="why"), routed(B, reason="why")).startswith("NOT SERVING 1 of 1")
+
+
+def test_only_a_routed_cluster_shows_routes() -> None:
+    rows = describe_cluster(STATE, lb(A), {B: local_status(lb(B)), C: DEAD})["load_balancers"]
+    assert [(row["unannounced"], row["routed_clients"], shown_routes(row)) for row in rows] == [(None, None, "")] * 3
+
+
+def test_a_new_source_without_a_holder_is_no_outage() -> None:
+    state = replace(state_with(routed=True), floating={})
+    assert verdict(routed(B, served=True), state=state).text == "Serving 1 of 1 service, with 1 problem."
+
+
+def test_an_address_that_is_withdrawn_for_lack_of_members_is_no_problem_of_its_own() -> None:
+    both = routed(A, reason="why"), routed(B, reason="why")
+    assert codes(verdict(*both, services=[ALL_FAILED], state=state_with(routed=True))) == [causes.FAILED_MEMBER]
+    assert causes.NO_ROUTE in codes(verdict(*both, services=[ALL_FAILED, DIRECT], state=state_with(routed=True)))
+
+
+@pytest.mark.parametrize(
+    ("fields", "others", "shown"),
+    [
+        ({"clients": 0}, 20, "announced, but gets no clients"),
+        ({"clients": 0}, 8, "announced"),
+        ({"clients": 0}, 0, "announced"),
+        ({"clients": 1}, 200, "announced"),
+        ({"clients": None}, 200, "announced"),
+        ({"clients": 0, "reason": "it is drained"}, 200, "not announced: it is drained"),
+    ],
+)
+def test_a_load_balancer_without_clients_is_named_unless_chance_explains_it(fields, others: int, shown: str) -> None:
+    answers = {name: local_status(routed(name, clients=others)) for name in (B, C)}
+    rows = describe_cluster(state_with(routed=True), routed(A, **fields), answers)["load_balancers"]
+    assert list(map(shown_routes, rows)) == [shown, "announced", "announced"]

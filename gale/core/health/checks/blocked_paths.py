@@ -5,6 +5,7 @@ from collections.abc import Container
 
 from gale.core.health.checks.causes import REFUSED, cause_of
 from gale.core.health.checks.check_plan import CheckPlan
+from gale.core.health.checks.direct_paths import DirectPaths
 from gale.core.health.checks.tally import INITIAL_PROBES, MACHINE, CheckTarget, Subject, Tallies
 from gale.core.state.cluster_state import BLOCKED, DOWN, ClusterState, Phase
 
@@ -24,12 +25,15 @@ class BlockedPaths:
     A blocked path from a floating source counts against its server only if it is singled out. If no server answers that
     source, the fault may be this load balancer's, and the address has to move instead
     (floating/evidence/address_check.py).
+
+    The paths of l2 and l3 have other rules (direct_paths.py). Their results are included here.
     """
 
     def __init__(self) -> None:
         self.reasons: dict[CheckTarget, str] = {}  # for each blocked path
         self.at_fault = set[CheckTarget]()  # the blocked paths that count against their servers
         self.nodes = set[str]()  # the nodes that have a blocked path
+        self.direct = DirectPaths()
         self._answers = Counter[str]()  # how many probes from each source address were answered
         # For each failing path, this has `_answers` of its source at its last failure, and its lone failures so far.
         self._suspects: dict[CheckTarget, tuple[int, int]] = {}
@@ -42,6 +46,9 @@ class BlockedPaths:
 
     def record(self, path: CheckTarget, passed: bool) -> None:
         """Note the result of a probe of this path."""
+        if path.service_address:
+            self.direct.has_failures |= not passed
+            return
         if passed:
             self.note_answer(path.source)
         answers = self._answers[path.source]
@@ -79,7 +86,14 @@ class BlockedPaths:
                     self.at_fault.add(path)
                 self.reasons[path] = _describe_blocked_path(path, tally.reason, is_singled_out)
                 self.nodes.add(plan.subjects[path][0][0])
-        return controls
+        for path in (path for path in self.direct.named if path in plan.subjects and tallies[path].reason):
+            name = plan.subjects[path][0][0]
+            remedy = f"prepare the node for {path.mode}" if plan.nodes[name].info.agentless else "check its firewall"
+            endpoint = f"{path.service_address} port {path.check.tcp}"
+            self.reasons[path] = f"{endpoint}, the path of clients' packets: {tallies[path].reason}; {remedy}"
+            self.nodes.add(name)
+        self.at_fault |= self.direct.at_fault
+        return controls | self.direct.controls
 
 
 def stays_out(state: ClusterState, me: str, plan: CheckPlan, tallies: Tallies, subject: Subject) -> bool:
@@ -106,7 +120,7 @@ def stays_out(state: ClusterState, me: str, plan: CheckPlan, tallies: Tallies, s
 def _may_be_blocked(path: CheckTarget, plan: CheckPlan, tallies: Tallies) -> bool:
     """Return whether a path has never passed a probe here, and the server's own failure does not explain that."""
     control = tallies.get(_control_of(path, plan))
-    return not tallies[path].has_passed and not (control and control.failed)
+    return not (path.service_address or tallies[path].has_passed or (control and control.failed))
 
 
 def _control_of(path: CheckTarget, plan: CheckPlan) -> CheckTarget:
@@ -115,14 +129,9 @@ def _control_of(path: CheckTarget, plan: CheckPlan) -> CheckTarget:
 
 
 def _describe_blocked_path(path: CheckTarget, problem: str, is_singled_out: bool) -> str:
-    if path.service_address:
-        endpoint = f"{path.service_address} port {path.check.tcp}"
-        remedy = f"prepare the node for {path.mode}"
-    else:
-        endpoint = f"{path.address} port {path.check.tcp} from {path.source}"
-        remedy = "allow that source in the node's firewall"
-        if not is_singled_out:
-            remedy = "no other node answers that source, so check the network from this load balancer too"
-        elif ":" in path.address:
-            remedy += ", and let its server listen on IPv6"
-    return f"{endpoint}, the path of clients' packets: {problem}; {remedy}"
+    remedy = "allow that source in the node's firewall"
+    if not is_singled_out:
+        remedy = "no other node answers that source, so check the network from this load balancer too"
+    elif ":" in path.address:
+        remedy += ", and let its server listen on IPv6"
+    return f"{path.address} port {path.check.tcp} from {path.source}, the path of clients' packets: {problem}; {remedy}"

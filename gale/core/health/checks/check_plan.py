@@ -18,6 +18,9 @@ from gale.core.state.cluster_state import ClusterState, Node, NodeInfo, Phase
 from gale.core.state.listed_nodes import info_of, is_delisted
 from gale.core.steps import Steps
 
+DIRECT_SERVICES_MAX = 16  # gale-node prepares its machine alike for all services, so only this many are probed.
+_GONE = Phase.LEFT, Phase.BANNED
+
 
 @dataclass(slots=True)
 class CheckedNode:
@@ -29,6 +32,7 @@ class CheckedNode:
     forwarders: dict[str, str] = field(default_factory=dict)  # the only load balancer that forwards to it, if any
     delisted: bool = False  # The configuration no longer lists it, but it has not left yet.
     lacks_command: bool = False  # It is checked by a command that this machine's file does not have.
+    only_paths: bool = False  # Its gale-node reports for it, and only its paths of l2 and l3 are probed.
 
     def targets(self) -> Iterable[tuple[str, CheckTarget]]:
         """Yield each target, with the key that depends on it."""
@@ -38,7 +42,7 @@ class CheckedNode:
     def slow_keys(self) -> dict[str, float]:
         """Return the keys whose results may be rare, each with the longest time in ms between two results."""
         if not self.checks:
-            return {MACHINE: inf}
+            return {} if self.only_paths else {MACHINE: inf}
         gaps_ms = {
             key: max(inf if target.check.interval_ms else target.check.timeout_ms for target in targets)
             for key, targets in self.checks.items()
@@ -107,6 +111,7 @@ class CheckPlanner:
         self._agents: Mapping[str, str] = {}
         # The NAT source addresses of each service. It is None if clients' packets take the same path as the checks.
         self._sources: dict[str, set[str]] | None = None
+        self._has_direct = False  # Some service has the mode l2 or l3.
 
     def plan_changes(
         self,
@@ -143,7 +148,10 @@ class CheckPlanner:
             elif wanted and (info := _node_info(name, wanted, known, agents.get(name, ""), reports_to)):
                 node = _checked_node(name, info, wanted, shared, file)
                 self._add_data_paths(node, state, shared, own)
-            if node and not node.checks:  # It may still have flows, so its previous checks go on.
+            elif known and self._has_direct and not (known.info.agentless or known.phase in _GONE):
+                node = CheckedNode(known.info, {}, only_paths=True)
+                self._add_data_paths(node, state, shared, own)
+            if node and not (node.checks or node.only_paths):  # It may still have flows, so its previous checks go on.
                 if checks_by_address is not None:
                     node.checks = checks_by_address.get(node.info.address, {})
                 elif previous and previous.info.address == node.info.address:
@@ -179,15 +187,22 @@ class CheckPlanner:
             paths_differ = paths_differ or service.mode != "l4" or not sources[service.name] <= {own.address}
             yield
         self._sources = sources if paths_differ else None
+        self._has_direct = any(service.mode != "l4" for service in shared.services)
 
     def _add_data_paths(self, node: CheckedNode, state: ClusterState, shared: SharedConfig, own: OwnSources) -> None:
         if self._sources is None:
             return
         for key, uses in services_by_check(shared, node.info).items():
-            if key in node.checks or (key == MACHINE and node.info.agentless):
-                paths = set[CheckTarget | None]()
+            is_checked = key in node.checks or (key == MACHINE and node.info.agentless)
+            if is_checked or (key == MACHINE and self._has_direct):
+                paths, direct = set[CheckTarget | None](), 0
                 for service, port in uses:
-                    paths.update(data_paths_to(node.info, service, port, self._sources[service.name], own))
+                    is_direct = service.mode != "l4"
+                    direct += is_direct
+                    if (node.info.agentless or direct <= DIRECT_SERVICES_MAX) if is_direct else is_checked:
+                        paths.update(data_paths_to(node.info, service, port, self._sources[service.name], own))
+                    else:
+                        paths.add(None)
                 if any(paths):
                     node.data_paths[key] = paths
                 node.forwarders[key] = sole_forwarder(shared, state.floating, (service for service, _ in uses))
@@ -195,7 +210,7 @@ class CheckPlanner:
 
 def _plan_inputs(node: Node | None) -> object:
     """Return the part of a node that its plan depends on."""
-    return node and (node.info, node.phase in (Phase.LEFT, Phase.BANNED))
+    return node and (node.info, node.phase in _GONE)
 
 
 def _node_info(

@@ -73,16 +73,12 @@ def data_paths_to(
                 is_checked = address == info.address and source in (own.address, own.address6)
                 yield None if is_checked else CheckTarget(address, tcp_check(port), source)
     else:
-        # With direct server return, a reply may reach clients although it does not reach this machine. So these probes
-        # can only warn. A node with gale-node needs none, because gale-node knows whether it is prepared.
-        yield None
-        address = info.address6 if service.tunnel == "ipv6" else info.address
-        if not (info.agentless and address):
-            return
-        for service_address in service.addresses:
+        uses_ipv6 = service.mode == "l3" and service.tunnel == "ipv6" and own.address6 and info.address6
+        address = info.address6 if uses_ipv6 else info.address  # bpf/dsr/dsr.c chooses in the same way.
+        for service_address in service.addresses or ("",):
             source = own.address6 if ":" in service_address else own.address
-            if source not in ("", service_address):
-                yield CheckTarget(address, tcp_check(port), source, service.mode, service_address)
+            path = CheckTarget(address, tcp_check(port), source, service.mode, service_address, service=service.name)
+            yield path if service_address and source not in ("", service_address) else None
 
 
 def sole_forwarder(shared: SharedConfig, floating: Mapping[str, Floating], services: Iterable[Service]) -> str:

@@ -22,6 +22,7 @@ floating source address may have just moved here, and because only its holder ca
 balancer's verdict can be enough to take a node out of service.
 """
 DATA_PATH_PROBES_PER_S = 200  # All data paths that are passing their probes share this rate.
+FAST_FAILURES = 10  # So does a path of l2 or l3 after so many failures in a row, or if it has never passed.
 
 Subject = tuple[str, str]
 """A Subject is what a verdict is about: the name of a node, and either MACHINE or the key of a member's check."""
@@ -37,6 +38,7 @@ class CheckTarget(NamedTuple):
     service_address: str = ""  # in l2 and l3, the address that the node is asked to accept a connection for
     proxy_version: int = 0  # The server expects a PROXY header of this version, or none if it is 0.
     only_ack: bool = False  # The probe is an unsolicited ACK, which passes if a reset comes back (closed_ports.py).
+    service: str = ""  # in l2 and l3, the name of the service
 
     @property
     def is_data_path(self) -> bool:
@@ -204,4 +206,6 @@ class Tallies(dict[CheckTarget, CheckTally]):
         if target.is_data_path and not tally.failing:
             interval_s = max(interval_s, self.data_path_round_s)
             tally.grace_ms = DATA_PATH_GRACE_MS + round(1_000 * self.data_path_round_s)
+        elif target.service and tally.failed > FAST_FAILURES * tally.has_passed:  # Its replies may never come back.
+            interval_s = max(interval_s, self.data_path_round_s)
         return tally.next_pause_s(interval_s)

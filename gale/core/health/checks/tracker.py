@@ -194,6 +194,10 @@ class HealthTracker:
             self.second_checks[name] = info.address
             if serving and name not in self._second_check_passed:
                 return  # It counts as a heartbeat that did not arrive.
+        planned = self.plan.nodes.get(name) if serving and self.blocked_paths.at_fault else None
+        if planned and MACHINE not in planned.checks and self._data_path_status(state, planned, MACHINE):
+            self.detector.check_failed(name, self._first_reason(planned, MACHINE), now_ms, final=False)
+            return  # It would swallow all of its clients, so this heartbeat does not count either.
         newly_failed = probe_failed and not self.detector.says_not_serving(name)
         was_full = is_busy(self.detector.reason(name))
         if not self.detector.record(info, serving, now_ms, reason):
@@ -329,7 +333,12 @@ class HealthTracker:
         Call it every 200 ms for as long as the tracker `needs_attention`.
         """
         previously_kept = self._fail_open.kept
+        previously_blocked = self.blocked_paths.nodes
+        self.blocked_paths.direct.review(state, self.plan, self.tallies, self._failing, now_ms)
         controls = self.blocked_paths.review(self.plan, self.tallies, state.shared.floating_sources)
+        for node in filter(None, map(self.plan.nodes.get, previously_blocked | self.blocked_paths.nodes)):
+            if not node.info.agentless and MACHINE not in node.checks:  # No result of a check would update this.
+                self._set_reason((node.info.id, MACHINE), node.info, self._first_reason(node, MACHINE))
         controls |= self._fail_open.review(state, self._policy.fail_open, self._failing, self.tallies, now_ms)
         controls |= self.doubt.controls(self.plan, now_ms)
         self._stop_probing({target for target in self._control_targets - controls if target not in self.plan.subjects})
@@ -340,7 +349,7 @@ class HealthTracker:
         """Update the vote on one machine or member from its tallies, by rows 2 to 6 of the table."""
         name, key = subject
         node = self.plan.nodes.get(name)
-        if node is None or (key not in node.checks and (node.checks or node.lacks_command)):
+        if node is None or (key not in node.checks and (node.checks or node.lacks_command or node.only_paths)):
             return
         tallies = [self.tallies[target] for target in node.checks.get(key, ())]
         if not any(tally.failing for tally in tallies):
@@ -400,11 +409,13 @@ class HealthTracker:
     def _data_path_status(self, state: ClusterState, node: CheckedNode, key: str) -> str:
         """Return DOWN or BLOCKED if all data paths of the subject are blocked, and otherwise an empty string.
 
-        BLOCKED cannot be outvoted. It applies if all of the clients' packets pass through this load balancer.
+        BLOCKED cannot be outvoted. It applies if all of the clients' packets pass through this load balancer, except in
+        l2 and l3, whose paths every load balancer can probe.
         """
         if key not in node.data_paths or not node.data_paths[key] <= self.blocked_paths.at_fault:
             return ""
-        return BLOCKED if node.forwarders[key] == self._me and state.config_in_log else DOWN
+        is_direct = any(path and path.service_address for path in node.data_paths[key])
+        return BLOCKED if node.forwarders[key] == self._me and state.config_in_log and not is_direct else DOWN
 
     def _has_opinion(self, state: ClusterState, name: str, tallies: Sequence[CheckTally]) -> bool:
         """Return whether every check has a verdict. Until then, a node keeps the vote that it has in the log."""

@@ -1,0 +1,73 @@
+"""Decides what a load balancer can say about the routes to it, which a routing daemon announces in gale's place.
+
+gale cannot ask the routers, and no probe passes through them. The evidence is therefore the clients that arrive, and
+whether the machine still has a BGP session. It is only shown to operators, and never changes a route.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+from math import inf
+
+RECENT_MS = 60_000  # A client counts for this long. The messages call it a minute.
+SETTLED_MS = 120_000  # After an announcement, a routing daemon may wait this long before it connects again.
+SESSION_GRACE_MS = 6_000  # This covers the restart of a routing daemon.
+CHANCE_MAX = 1e-6
+BGP_SESSION = "bgp session"
+NO_CLIENTS = (
+    "routes are announced, but for a minute all new clients have gone to other load balancers: unless you prefer"
+    " those, check the routing daemon and the routers' multipath, as docs/BGP.md describes"
+)
+
+
+def has_served(mode: str, protocols: Collection[str], in_packets: int, out_packets: int, flows: int) -> bool:
+    """Return whether this increase of a service's traffic shows more than attempts to connect."""
+    if "tcp" not in protocols:  # Some UDP services never reply.
+        return in_packets > 0
+    if mode != "l4":  # The replies bypass gale, and `flows` counts all SYNs.
+        return in_packets > flows
+    return out_packets > 0 and in_packets > (0 if "udp" in protocols else flows)
+
+
+class RouteEvidence:
+    """RouteEvidence is what has recently arrived at one load balancer's routed addresses."""
+
+    def __init__(self) -> None:
+        self._announced_ms = inf  # It has announced all addresses since this time.
+        self._clients: dict[int, int] = {}  # when a client with each hash last sent a SYN
+        self._reached = set[str]()  # Clients have been served at these addresses since the last loss of the session.
+        self._served_ms = -inf
+        self._has_session = False
+        self._session_lost_ms = inf
+
+    def add(self, is_announced: bool, has_session: bool, clients: Iterable[int], served: set[str], now_ms: int) -> None:
+        """Add one round's observations. `served` has the addresses of the services that have served a client."""
+        self._announced_ms = min(self._announced_ms, now_ms) if is_announced else inf
+        self._clients |= dict.fromkeys(clients, now_ms)
+        self._reached |= served
+        self._served_ms = now_ms if served else self._served_ms
+        if has_session:
+            self._session_lost_ms = inf
+        elif self._has_session:  # Without a session before, the routes may be static or come from another protocol.
+            self._session_lost_ms, self._reached = now_ms, set()
+        self._has_session = has_session
+
+    def has_lost_session(self, now_ms: int) -> bool:
+        return now_ms - self._session_lost_ms >= SESSION_GRACE_MS
+
+    def of(self, addresses: Iterable[str], now_ms: int) -> str:
+        """Return what shows that clients reach these addresses, or nothing. A quiet one counts while others work."""
+        is_shown = now_ms - self._served_ms < RECENT_MS and not self._reached.isdisjoint(addresses)
+        return "clients connect" if is_shown else ""
+
+    def clients(self, now_ms: int) -> int | None:
+        """Return a lower bound for the number of recent client addresses, or None if it is too early to expect any."""
+        count = sum(now_ms - seen_ms < RECENT_MS for seen_ms in self._clients.values())
+        return count if count or now_ms - self._announced_ms >= SETTLED_MS else None
+
+
+def without_clients(clients: Mapping[str, int]) -> Collection[str]:
+    """Return the load balancers that get none of the clients, if the routers' hash cannot explain that.
+
+    This counts addresses and not connections, because many routers send all connections of a client the same way.
+    """
+    is_chance = not clients or (1 - 1 / len(clients)) ** sum(clients.values()) > CHANCE_MAX
+    return () if is_chance else [name for name, count in clients.items() if not count]
