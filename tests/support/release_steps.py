@@ -100,7 +100,9 @@ def _sustained(arguments: str) -> Step:
 def _day_with_bgp(daemon: str) -> Step:
     """The router runs BIRD, whichever daemon the load balancers have."""
     packages = "bird2 frr" if daemon == "frr" else "bird2"
-    return _command(f".venv/bin/python -m e2e.day --bgp {daemon}", f"{_PRODUCT} {_LAB} e2e/day/", 28, packages)
+    return _command(
+        f".venv/bin/python -m e2e.day --bgp {daemon}", f"{_PRODUCT} {_LAB} e2e/day/ docs/BGP.md", 28, packages
+    )
 
 
 _SIMULATED_IN_GATE = (

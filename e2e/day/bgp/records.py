@@ -16,6 +16,7 @@ class RouteChange(NamedTuple):
     version: int
     at_s: float
     is_added: bool
+    lost_session: bool = False  # The BGP session has ended, so it was not gale that withdrew the route.
 
 
 class Absence(NamedTuple):

@@ -7,14 +7,15 @@ from pathlib import Path
 from e2e.day.bgp.records import RouteChange
 from e2e.day.bgp.site import ADDRESSES, BALANCERS, RoutedSite
 from gale_lab import processes
+from tests.support.released import ROOT
 from tests.support.timeouts import WAIT_S
 
 DAEMONS = ("bird", "frr")
 FRR = "/usr/lib/frr"
 TIMERS = "error wait time 1, 5; connect delay time 1; connect retry time 2;"
-"""By default, BIRD waits one to five minutes before it opens a session again that BFD has ended."""
+"""The router opens sessions sooner than the manual's does, which only shortens the wait after an event."""
 ROUTER = """
-log "{log}" all;
+log "/var/log/routes.log" all;
 timeformat log "%s.%3f";
 debug protocols {{ routes, states }};
 router id {router};
@@ -23,54 +24,14 @@ protocol bfd {{ }}
 protocol kernel {{ debug off; merge paths on; ipv4 {{ export all; }}; }}
 protocol kernel {{ debug off; merge paths on; ipv6 {{ export all; }}; }}
 """
-CHANGE = re.compile(r"(?m)^([\d.]+) <TRACE> lb_(\d)_v(\d)\S* > (added|removed) ")
+CHANGE = re.compile(r"(?m)^([\d.]+) <TRACE> lb_(\d)_v(\d)\S* (> added|> removed|State changed to stop)")
 
-BIRD = """
-router id 203.0.113.2;
-protocol device { }
-protocol direct { ipv4; ipv6; interface "lo"; }
-protocol bfd { }
 
-protocol bgp uplink {
-    local 203.0.113.2 as 65001;
-    neighbor 203.0.113.1 as 65000;
-    bfd on;
-    error wait time 1, 5; connect delay time 1; connect retry time 2;
-    ipv4 { import none; export where net ~ [ 198.51.100.20/32 ]; next hop self; };
-}
-protocol bgp uplink6 {
-    local 2001:db8:1::2 as 65001;
-    neighbor 2001:db8:1::1 as 65000;
-    bfd on;
-    error wait time 1, 5; connect delay time 1; connect retry time 2;
-    ipv6 { import none; export where net ~ [ 2001:db8:9::20/128 ]; next hop self; };
-}
-"""
-FRR_CONFIG = """
-ip prefix-list gale permit 198.51.100.20/32
-ipv6 prefix-list gale6 permit 2001:db8:9::20/128
-route-map gale permit 10
- match ip address prefix-list gale
-route-map gale6 permit 10
- match ipv6 address prefix-list gale6
-!
-router bgp 65001
- bgp router-id 203.0.113.2
- no bgp ebgp-requires-policy
- no bgp default ipv4-unicast
- neighbor 203.0.113.1 remote-as 65000
- neighbor 203.0.113.1 bfd
- neighbor 2001:db8:1::1 remote-as 65000
- neighbor 2001:db8:1::1 bfd
- address-family ipv4 unicast
-  neighbor 203.0.113.1 activate
-  redistribute connected route-map gale
- exit-address-family
- address-family ipv6 unicast
-  neighbor 2001:db8:1::1 activate
-  redistribute connected route-map gale6
- exit-address-family
-"""
+def manual_config(daemon: str) -> str:
+    """Return the manual's configuration of a load balancer, for IPv4 and IPv6."""
+    blocks = re.findall(r"(?s)```text\n(.*?)```", (ROOT / "docs/BGP.md").read_text())
+    own = "router bgp 65001" if daemon == "frr" else "protocol direct"
+    return "".join(block for block in blocks if own in block)
 
 
 class Routing:
@@ -82,7 +43,7 @@ class Routing:
         router = site.hosts["router"]
         self._log = router.root / "var/log/routes.log"
         self._log.touch()
-        config = ROUTER.format(log="/var/log/routes.log", router=self._address("router", 4))
+        config = ROUTER.format(router=self._address("router", 4))
         for name in BALANCERS:
             for version in ADDRESSES:
                 config += f"""protocol bgp {name.replace("-", "_")}_v{version} {{
@@ -92,7 +53,8 @@ class Routing:
         self._start_bird("router", config)
 
     def start(self, name: str) -> None:
-        start, config = (self._start_frr, FRR_CONFIG) if self._daemon == "frr" else (self._start_bird, BIRD)
+        start = self._start_frr if self._daemon == "frr" else self._start_bird
+        config = manual_config(self._daemon)
         own = {
             "203.0.113.1": self._address("router", 4),
             "203.0.113.2": self._address(name, 4),
@@ -108,8 +70,16 @@ class Routing:
             processes.end([process], WAIT_S)
 
     def changes(self) -> list[RouteChange]:
-        found = CHANGE.findall(self._log.read_text())
-        return [RouteChange(f"lb-{lb}", int(version), float(at), verb == "added") for at, lb, version, verb in found]
+        changes, latest = [], {}
+        for at, lb, version, what in CHANGE.findall(self._log.read_text()):
+            if what.startswith(">"):
+                lost_session = latest.get((lb, version), "").endswith("stop")
+                is_added = what == "> added"
+                changes.append(
+                    RouteChange(f"lb-{lb}", int(version), float(at), is_added, lost_session and not is_added)
+                )
+            latest[lb, version] = what
+        return changes
 
     def has_routes(self, name: str) -> bool:
         """Return whether the router sends clients of both IP versions to this load balancer."""

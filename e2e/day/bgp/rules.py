@@ -11,7 +11,7 @@ No other product runs beside gale here, so the limits are absolute. Their reason
 - A stopping agent and `node drain --wait` end after the server's last connection, and within DRAIN_ENDS_WITHIN_S of it.
 - The status has a problem once clients have had no answer for ten seconds, even if only some of them wait. It says
   "NOT SERVING" only when clients notice, and has no problem after an event or without one.
-- gale-lb logs next to nothing in a long quiet stretch, and its resources stay level, as at the pair.
+- gale-lb logs next to nothing in a long quiet stretch, as at the pair.
 """
 
 from collections import Counter
@@ -90,10 +90,10 @@ def harm(kind: str, requests: Sequence[Request], allowed: Limits, absent: tuple[
 def unsteady_routes(records: RoutedRecords, period: Period) -> Iterator[str]:
     lost = withdrawals(records, period)
     for (machine, version), times in Counter((change.machine, change.version) for change in lost).items():
-        own = [change.at_s for change in lost if (change.machine, change.version) == (machine, version)]
-        if needless := [at_s for at_s in own if not any(absence.has(machine, at_s) for absence in records.absences)]:
-            after_s = needless[0] - period.start_s
-            yield f"{machine} lost its IPv{version} route after {after_s:.1f} s, although it could forward"
+        own = [change for change in lost if (change.machine, change.version) == (machine, version)]
+        if needless := [one for one in own if not any(absence.has(machine, one.at_s) for absence in records.absences)]:
+            what, after_s = "session" if needless[0].lost_session else "route", needless[0].at_s - period.start_s
+            yield f"{machine} lost its IPv{version} {what} after {after_s:.1f} s, although it could forward"
         elif times > 1:
             yield f"{machine} lost its IPv{version} route {times} times"
 
