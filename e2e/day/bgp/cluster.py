@@ -96,12 +96,6 @@ class Cluster(Gale):
 
         until(missing, STARTS_WITHIN_S, 0.3)
 
-    def give_source(self, name: str) -> None:
-        """Move a spare source to a load balancer that has none. gale refuses that until the machine can take it."""
-        holds = {lb["address"].partition(":")[0]: lb["holds"] for lb in self.page()["load_balancers"]}
-        if not holds.get(ip := self.hosts[name].ip) and len(most := max(holds.values(), key=len)) > 1:
-            self.ctl("address move", most[-1], ip, code=None)
-
     @property
     def leader(self) -> str:
         until(lambda: None if self.page()["cluster"]["leader"] else "a leader", 10, 0.2)

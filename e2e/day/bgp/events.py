@@ -267,12 +267,7 @@ def _with_rehash(side: RoutedSide) -> str:
 
 
 def _with_death(side: RoutedSide) -> str:
-    """There is time to spare here, so gale must bring the machine back into use by itself."""
-    side.is_patient = side.seconds >= 60
-    try:
-        return f", and {death(side)}"
-    finally:
-        side.is_patient = False
+    return f", and {death(side)}"
 
 
 def _meanwhile(side: RoutedSide, other: Event) -> str:

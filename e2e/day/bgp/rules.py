@@ -23,7 +23,7 @@ from e2e.day.bgp.records import RouteChange, RoutedRecords
 from e2e.day.records import GALE, Period, Request
 from e2e.day.rules import MARGIN_S, STATUS_LAG_S, Cell
 
-RETURNS_WITHIN_S = 90.0  # gale gives a source to a machine that has worked for a minute, and BGP needs some seconds.
+RETURNS_WITHIN_S = 30.0  # gale gives a source to a machine that has worked for ten seconds, and BGP needs some seconds.
 DRAIN_ENDS_WITHIN_S = 10.0  # Agents and load balancers report every second or two, and the agent undoes its changes.
 
 

@@ -25,7 +25,7 @@ class RoutedSide(Side):
     def __init__(self, daemon: str, records: RoutedRecords, folder: Path) -> None:
         super().__init__(GALE, records, folder, RoutedSite)
         self.records, self._daemon = records, daemon
-        self.seconds, self.is_patient = 0.0, False
+        self.seconds = 0.0
 
     def set_up(self, release: Path | None) -> None:
         """Start everything. gale-lb and gale-node run the code in the folder `release` until they are upgraded."""
@@ -49,20 +49,10 @@ class RoutedSide(Side):
         self.callback(self.traffic.stop)
 
     def await_routes(self, *names: str) -> None:
-        """Wait until the router uses these load balancers, whose clients must arrive in native XDP.
-
-        gale waits a minute before it gives a source to a machine that has returned. Unless the event `is_patient`, the
-        day saves that time and moves one there.
-        """
-
-        def are_used() -> bool:
-            unused = [name for name in names if not self.routing.has_routes(name)]
-            for name in () if self.is_patient else unused:
-                time.sleep(1)
-                self.gale.give_source(name)
-            return not unused
-
-        self.expect(f"routes through {', '.join(names)}", are_used, RETURNS_WITHIN_S)
+        """Wait until the router uses these load balancers, whose clients must arrive in native XDP."""
+        # Releases before 0.9.0 give a source to a machine only after a minute.
+        within_s = RETURNS_WITHIN_S + 60 * any(self.site.hosts[name].release for name in BALANCERS)
+        self.expect(f"routes through {', '.join(names)}", lambda: all(map(self.routing.has_routes, names)), within_s)
         for name in names:
             assert " xdp " in (link := self.site.hosts[name].shell("ip link show public")), link
 
