@@ -281,6 +281,7 @@ class FlowChoice:
     # These are the node's other numbers, which belong to its members with ports of their own.
     members: tuple[int, ...] = ()
     held: frozenset[str] = frozenset()  # The flows of these floating addresses count here even without a lease.
+    reported: frozenset[tuple[str, int]] = frozenset()  # The pins of these services and nodes are not counted.
 
     def has_node(self, number: int | None) -> bool:
         return self.node in (None, number) or number in self.members

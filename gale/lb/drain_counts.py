@@ -115,6 +115,12 @@ class DrainCounter:
                 if service in state.tables and number not in state.slot_owners(service)
             }
 
+    def _reported(self, numbers: Collection[int]) -> frozenset[Member]:
+        """Return the members whose pins need no counting. An older load balancer that asks ignores `sockets_left`."""
+        nodes = (node for node in self._state.nodes.values() if node.number in numbers)
+        nodes = (node for node in nodes if self._state.reports_to_all(node))
+        return frozenset((service, node.number) for node in nodes for service in self.reported(node) or ())
+
     async def _count(self, nodes: list[Node], members: Collection[Member], floating: Mapping[str, Floating]) -> None:
         """Count the flows of these nodes and members, and keep the result unless a floating address has moved."""
         table = self._table()
@@ -126,14 +132,11 @@ class DrainCounter:
         choice = FlowChoice(node=numbers[0], members=tuple(numbers[1:])) if only_one else FlowChoice()
         held = frozenset(name for name, address in floating.items() if address.holder == self._me)
         followers = table.followers()
-        counts = await table.count(replace(choice, held=held)) if numbers else {}
+        counts = await table.count(replace(choice, held=held, reported=self._reported(numbers))) if numbers else {}
         # With affinity, a flow may have replaced another one in a part of the table that was already counted.
         missed = {(service, "tcp", number, "established"): 1 for service, number in table.followers() - followers}
-        direct = {service.name for service in self._state.shared.services if service.mode != "l4"}
-        counted = (node for node in self._state.nodes.values() if node.number in numbers)
-        reported = {(service, node.number) for node in counted for service in self.reported(node) or ()}
         for (service, _, number, flow_state), count in chain(counts.items(), missed.items()):
-            if flow_state != "ended" and not (service in direct and (service, number) in reported):
+            if flow_state != "ended":
                 by_number[number] += count
                 if number and (service, number) in by_member:
                     by_member[service, number] += count

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
 from gale.core.conditions import Condition
-from gale.core.flows.sockets import UNKNOWN, ServiceSlots, SocketQuery, SocketReport, has_only_agents, reports_to_all
+from gale.core.flows.sockets import UNKNOWN, ServiceSlots, SocketQuery, SocketReport
 from gale.core.state.cluster_state import ClusterState, Node
 from gale.core.steps import Steps
 from gale.core.text.listing import join_some
@@ -26,6 +26,7 @@ from gale.runner import run_steps
 
 REVIEW_MS = 10_000  # The queries are reviewed this often, because learning periods end without a change of the maps.
 RETRY_MS = 60_000  # An agent whose report did not fit is asked again after this long.
+RECONNECT_MS = 10_000  # A drain waits this long for an agent whose stream has ended, and then counts without it.
 NOT_STORED = Condition("socket reports", "the open connections that an agent has reported cannot all be pinned")
 
 
@@ -44,6 +45,11 @@ class _Agent:
     situation: object = None  # A change of this needs a new answer, even if the question stays the same.
     counts: Mapping[str, int] | None = None  # This is the answer to the query, for the services that the agent sees.
     failed_ms: int | None = None
+    ended_ms: int = 0
+
+    @property
+    def is_steady(self) -> bool:
+        return self.changed is not None and self.query is not None and self.failed_ms is None
 
 
 class SocketReports(Feature):
@@ -76,7 +82,7 @@ class SocketReports(Feature):
         try:
             yield changed
         finally:
-            agent.changed = None
+            agent.changed, agent.ended_ms = None, self._clock.monotonic_ms()
 
     def query(self, sender: Sender) -> SocketQuery | None:
         return agent.query if (agent := self._agents.get(sender)) else None
@@ -107,7 +113,8 @@ class SocketReports(Feature):
                 self._answered.add(sender)
             counts = zip(query.services, report.counts, strict=True)
             agent.counts = {service.name: count for service, count in counts if count > UNKNOWN}
-            table.sessions[agent.number] = query.session
+            if agent.counts or not query.services:  # If its scan has failed, the older entries are all that is known.
+                table.sessions[agent.number] = query.session
         if self._answered or table.lacks_flags:
             self._asking.request()
             self._controller.wake()
@@ -123,6 +130,8 @@ class SocketReports(Feature):
         yield from table.flag()
         if self._asked_for == self._inputs():  # Otherwise the next run knows whose answers still count.
             answered, self._answered = self._answered, set()
+            if not table.maps.slots.has_moved and all(agent.is_steady for agent in self._agents.values()):
+                return
             yield from self._end_learning(table, answered)
         inputs, state, services = self._inputs(), self._reconciler.written, []
         for service in table.services():
@@ -145,7 +154,8 @@ class SocketReports(Feature):
     def _end_learning(self, table: ReportedSockets, answered: Collection[Sender]) -> Steps[None]:
         """End the learning period of the slots that these nodes have lost, because all their connections are known.
 
-        Connections from before a change of their service need the whole period.
+        Connections from before a change of their service need the whole period. So does a member that reports nothing,
+        because the period records its new connections for the case that their slots move again.
         """
         state, slots = self._reconciler.written, table.maps.slots
         if not answered or not self._reconciler.attached or table.maps.has_previous_listeners:
@@ -153,14 +163,15 @@ class SocketReports(Feature):
         complete = defaultdict[str, set[int]](set)
         for name, address in answered:
             agent, node = self._agents.get((name, address)), state.nodes.get(name)
-            if agent and node and agent.failed_ms is None and reports_to_all(state, node):
-                for counted in agent.counts or ():
-                    complete[counted].add(agent.number)
-        tables = dict(slots.tables)
-        for service in state.shared.services:
-            is_unchanged = service.name in complete and slots.tables.get(service.name) is tables[service.name]
-            if is_unchanged and tables[service.name].has_moved and has_only_agents(state, service):
-                slots.end_learning(service.name, complete[service.name])
+            if agent and node and agent.failed_ms is None and state.reports_to_all(node):
+                for service in agent.counts or ():
+                    complete[service].add(agent.number)
+        tables, connected = dict(slots.tables), [agent for agent in self._agents.values() if agent.changed]
+        for service, numbers in complete.items():
+            if (current := slots.tables.get(service)) and current is tables[service] and current.has_moved:
+                reporting = {agent.number for agent in connected if agent.counts is None or service in agent.counts}
+                if state.slot_owners(service) <= reporting:
+                    slots.end_learning(service, numbers)
                 yield
 
     def _renew(
@@ -168,7 +179,7 @@ class SocketReports(Feature):
     ) -> None:
         """Give an agent a new query if its last one is outdated. The connections of a failed member are not wanted."""
         asked = tuple(
-            replace(service, own=runs.get(number, ()))
+            replace(service, own=runs[number]) if number in runs else service
             for service, runs in services
             if number and number not in table.failed.get(service.name, ())
         )
@@ -189,7 +200,7 @@ class SocketReports(Feature):
     def _counts(self, node: Node) -> Mapping[str, int] | None:
         """Return a node's reported connections for each service that its agent sees, or None until it has answered."""
         agent = self._agents.get((node.info.id, node.info.address))
-        if agent is None or not (agent.changed or agent.counts):
+        if agent is None or (not agent.changed and self._clock.monotonic_ms() - agent.ended_ms >= RECONNECT_MS):
             return {}
         return agent.counts if self._asked_for == self._inputs() else None
 

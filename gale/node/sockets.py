@@ -15,16 +15,16 @@ from gale.core.conditions import Condition, Severity
 from gale.core.flows.sockets import (
     KEY_SIZE,
     UNKNOWN,
-    ServiceSlots,
     SocketQuery,
     SocketReport,
-    listener_of,
     records_outside,
 )
 from gale.errors import RemoteError
 from gale.linux.netlink.connections import Connections, accepted_connections
 from gale.node.drain import POLL_S, first_of
 from gale.rpc.client import NodeLink
+from gale.rpc.socket_messages import query_of, report_message
+from gale.rpc.v1 import node_pb2 as pb
 
 RECORDS_PER_PART = 512  # A load balancer needs a few milliseconds for this many.
 RETRY_S = 1.0
@@ -65,11 +65,16 @@ class _Stream:
         for start in range(0, max(len(added), len(withdrawn)), RECORDS_PER_PART):
             part = slice(start, start + RECORDS_PER_PART)
             yield SocketReport(query.session, query.serial, b"".join(added[part]), b"".join(withdrawn[part]))
+        # Without any socket of a service, a BPF program or a guest may be taking its connections unseen.
         counts = tuple(
-            len(own) if own or _is_visible(service, found) else UNKNOWN
+            len(own) if own or not found.listening.isdisjoint(service.listeners) else UNKNOWN
             for service, own in zip(query.services, records, strict=True)
         )
-        if added or (query, counts) != self.answered:
+        yield from self.counts(query, counts, is_needed=bool(added))
+
+    def counts(self, query: SocketQuery, counts: tuple[int, ...], is_needed: bool = False) -> Iterator[SocketReport]:
+        """Yield the last part of a report, unless it would repeat the previous one."""
+        if is_needed or (query, counts) != self.answered:
             self.answered = query, counts
             yield SocketReport(query.session, query.serial, counts=counts)
 
@@ -81,10 +86,10 @@ class SocketReporter:
         self._leaving = leaving
         self._streams = set[_Stream]()
         self._asked = asyncio.Event()
-        self._latest: Sequence[ServiceSlots] = ()
+        self._listeners = set[bytes]()  # These stay while no load balancer is connected.
         self._conditions = ConditionTracker()
         self.open = 0
-        """The last scan found this many connections of the services in the latest query."""
+        """The last scan found this many connections of the services that any load balancer has asked for."""
 
     @asynccontextmanager
     async def reporting(self, link: NodeLink, node: str) -> AsyncIterator[None]:
@@ -101,8 +106,8 @@ class SocketReporter:
             self._streams.add(stream := _Stream())
             try:
                 with suppress(RemoteError):
-                    async for query in link.sockets(node, _parts(stream)):
-                        stream.query, self._latest = query, query.services
+                    async for query in link.sockets(_messages(node, stream)):
+                        stream.query = query_of(query)
                         self._asked.set()
             finally:
                 self._streams.remove(stream)
@@ -116,8 +121,11 @@ class SocketReporter:
             # A load balancer that has not read the last report yet gets all changes with a later one.
             queries = {stream: stream.query for stream in self._streams if stream.query and stream.parts.empty()}
             is_behind = any(stream.query and stream not in queries for stream in self._streams)
-            if queries or self._latest:
-                for stream, parts in await asyncio.to_thread(self._scan, queries, self._latest):
+            if asked := [stream.query for stream in self._streams if stream.query]:
+                services = {service.listeners for query in asked for service in query.services}
+                self._listeners = set[bytes]().union(*services)
+            if queries or self._listeners:
+                for stream, parts in await asyncio.to_thread(self._scan, queries, self._listeners):
                     for part in parts:
                         stream.parts.put_nowait(part)
             is_busy = was_asked or any(stream.reported for stream in self._streams)
@@ -127,29 +135,28 @@ class SocketReporter:
             await first_of(*events, timeout_s=max(least_s, times * (time.monotonic() - began_s)))
 
     def _scan(
-        self, queries: dict[_Stream, SocketQuery], latest: Sequence[ServiceSlots]
+        self, queries: dict[_Stream, SocketQuery], listeners: set[bytes]
     ) -> list[tuple[_Stream, list[SocketReport]]]:
-        distinct = {query.services for query in queries.values()}
-        counted = {listener for service in latest for listener in service.listeners}
-        listeners = counted.union(*(service.listeners for services in distinct for service in services))
-        found = Connections()
+        """Return the next report for each stream. A scan that fails withdraws nothing."""
         try:
-            found = accepted_connections(listeners) if listeners else found
-            self._conditions.clear(NOT_LISTED)
+            found = accepted_connections(listeners) if listeners else Connections()
         except OSError as error:
             self._conditions.report(NOT_LISTED.because(str(error)))
-        self.open = len(found.keys) if listeners == counted else sum(listener_of(key) in counted for key in found.keys)
+            self.open = 0
+            return [
+                (stream, list(stream.counts(query, (UNKNOWN,) * len(query.services))))
+                for stream, query in queries.items()
+            ]
+        self._conditions.clear(NOT_LISTED)
+        self.open = len(found.keys)
+        distinct = {query.services for query in queries.values()}
         records = {services: records_outside(services, found.keys) for services in distinct}
         return [
             (stream, list(stream.changes(query, found, records[query.services]))) for stream, query in queries.items()
         ]
 
 
-async def _parts(stream: _Stream) -> AsyncIterator[SocketReport]:
+async def _messages(node: str, stream: _Stream) -> AsyncIterator[pb.SocketReport]:
+    yield pb.SocketReport(node=node)
     while True:
-        yield await stream.parts.get()
-
-
-def _is_visible(service: ServiceSlots, found: Connections) -> bool:
-    """Return whether a service's connections would have been found. A BPF program or a guest may take them unseen."""
-    return any(listener[16:] in found.listening for listener in service.listeners)
+        yield report_message(await stream.parts.get())

@@ -95,6 +95,7 @@ class NodeApi(services.NodeServiceServicer):
         self._tunnels = tunnels
         self._key = key
         self.sockets: SocketGate | None = None
+        self._taking = asyncio.Lock()
         self._state = state
         self._load_balancer = load_balancer
         self._keys = keys
@@ -216,7 +217,9 @@ class NodeApi(services.NodeServiceServicer):
             asking = asyncio.create_task(ask(changed))
             try:
                 while (message := await context.read()) is not grpc.aio.EOF:
-                    gate.take(sender, report_of(message))
+                    async with self._taking:  # However many nodes report, a turn of the event loop takes one part.
+                        gate.take(sender, report_of(message))
+                        await asyncio.sleep(0)
                     await asyncio.sleep(pace.delay_s(now_s()))
             except ValueError as error:
                 await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))

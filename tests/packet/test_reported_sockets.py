@@ -117,6 +117,18 @@ def test_a_new_connection_from_a_reported_port_goes_to_the_owner_but_a_forged_sy
     assert [moving.node_for(client.packet()) for _ in range(2)] == [OTHER, OTHER]
 
 
+@pytest.mark.parametrize("first", [NODE, OTHER], ids=["dead first", "live first"])
+def test_a_dead_socket_of_a_returning_server_takes_no_live_connection(moving: MovingSlots, client: Client, first: Node):
+    moving.assign_slots([OTHER])
+    moving.assign_slots([NODE])
+    table, record = moving.pinned.reported, RECORD.pack(key_of(client), slot_hash(key_of(client), affinity=False))
+    for node in (first, OTHER if first is NODE else NODE):
+        table.add(node.number, SESSION, record)
+    table.remove(NODE.number, record)
+    moving.advance_time(120)
+    assert moving.node_for(client.packet()) is OTHER
+
+
 def test_a_sweep_deletes_what_no_agent_will_withdraw(moving: MovingSlots, client: Client):
     ended, still_open, of_removed = (replace(client, port=port) for port in (40000, 40001, 40002))
     table = moving.pinned.reported
@@ -179,4 +191,4 @@ def test_a_scan_finds_open_connections_and_no_ended_ones(bpf: None, address: str
 
         found, *ports = netns.inside(name, scan)
     assert found.keys == {2 * packed(address) + struct.pack("!HH", port, 80) for port in ports}
-    assert found.listening == {(8080 if published else 80).to_bytes(2)}
+    assert found.listening == (set() if published else {packed(address) + (80).to_bytes(2)})

@@ -1,5 +1,6 @@
 """Tests when gale-lb trusts an agent's report enough to stop learning, with real maps and programs."""
 
+from array import array
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -10,6 +11,7 @@ import gale
 from gale.clock import SystemClock
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.flows.sockets import UNKNOWN, SocketReport
+from gale.core.forwarding.slots import SlotTable
 from gale.core.state.cluster_state import ClusterState, LoadBalancer, Node, NodeInfo, Phase, Reference
 from gale.core.steps import at_once
 from gale.errors import DataplaneError
@@ -23,22 +25,23 @@ SHARED = SharedConfig(HealthPolicy(3, 1_000), (Service(L2.name, L2.dport, L2.dpo
 SENDER = "old", NODE.address
 
 
-def cluster(version: str = gale.__version__, reports_to: int = 2, agentless: bool = False) -> ClusterState:
+def cluster(version: str = gale.__version__, reports_to: int = 2) -> ClusterState:
     old = Node(NodeInfo(*SENDER, reports_to=reports_to), NODE.number, Phase.DRAINING)
-    new = Node(NodeInfo("new", OTHER.address, reports_to=2, agentless=agentless), OTHER.number, Phase.ROUTING)
+    new = Node(NodeInfo("new", OTHER.address, reports_to=2), OTHER.number, Phase.ROUTING)
     versions = {"10.0.0.1:9090": gale.__version__, "10.0.0.2:9090": version}
     return ClusterState(
         reference=Reference(SHARED, False),
         members=tuple(versions),
         load_balancers={address: LoadBalancer(address, "", version, SHARED) for address, version in versions.items()},
         nodes={"old": old, "new": new},
+        tables={L2.name: SlotTable(array("H", [OTHER.number]).tobytes(), bytes(2))},
     )
 
 
 class Drain:
     """A Drain has moved all slots from the node "old" to "new", and has asked the old node's agent."""
 
-    def __init__(self, dsr: DsrBalancer, state: ClusterState) -> None:
+    def __init__(self, dsr: DsrBalancer, state: ClusterState, new_one_reports: bool = True) -> None:
         self.moving, self.state = MovingSlots(dsr), state
         self.reconciler = SimpleNamespace(written=state, attached=True, generation=0, draining=SimpleNamespace())
         self.controller = Mock(clock=SystemClock(), reconciler=self.reconciler, in_force=SimpleNamespace(private=None))
@@ -47,6 +50,9 @@ class Drain:
         self.moving.assign_slots([OTHER])
         self.stream = self.reports.stream(SENDER)
         self.stream.__enter__()
+        self.other_stream = self.reports.stream(("new", OTHER.address))
+        if new_one_reports:
+            self.other_stream.__enter__()
         self.settle()
 
     def settle(self) -> None:
@@ -74,16 +80,23 @@ def test_a_complete_report_ends_the_learning_and_gives_the_drain_its_count(dsr: 
     assert drain.count is None
     assert "old" in drain.reconciler.awaited_reports(drain.state)
     drain.answer(12)
-    assert (drain.is_learning, drain.count, drain.reconciler.awaited_reports(drain.state)) == (False, 12, "")
+    assert (drain.is_learning, drain.count) == (False, 12)
+    assert "old" not in drain.reconciler.awaited_reports(drain.state)
     drain.stream.__exit__(None, None, None)
     drain.settle()
     assert drain.count == 12, "a drain does not end because the agent reconnects"
     assert "old" in drain.reconciler.awaited_reports(drain.state)
 
 
-@pytest.mark.parametrize("change", [{"version": "0.8.0"}, {"reports_to": 1}, {"agentless": True}], ids=str)
-def test_slots_keep_learning_for_load_balancers_and_servers_without_reports(dsr: DsrBalancer, change) -> None:
+@pytest.mark.parametrize("change", [{"version": "0.8.0"}, {"reports_to": 1}], ids=str)
+def test_slots_keep_learning_for_load_balancers_without_reports(dsr: DsrBalancer, change) -> None:
     drain = Drain(dsr, cluster(**change))
+    drain.answer(12)
+    assert (drain.is_learning, drain.count) == (True, 12)
+
+
+def test_slots_keep_learning_for_a_new_owner_without_reports(dsr: DsrBalancer) -> None:
+    drain = Drain(dsr, cluster(), new_one_reports=False)
     drain.answer(12)
     assert (drain.is_learning, drain.count) == (True, 12)
 

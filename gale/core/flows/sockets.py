@@ -12,10 +12,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 
-from gale.core.config.shared_config import Service
-from gale.core.state.cluster_state import ClusterState, Node
-from gale.core.versions import SOCKET_REPORTS_SINCE
-
 KEY_SIZE = 36
 """A connection's key has the client's and the service's address in 16 bytes each, and then both ports. All are in
 network order, as in `struct stray_key` (bpf/dsr/pinned_connections.h)."""
@@ -58,16 +54,6 @@ class SocketReport:
     added: bytes = b""  # Both of these consist of RECORDs.
     removed: bytes = b""
     counts: tuple[int, ...] | None = None  # The last part has the number of reported connections for each service.
-
-
-def reports_to_all(state: ClusterState, node: Node) -> bool:
-    """Return whether every load balancer gets a node's reports. Any other depends on the pins that its peers learn."""
-    return node.info.reports_to >= len(state.load_balancers) and not state.why_unsupported(SOCKET_REPORTS_SINCE)
-
-
-def has_only_agents(state: ClusterState, service: Service) -> bool:
-    """Return whether all of a service's members report. The others need every SYN of a learning period recorded."""
-    return not any(node.info.agentless and node.info.takes(service) for node in state.nodes.values())
 
 
 def listener_of(key: bytes) -> bytes:

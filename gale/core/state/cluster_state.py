@@ -33,7 +33,7 @@ from gale.core.state.nodes import Votes as Votes
 from gale.core.state.on_failure import Awaited, after_failures
 from gale.core.state.phase import FORWARDING as FORWARDING
 from gale.core.state.phase import Phase as Phase
-from gale.core.versions import IP_VERSIONS_SINCE, MERGING_SINCE, Version, parse_version
+from gale.core.versions import IP_VERSIONS_SINCE, MERGING_SINCE, SOCKET_REPORTS_SINCE, Version, parse_version
 
 MAX_NODES = 16_383  # Node numbers run from 1 to this, and index the kernel's node table.
 MAX_TRANSITIONS = 1_000  # This many of the newest events are kept for operators. They take at most two mebibytes.
@@ -284,6 +284,10 @@ class ClusterState:
         return frozenset(
             address for address, lb in self.load_balancers.items() if lb.alive and not self.ignored(address)
         )
+
+    def reports_to_all(self, node: Node) -> bool:
+        """Return whether every load balancer gets the reports of a node's sockets, and needs no peer's pins."""
+        return node.info.reports_to >= len(self.load_balancers) and not self.why_unsupported(SOCKET_REPORTS_SINCE)
 
     def node_at(self, address: str) -> Node | None:
         """Return the node that has this address now, or that had it last."""

@@ -108,6 +108,7 @@ class PinnedConnections:
                 row
                 for row in rows
                 if choice.has_node(row[2]) and choice.service in ("", row[0]) and choice.state in ("", row[3])
+                if (row[0], row[2]) not in choice.reported
             )
 
     def settled(self, node: int) -> bool:

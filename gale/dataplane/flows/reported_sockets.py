@@ -68,17 +68,26 @@ class ReportedSockets:
                 yield described, self._runs[service][2]
 
     def add(self, number: int, session: int, records: bytes) -> None:
-        """Pin these connections to a node. Call `flag` afterwards, because their slots may not be flagged yet."""
+        """Pin these connections to a node. Call `flag` afterwards, because their slots may not be flagged yet.
+
+        A server that was cut off can have a dead socket for a client that has since connected elsewhere from the same
+        port. That server gets its slots back, so the owner's entry yields to another node's, and no other entry does.
+        """
         listeners, slots = self.maps.directory.dsr_tcp_listeners, self.maps.slots
         seen, generation = (jiffies.now() - jiffies.ticks(UNSEEN_S)) % JIFFIES_MODULUS, self.maps.generation(number)
         entries = {}
         for key, hashed in RECORD.iter_unpack(records):
             service, _ = listeners.get(listener_of(key), ("", 0))
-            if table := slots.tables.get(service):
-                entries[key + KEY_END] = _ENTRY.pack(seen, hashed, session, number, generation)
-                self.added_slots[service].add(slot := hashed % table.slots)
-                if slot not in table.moved and table.owner(slot) != number:
-                    self._unflagged[service].add(slot)
+            if (table := slots.tables.get(service)) is None:
+                continue
+            owner = table.owner(slot := hashed % table.slots)
+            known = _lookup(self.table, key + KEY_END)
+            if known and known.node not in (number, owner) and self.maps.has_node(known.node, known.birth):
+                continue
+            entries[key + KEY_END] = _ENTRY.pack(seen, hashed, session, number, generation)
+            self.added_slots[service].add(slot)
+            if slot not in table.moved and owner != number:
+                self._unflagged[service].add(slot)
         self.table.update_many(entries)
 
     def remove(self, number: int, records: bytes) -> None:

@@ -1,11 +1,15 @@
 """Tests what gale-node reports about its sockets from one scan to the next."""
 
+import asyncio
+import errno
 from dataclasses import replace
+from unittest.mock import Mock
 
-from gale.core.flows.sockets import RECORD, UNKNOWN, ServiceSlots, SocketQuery, records_outside
+from gale.core.flows.sockets import RECORD, UNKNOWN, ServiceSlots, SocketQuery, SocketReport, records_outside
 from gale.dataplane.address import packed
 from gale.linux.netlink.connections import Connections
-from gale.node.sockets import RECORDS_PER_PART, _Stream
+from gale.node import sockets
+from gale.node.sockets import RECORDS_PER_PART, SocketReporter, _Stream
 from gale.rpc.socket_messages import query_message, query_of, report_message, report_of
 
 PORT = (80).to_bytes(2)
@@ -17,7 +21,7 @@ def key(port: int) -> bytes:
     return packed("198.51.100.7") + packed("192.0.2.1") + port.to_bytes(2) + PORT
 
 
-def scan(stream: _Stream, ports, query: SocketQuery = QUERY, listening=frozenset({PORT})):
+def scan(stream: _Stream, ports, query: SocketQuery = QUERY, listening=DRAINED.listeners):
     """Return the clients' ports that are added and removed, and the counts, as they arrive at the load balancer."""
     found, query = Connections(set(map(key, ports)), set(listening)), query_of(query_message(query))
     changes = stream.changes(query, found, records_outside(query.services, found.keys))
@@ -54,3 +58,12 @@ def test_an_agent_that_sees_no_socket_of_a_service_does_not_claim_that_it_has_no
     assert scan(_Stream(), (), listening=())[2] == (UNKNOWN,)
     assert scan(_Stream(), ())[2] == (0,)
     assert scan(_Stream(), {1}, listening=())[2] == (1,), "a server that is stopping no longer listens"
+
+
+def test_scans_that_fail_withdraw_nothing(monkeypatch) -> None:
+    stream, reporter = _Stream(), SocketReporter(asyncio.Event())
+    scan(stream, {1, 2})
+    monkeypatch.setattr(sockets, "accepted_connections", Mock(side_effect=OSError(errno.EMFILE, "too many files")))
+    reports = [reporter._scan({stream: QUERY}, set(DRAINED.listeners))[0][1] for _ in range(3)]
+    assert reports == [[SocketReport(7, 1, counts=(UNKNOWN,))], [], []]
+    assert scan(stream, {1, 2}) == (set(), set(), (2,))
