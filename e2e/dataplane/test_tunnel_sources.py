@@ -117,7 +117,7 @@ def test_errors_to_the_prefix_lower_the_path_mtu_if_it_is_routed_as_the_manual_s
     for name, command in (
         (
             LB,
-            "nft add table ip quiet { chain out { type filter hook output priority 0; icmp type echo-request drop; }; }",
+            "nft add table ip t { chain out { type filter hook output priority 0; icmp type echo-request drop; }; }",
         ),
         (LB, f"ip route add local {prefix} dev lo"),
         ("router", f"ip route add {prefix} via {lab.topology.instance(LB).private}"),
