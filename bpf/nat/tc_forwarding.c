@@ -370,6 +370,8 @@ static __always_inline enum verdict dsr_skb(struct __sk_buff *skb, struct packet
             return MALFORMED;
     }
 
+    packet.node = slot.owner;
+
     struct handshake_counts *counts = sample_dsr_syn(&packet, listener, version);
 
     if (!CALL_ON(redirect_to_hop, skb, &choice))

@@ -333,7 +333,8 @@ class Balancer:
             macs = bytes.fromhex((NODE_MACS.get(address, NODE_MACS[NODE_A]) + PRIVATE_MAC).replace(":", ""))
             next_hop = Hop(**{"macs": macs, "link": PRIVATE_LINK, "mtu": MTU, "on_link": True, **hop})
         address6 = six(address) if address6 is None else address6
-        self.maps.set_node(number, address, address6, next_hop, next_hop if address6 else NO_HOP)
+        accepts_prefix = bool(self.settings.tunnel_sources)
+        self.maps.set_node(number, address, address6, next_hop, next_hop if address6 else NO_HOP, 0, accepts_prefix)
 
     def set_slots(self, address: str | None, service: str = "web") -> None:
         """Give every slot of a service to one node, or to no node if `address` is None."""

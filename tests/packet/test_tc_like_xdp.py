@@ -9,11 +9,12 @@ from random import Random
 
 import pytest
 
+from gale.dataplane.counters import HandshakeCounters
 from gale.dataplane.programs.program import PUBLIC_TC_PROGRAM
 from gale.dataplane.settings import ListenerOption
 from gale.linux.bpf.test_run import run_program
-from tests.packet.balancer import ACTIONS, SETTINGS, TC_ACTIONS, Balancer, Outcome
-from tests.packet.packets import BUILDERS, FrameBuilder, builder_id
+from tests.packet.balancer import ACTIONS, NUMBERS, SETTINGS, TC_ACTIONS, Balancer, Outcome
+from tests.packet.packets import BUILDERS, NODE_A, FrameBuilder, builder_id
 
 CLIENT_FIRST, NODE_FIRST = 1_000, 7_000
 PROXY_HEADER_SIZES = {4: 28, 6: 52}
@@ -31,7 +32,7 @@ pytestmark = pytest.mark.thorough("loads more programs")
 
 @pytest.fixture(scope="module")
 def both_hooks(bpf: None) -> Balancer:
-    balancer = Balancer(replace(SETTINGS, hook="tc"))
+    balancer = Balancer(replace(SETTINGS, hook="tc", tunnel_sources=("10.9.0.0/24", "fd09::/120")))
     detour = balancer.table("detour")
     detour.update(0, detour.Leaf(near=1 << 30, mtu=3000))
     return balancer
@@ -88,3 +89,13 @@ def test_tc_does_what_xdp_does(both_hooks: Balancer, kind: str, builder: FrameBu
         results.append((outcomes, traffic, verdicts))
     assert results[0] == results[1]
     assert by_tc, "TC has left every frame to XDP"
+
+
+@pytest.mark.parametrize("mode", ["l2", "l3"])
+def test_tc_counts_a_syn_for_its_member(both_hooks: Balancer, mode: str) -> None:
+    balancer = both_hooks
+    balancer.begin(replace(balancer.settings, listeners=tuple(replace(own, mode=mode) for own in SETTINGS.listeners)))
+    counters = HandshakeCounters(balancer.program.maps, lambda: balancer.maps.directory)
+    counters.take_members()
+    assert through_tc(balancer, bytes(FrameBuilder(4, "tcp").from_client("S")))
+    assert [list(members) for members in counters.take_members().values()] == [[NUMBERS[NODE_A]]]
