@@ -2,12 +2,13 @@
 
 import inspect
 import textwrap
+from collections import defaultdict
 from collections.abc import Iterator
 from importlib import import_module
 
 import click
 
-from docgen.markdown import Sections, escaped, slug, table, wrapped
+from docgen.markdown import Sections, escaped, slug, wrapped
 from gale.cli.ctl import main as gale_ctl
 
 COMMON_OPTIONS = (
@@ -68,10 +69,12 @@ def describe(name: str, command: click.Command, common: tuple[str, ...] = ()) ->
 
 
 def overview() -> Iterator[str]:
-    rows = [
-        (f"[`{name}`](#{slug(name)})", escaped(command.get_short_help_str(200))) for name, command in leaves(gale_ctl)
-    ]
-    yield table(("command", "what it does"), rows)
+    """Yield a list of links to all commands, with a line for each group. Their sections say what they do."""
+    groups, single = defaultdict[str, list[str]](list), list[str]()
+    for name, _ in leaves(gale_ctl):
+        group, _, rest = name.partition(" ")
+        (groups[f"`{group}`"] if rest else single).append(f"[`{rest or name}`](#{slug(name)})")
+    yield "\n".join(f"- {group}: {', '.join(links)}" for group, links in (*groups.items(), ("Others", single)))
 
 
 def ctl_commands() -> Iterator[str]:
