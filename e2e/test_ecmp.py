@@ -17,7 +17,7 @@ from gale.core.floating.assignment import SOURCELESS_MS
 from gale_lab.cluster import Lab
 from tests.support.clients import keep_flows
 from tests.support.faults import HostFaults
-from tests.support.floating import wait_for_standbys
+from tests.support.floating import is_leader, wait_for_standbys
 from tests.support.labs import ROUTED
 from tests.support.waiting import STARTS_WITHIN_S, until
 
@@ -129,3 +129,34 @@ def test_connections_survive_when_the_router_redistributes_them(
         since_s = time.monotonic()
         until(lambda: None if flows.has_round_since(since_s) else "a round more", STARTS_WITHIN_S)
         assert flows.broken == [], "gale-lb was stopped"
+
+
+def withdrawals(lab: Lab, name: str) -> int:
+    return lab.log(name).count("public addresses are not announced")
+
+
+def announces(lab: Lab, name: str) -> bool:
+    return f" {SERVICE}/" in lab.run(name, ["ip", "address", "show", "lo"]).stdout
+
+
+@pytest.mark.discards
+def test_only_a_machine_that_cannot_serve_withdraws_its_routes(lab: Lab, faults: HostFaults) -> None:
+    """A paused leader and a cut private link both make a lease late."""
+    until(lambda: None if all(announces(lab, name) for name in LOAD_BALANCERS) else "all routes", STARTS_WITHIN_S)
+    before = {name: withdrawals(lab, name) for name in LOAD_BALANCERS}
+    for pause_s in (0.7, 3):
+        leader = next(name for name in LOAD_BALANCERS if is_leader(lab, name))
+        faults.pause(leader)
+        time.sleep(pause_s)
+        faults.resume(leader)
+        time.sleep(2)
+        others = sorted(LOAD_BALANCERS.keys() - {leader})
+        assert [withdrawals(lab, name) - before[name] for name in others] == [0, 0], f"a pause of {pause_s} s"
+        before[leader] = withdrawals(lab, leader)
+
+    cut, survivor = others
+    faults.cut(cut)
+    until(lambda: "its withdrawal" if announces(lab, cut) else None, 1.5)
+    faults.power_off(leader)
+    time.sleep(6)
+    assert (announces(lab, survivor), withdrawals(lab, survivor)) == (True, before[survivor]), "it has no quorum"

@@ -17,6 +17,9 @@ LIFETIME_MS = 2_000
 """The kernel removes the addresses this long after they were last renewed."""
 LATE_LEASE_MS = 5_000
 """A source counts for this long after its lease has ended. That outlasts an election, and the loss of the quorum."""
+CATCH_UP_MS = 5_000
+"""A load balancer that starts or returns waits at most this long for what it has missed."""
+ALONE = "it has no quorum, and its router does not answer"
 NO_SOURCE = "it holds no floating source address for new connections: configure one for each load balancer"
 CUT_OFF = "no server or other load balancer answers on its private network"
 NO_HOLDER_YET = Condition("no holder", severity=Severity.STATE, blocks_readiness=True)
@@ -40,6 +43,8 @@ class RouteFacts(NamedTuple):
     leaving: str = ""  # why an operator wants the clients to go elsewhere
     conditions: Sequence[Condition] = ()
     is_cut_off: bool = False  # See private_link.py.
+    is_alone: bool = False  # It has no quorum and its router is silent, so the others have probably gone on without it.
+    awaited: str = ""  # what it should catch up with before it begins to announce
     down: Mapping[str, str] = {}  # why the services want these addresses withdrawn (down_services.py)
 
 
@@ -50,6 +55,7 @@ class Routes(NamedTuple):
     decided_ms: int = 0
     serves: bool = False  # Nothing speaks against the machine as a whole.
     source_until_ms: int = 0
+    waits_since_ms: int | None = None  # Since then, it has only been waiting to catch up.
     faults_ms: Mapping[str, int] = {}  # Conditions with these codes have been keeping it from serving since then.
 
     @property
@@ -85,6 +91,10 @@ def decide_routes(before: Routes, facts: RouteFacts) -> Routes:
     else:  # Only some addresses need a source.
         obstacles = [condition for condition in facts.conditions if condition.code != NO_HOLDER_YET.code]
     refusal = facts.leaving or next(iter(not_ready_reasons(obstacles)), CUT_OFF if facts.is_cut_off else "")
+    refusal, waits_since_ms = refusal or (ALONE if facts.is_alone else ""), None
+    if facts.awaited and not (refusal or before.serves):
+        waits_since_ms = now_ms if before.waits_since_ms is None else before.waits_since_ms
+        refusal = facts.awaited if now_ms - waits_since_ms < CATCH_UP_MS else ""
     source_until_ms = 0
     if not refusal and facts.source is not Source.NONE:
         source_until_ms = now_ms + LATE_LEASE_MS if facts.source is Source.LEASED else before.source_until_ms
@@ -93,7 +103,7 @@ def decide_routes(before: Routes, facts: RouteFacts) -> Routes:
         address: refusal or facts.down.get(address) or (NO_SOURCE if address in lacking else "")
         for address in facts.addresses
     }
-    return Routes(reasons, now_ms, not refusal, source_until_ms, faults_ms)
+    return Routes(reasons, now_ms, not refusal, source_until_ms, waits_since_ms, faults_ms)
 
 
 def own_source(state: ClusterState, me: str, leased: Iterable[str], taken: Container[str]) -> Source:

@@ -12,6 +12,7 @@ from gale.core.floating.evidence.witnesses import PublicWitnesses
 from gale.core.floating.private_link import PrivateLink
 from gale.core.floating.reach import Reach, Witness
 from gale.core.floating.routes import (
+    CATCH_UP_MS,
     CUT_OFF,
     LATE_LEASE_MS,
     LIFETIME_MS,
@@ -98,6 +99,15 @@ def test_after_a_cut_or_a_long_pause_an_outdated_log_brings_no_route_back(machin
     assert machine.run() == BOTH
     machine.now_ms += LIFETIME_MS
     assert machine.run(source=Source.AWAITED) == ONLY_DSR
+
+
+def test_a_machine_that_returns_catches_up_first_but_not_for_ever(machine: Machine) -> None:
+    assert machine.run(60_000, awaited="the log") == BOTH
+    assert machine.run(60_000, is_alone=True, awaited="the log") == NEITHER
+    assert (machine.run(CATCH_UP_MS, awaited="the log"), machine.routes.summary) == (NEITHER, "the log")
+    assert machine.run(60_000, awaited="the log") == BOTH
+    assert machine.run(is_alone=True) | machine.run(awaited="the log") == NEITHER
+    assert machine.run() == BOTH
 
 
 def test_the_summary_names_addresses_only_if_they_differ(machine: Machine) -> None:
