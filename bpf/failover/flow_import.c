@@ -122,9 +122,10 @@ long refresh_if_known(struct import *import) {
 
     if ((__s32)raw_age(word, timestamp) < 0)
         timestamp = word;
-    /* The holder's own numbers are newer, unless it has had no packet of the flow yet. */
+    /* The holder's own numbers are newer, unless it has had no packet of the flow yet. So are those of a due report. */
     if (copy->protocol == IPPROTO_TCP &&
-        (!is_served_here(path->listener, FLOW_SOURCE(path)) || (!(word & CLAIMED) && needs_proof(path, word)))) {
+        (is_served_here(path->listener, FLOW_SOURCE(path)) ? !(word & CLAIMED) && needs_proof(path, word)
+                                                           : !(WITH_ROUTED && match.word & EXPORT_DUE))) {
         change_flags(&path->word, word, UNPROVEN, CLAIMED);
         import_numbers(import);
     }

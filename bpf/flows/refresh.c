@@ -60,6 +60,13 @@ static __always_inline __u32 age_of_link(const struct packet *packet, const unio
     return 0;
 }
 
+/* Return true if a client's packet has to refresh its established flow. */
+static __always_inline bool is_refresh_due(__u64 word) {
+    __u32 now = bpf_jiffies64();
+
+    return raw_age(word, now) >= JIFFIES_PER_S || predates_move(word, now);
+}
+
 /* Return true if a flow's listener and its pauses allow it to go without full refreshes at all. */
 static __always_inline bool may_skip_path(const struct listener *listener, __u32 age) {
     return listener->protocol == IPPROTO_TCP && !(listener->idle_timeout | listener->earlier) &&

@@ -410,7 +410,7 @@ static __always_inline enum step examine_flow(struct xdp_md *ctx, struct packet 
 
     if (unlikely(!node || !fits(packet, node, version)))
         return GO_ON;
-    if (raw_age(match.word, bpf_jiffies64()) >= JIFFIES_PER_S && !refresh_fast(ctx, packet, index, match.word, version))
+    if (is_refresh_due(match.word) && !refresh_fast(ctx, packet, index, match.word, version))
         return open_or_track(packet, listener, index, true);
     copy_flow_to_meta(&packet->meta, &match);
     if (uses_proxy_protocol(listener) && !(match.word & COOKIES_EXPIRED) && may_replay_cookie(packet, node->address))
@@ -490,8 +490,7 @@ static __always_inline enum step nat_fast(struct xdp_md *ctx, struct packet *pac
 #endif
     asm("" : "+r"(word)); /* LLVM would keep two copies of it on the stack. */
     match.word = word;
-    if (unlikely(raw_age(word, bpf_jiffies64()) >= JIFFIES_PER_S) &&
-        !refresh_fast(ctx, packet, packet->index, word, version))
+    if (unlikely(is_refresh_due(word)) && !refresh_fast(ctx, packet, packet->index, word, version))
         return open_or_track(packet, listener, packet->index, true);
 
     const struct node *node = node_of(&match);

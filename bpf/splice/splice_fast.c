@@ -69,7 +69,7 @@ static __always_inline enum verdict send_spliced(struct xdp_md *ctx, struct pack
 
     if (unlikely(!node || (WITH_ROUTED && !routed) || !fits(packet, node, version)))
         return UNDECIDED;
-    if (unlikely(raw_age(word, bpf_jiffies64()) >= JIFFIES_PER_S) && !refresh_fast(ctx, packet, index, word, version))
+    if (unlikely(is_refresh_due(word)) && !refresh_fast(ctx, packet, index, word, version))
         return UNDECIDED;
     if (unlikely(listener->options & LOGGED) &&
         !count_logged(packet, &packet->source, packet->source_port, flow->listener, IN))

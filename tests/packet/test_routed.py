@@ -57,6 +57,7 @@ class Routed(Balancer):
     def expect_flow_updates(self, seconds: float) -> None:
         """Set for how long flows of other load balancers may still be missing."""
         self.addresses._awaited_until_ns = time.monotonic_ns() + round(seconds * S)
+        self.addresses._moved = 0
         self.addresses._write_routing()
 
 
@@ -139,6 +140,31 @@ def test_a_client_proves_its_flow_through_another_load_balancer(
     first.public(TCP4.from_client(seq=1 << 30, ack=7_000))
     reports = [second.sharing.adopt(part) for part in first.sharing.changes() if part.entries]
     assert reports == ([] if has_older_versions else [0])
+    assert second.private(reply).verdict == "returned"
+
+
+@pytest.mark.parametrize("obstacle", ["a fresh timestamp", "the holder's copy"])
+def test_the_first_answer_to_a_probe_is_reported_after_a_move(pair: tuple[Routed, Routed], obstacle: str) -> None:
+    """Linux ignores further probes for 500 ms, so a connection whose first answer is missed pauses for 1.7 seconds."""
+    first, second = pair
+    for balancer in pair:
+        balancer.sharing.set_cluster(range(0), False)
+    establish(first, TCP4, source(0, TCP4))
+    for part in first.sharing.changes():
+        second.sharing.adopt(part)
+    if obstacle != "a fresh timestamp":
+        first.idle(1)
+    time.sleep(0.02)  # The move has to come at least one jiffy after the last packet.
+    for balancer in pair:
+        balancer.addresses.expect_flow_updates()
+        balancer.hold(1)
+    reply = TCP4.from_node(to=source(0, TCP4), seq=7_000, ack=5_000, payload=b"data")
+    assert second.private(reply).verdict == "client_probed"
+    first.public(TCP4.from_client(seq=5_000, ack=7_000))
+    if obstacle == "the holder's copy":
+        assert [first.sharing.adopt(part) for part in second.sharing.everything() if part.entries] == [0]
+    for part in first.sharing.changes():
+        second.sharing.adopt(part)
     assert second.private(reply).verdict == "returned"
 
 
