@@ -62,7 +62,7 @@ def connection_of(user: int, family: int = socket.AF_INET) -> Iterator[tuple[soc
 def either_source(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run a test with each of the kernel's two lists of sockets alone."""
     if request.param == "proc":
-        monkeypatch.setattr(socket_owner, "_NETLINK_SOCK_DIAG", 31)  # no such protocol
+        monkeypatch.setattr(socket_owner, "NETLINK_SOCK_DIAG", 31)  # no such protocol
     else:
         monkeypatch.setattr(socket_owner, "_owner_by_proc", lambda source, destination: None)
 
