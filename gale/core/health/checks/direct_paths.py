@@ -6,12 +6,12 @@ proves little, and is weighed against the server's past, the service's other ser
 | the server is silent, and                                                        | result                       |
 |----------------------------------------------------------------------------------|------------------------------|
 | its clients continue after their SYN                                             | Nothing.                     |
-| half of the servers answer, and it has answered before or its clients get stuck  | It is named, and at fault.   |
+| its clients get stuck, and half of the servers answer                            | It is named, and at fault.   |
 | its clients get stuck                                                            | It is named.                 |
 | it has answered before, or another server answers, or it was prepared by hand    | It is named for five minutes.|
 
 A server is at fault only while the same port is open at its own address, so an overloaded one keeps its connections.
-Its clients first get CLIENTS_HEARD_MS to clear it, because a new firewall rule or route may stop only the probes.
+Earlier answers do not convict it, because a new firewall rule or route may stop only the probes.
 """
 
 from collections.abc import Container, Mapping
@@ -26,7 +26,6 @@ from gale.core.state.cluster_state import DOWN, ClusterState
 
 REVIEW_MS = 1_000  # A review visits all paths, so there is at most one in this time.
 UNCONFIRMED_MS = 300_000
-CLIENTS_HEARD_MS = 8_000
 
 
 @dataclass(slots=True)
@@ -88,12 +87,10 @@ class DirectPaths:
             suspect.is_lasting = tally.verdict == DOWN and tally.last_ms - suspect.since_ms >= DATA_PATH_GRACE_MS
             info = plan.nodes[plan.subjects[path][0][0]].info
             # Earlier answers do not count, because the fault may be this load balancer's.
-            is_stuck = suspect.serves is False
-            if others[len(others) // 2] > suspect.since_ms and (is_stuck or (tally.has_passed and not suspect.serves)):
+            if others[len(others) // 2] > suspect.since_ms and suspect.serves is False:
                 self.controls.add(control := CheckTarget(info.address, path.check))
                 is_open = control in tallies and tallies[control].passed >= INITIAL_PROBES
-                is_heard = is_stuck or now_ms - suspect.since_ms >= DATA_PATH_GRACE_MS + CLIENTS_HEARD_MS
-                if path in was_at_fault or (suspect.is_lasting and is_open and is_heard):
+                if path in was_at_fault or (suspect.is_lasting and is_open):
                     self.at_fault.add(path)
                 is_named = True
             elif suspect.serves is None:

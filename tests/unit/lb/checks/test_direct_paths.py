@@ -62,7 +62,7 @@ def test_a_server_that_stops_answering_is_out_until_it_answers_again(rig: Rig, m
     site.silent = {A}
     site.wait(4)
     assert (rig.serving(), site.named) == (ALL, "")
-    site.wait(22)
+    site.wait(22, syns=2)
     assert (rig.serving(), site.named) == ({B, C}, f"node {A}")
     assert "192.0.2.1 port 80" in rig.lb.local_status().not_serving[A]
     entries = len(rig.consensus.log)
@@ -79,7 +79,7 @@ def test_a_server_that_stops_answering_is_out_until_it_answers_again(rig: Rig, m
 def test_most_servers_are_never_taken_out(rig: Rig, monkeypatch, silent: set[str]) -> None:
     site = Site(rig, monkeypatch, "agent")
     site.silent = silent
-    site.wait(30)
+    site.wait(30, syns=2)
     assert (rig.failures(), rig.cut) == ([], False)
     assert A in site.named
 
@@ -87,14 +87,14 @@ def test_most_servers_are_never_taken_out(rig: Rig, monkeypatch, silent: set[str
 def test_an_overloaded_server_keeps_its_connections(rig: Rig, monkeypatch) -> None:
     site = Site(rig, monkeypatch, "agent")
     site.silent, rig.answer = {A}, lambda address, _: SILENT if address == A else PASSING
-    site.wait(30)
+    site.wait(30, syns=2)
     assert (rig.serving(), site.named) == (ALL, f"node {A}")
 
 
 def test_a_server_stays_in_use_while_it_serves_another_service(rig: Rig, monkeypatch) -> None:
     site = Site(rig, monkeypatch, "agent", text=DIRECT.replace("}]", '}, { name = "mail", port = 25 }]'))
     site.silent = {A}
-    site.wait(30)
+    site.wait(30, syns=2)
     assert (rig.serving("mail"), site.named) == (ALL, f"node {A}")
 
 
@@ -117,6 +117,15 @@ def test_a_server_that_serves_its_clients_stays_when_a_firewall_begins_to_drop_t
     assert (rig.failures(), site.named) == ([], "")
     site.wait(15, syns=2, repeated=2)
     assert (rig.serving(), site.named) == ({B, C}, f"node {A}")
+
+
+@KINDS
+def test_a_load_balancer_without_clients_only_names_a_silent_server(rig: Rig, monkeypatch, kind: str) -> None:
+    """Otherwise two standbys would outvote the holder, which sees that the server's clients are served."""
+    site = Site(rig, monkeypatch, kind)
+    site.silent = {A}
+    site.wait(40)
+    assert (rig.failures(), site.named) == ([], f"node {A}")
 
 
 def test_a_server_whose_replies_never_come_back_returns_after_a_failure(rig: Rig, monkeypatch) -> None:
