@@ -4,9 +4,12 @@ A lease is late in the same way if the link is cut, if the leader pauses, and if
 the kernel of a paused leader still acknowledges segments, and the servers outlive the load balancers. Health checks are
 too rare to show that in time, so a few servers are probed as soon as the leases get no answer.
 
+A firewall may drop those probes, so a few are also sent while all is well. Silence counts only if they were answered.
+
 One sign of life ends the doubt until the leases are answered again. After that, the health checks decide.
 """
 
+from collections import deque
 from collections.abc import Collection, Iterator
 from itertools import islice
 
@@ -19,6 +22,7 @@ from gale.core.text.host_port import host_of
 
 PROBE_MS = 150
 SILENT_ROUNDS = 2  # So many rounds of probes in a row must go unanswered.
+BASELINE_S = 10  # Without a doubt, the rounds are this far apart.
 SERVERS = 3  # Each round probes so many.
 
 
@@ -29,15 +33,24 @@ class PrivateLink:
         self._since_ms: int | None = None  # when the loss was noticed
         self._works = False
         self._silent_rounds = 0
+        self._baseline = deque[list[CheckTarget]](maxlen=2)  # These servers have answered in the last ordinary rounds.
         self.is_cut_off = False
 
     @property
     def needs_probes(self) -> bool:
         return self._since_ms is not None and not self._works
 
-    def record_round(self, has_answer: bool) -> None:
-        self._works |= has_answer
-        self._silent_rounds += 1
+    @property
+    def witnesses(self) -> list[CheckTarget]:
+        """Return some servers that are known to answer, if there is a doubt. The next round has to include them."""
+        return next(filter(None, reversed(self._baseline)), []) if self._since_ms is not None else []
+
+    def record_round(self, answered: list[CheckTarget]) -> None:
+        if self._since_ms is None:
+            self._baseline.append(answered[:SERVERS])
+        else:
+            self._works |= bool(answered)
+            self._silent_rounds += bool(self.witnesses)
 
     def update(self, peers: Collection[Silence | None], contact_ms: int, server_ms: int | None, now_ms: int) -> None:
         """Judge the link. A peer is None if it is not connected. The times are those of the last answers."""

@@ -200,6 +200,14 @@ def test_with_routes_a_load_balancer_without_a_source_gets_one() -> None:
     )
 
 
+def test_with_routes_a_preference_takes_no_machines_last_source() -> None:
+    tables = tuple(replace(table, routed=True, prefer=A.partition(":")[0]) for table in (ONE, replace(TWO, public=())))
+    log = Log(SharedConfig(floating=tables))
+    for table, holder in zip(tables, (A, B), strict=True):
+        log.give(table, holder)
+    assert log.decide(LoadBalancerReadiness(eligible_ms={A: SETTLED_MS, B: SETTLED_MS})) is None
+
+
 def test_with_routes_a_table_without_a_source_does_not_replace_one() -> None:
     bare = replace(ONE, public=("203.0.113.99",), source=(), routed=True)
     log = Log(SharedConfig(floating=(bare, replace(ONE, routed=True), replace(TWO, public=(), routed=True))))

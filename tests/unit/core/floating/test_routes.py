@@ -7,6 +7,7 @@ import pytest
 
 from gale.core.cluster.patience import Silence
 from gale.core.conditions import Condition
+from gale.core.config.check import TCP
 from gale.core.config.shared_config import FloatingAddress, SharedConfig
 from gale.core.floating.evidence.witnesses import PublicWitnesses
 from gale.core.floating.private_link import PrivateLink
@@ -25,6 +26,7 @@ from gale.core.floating.routes import (
     own_source,
 )
 from gale.core.floating.standby_readiness import AWAITS_FLOWS
+from gale.core.health.checks.tally import CheckTarget
 from gale.core.machine import readiness
 from gale.core.state.cluster_state import ClusterState, Floating, Reference
 from gale.lb.machine.monitor import WRONG_PRIVATE_INTERFACE
@@ -152,15 +154,19 @@ def test_only_a_table_with_a_source_counts(
         ([], [False, False], False),
     ],
 )
+@pytest.mark.parametrize("has_firewall", [False, True])
 def test_a_link_is_cut_only_if_nobody_answers(
-    peers: list[Silence | None], answers: list[bool], is_cut_off: bool
+    peers: list[Silence | None], answers: list[bool], is_cut_off: bool, has_firewall: bool
 ) -> None:
-    link = PrivateLink()
+    """Behind a firewall, the servers have not answered the probes before either, so their silence means nothing."""
+    link, server = PrivateLink(), CheckTarget("10.1.0.1", TCP)
+    for answered in ([server], [] if has_firewall else [server], []):
+        link.record_round(answered)
     link.update([Silence(200) for _ in peers], 1_000, 900, 1_200)
     for has_answer in answers:
-        link.record_round(has_answer)
+        link.record_round([server] if has_answer else [])
     link.update(peers, 1_000, 900, 1_600)
-    assert link.is_cut_off == is_cut_off
+    assert link.is_cut_off == (is_cut_off and not has_firewall)
     link.update(peers, 1_000, 1_700, 1_750)
     assert (link.is_cut_off, link.needs_probes) == (False, False), "a server was heard"
 
