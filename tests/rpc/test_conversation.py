@@ -235,6 +235,9 @@ async def test_the_status_has_the_documented_fields() -> None:
         "holds": [],
         "unanswered": {},
         "servers_lost": "",
+        "unannounced": None,
+        "withdrawn": [],
+        "routed_clients": None,
     }
     assert (remote["address"], remote["role"]) == (other, "unreachable")
     assert "is gale-lb running there?" in remote["reason"]

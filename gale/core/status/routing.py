@@ -35,23 +35,28 @@ class RouteEvidence:
         self._clients: dict[int, int] = {}  # when a client with each hash last sent a SYN
         self._reached = set[str]()  # Clients have been served at these addresses since the last loss of the session.
         self._served_ms = -inf
-        self._has_session = False
-        self._session_lost_ms = inf
+        self._lost_ms: dict[int, float] = {}  # For each IP version that has had a session, this is when it ended.
 
-    def add(self, is_announced: bool, has_session: bool, clients: Iterable[int], served: set[str], now_ms: int) -> None:
-        """Add one round's observations. `served` has the addresses of the services that have served a client."""
+    def add(
+        self, is_announced: bool, sessions: set[int], clients: Iterable[int], served: set[str], now_ms: int
+    ) -> None:
+        """Add one round's observations.
+
+        `sessions` has the IP versions with a BGP session, and `served` the addresses whose services have had a client.
+        """
         self._announced_ms = min(self._announced_ms, now_ms) if is_announced else inf
         self._clients |= dict.fromkeys(clients, now_ms)
         self._reached |= served
         self._served_ms = now_ms if served else self._served_ms
-        if has_session:
-            self._session_lost_ms = inf
-        elif self._has_session:  # Without a session before, the routes may be static or come from another protocol.
-            self._session_lost_ms, self._reached = now_ms, set()
-        self._has_session = has_session
+        self._lost_ms |= dict.fromkeys(sessions, inf)
+        # Without a session before, the routes may be static or come from another protocol.
+        for version in [version for version, lost_ms in self._lost_ms.items() if lost_ms == inf]:
+            if version not in sessions:
+                self._lost_ms[version], self._reached = now_ms, set()
 
-    def has_lost_session(self, now_ms: int) -> bool:
-        return now_ms - self._session_lost_ms >= SESSION_GRACE_MS
+    def lost_sessions(self, now_ms: int) -> list[int]:
+        """Return the IP versions whose last session has been gone for longer than a restart takes."""
+        return sorted(version for version, lost_ms in self._lost_ms.items() if now_ms - lost_ms >= SESSION_GRACE_MS)
 
     def of(self, addresses: Iterable[str], now_ms: int) -> str:
         """Return what shows that clients reach these addresses, or nothing. A quiet one counts while others work."""

@@ -10,7 +10,7 @@ from gale.core.status.routing import RouteEvidence, has_served
 from gale.dataplane.dataplane import BpfDataplane
 from gale.lb.feature import Feature
 from gale.linux.netlink import dumps
-from gale.linux.netlink.socket_owner import has_connection_on
+from gale.linux.netlink.socket_owner import versions_connected_on
 from gale.types import LocalStatus, Traffic
 
 PAUSE_MS, PAUSE_FACTOR = 1_000, 20  # A round over thousands of services is followed by a pause this many times as long.
@@ -19,7 +19,7 @@ SESSION_LOST = Condition("bgp session")
 
 
 class RoutedClientsMonitor(Feature):
-    """This feature reports the clients of routed addresses, and the loss of the machine's last BGP session."""
+    """This feature reports the clients of routed addresses, and the loss of the machine's BGP sessions."""
 
     name = "routed clients"
 
@@ -40,7 +40,7 @@ class RoutedClientsMonitor(Feature):
             self._conditions.clear(SESSION_LOST)
 
     async def _round(self) -> None:
-        has_session = await asyncio.to_thread(has_connection_on, BGP_PORT)
+        sessions = await asyncio.to_thread(versions_connected_on, BGP_PORT)
         before, self._traffic = self._traffic, (await self._programs().counters()).services
         shared, now_ms, served = self._state.shared, self._clock.monotonic_ms(), set[str]()
         for name, new in self._traffic.items() if before is not None else ():
@@ -51,9 +51,12 @@ class RoutedClientsMonitor(Feature):
         present = {entry.address for entry in dumps.addresses()}
         self._withdrawn = tuple(address for address in shared.routed if address not in present)
         clients = self._programs().handshakes.take_clients()
-        self._evidence.add(not self._withdrawn, has_session, clients, served.intersection(shared.routed), now_ms)
-        is_lost = self._evidence.has_lost_session(now_ms) and self._withdrawn != shared.routed
-        self._conditions.report(SESSION_LOST.because("the machine has lost its last BGP session" if is_lost else ""))
+        self._evidence.add(not self._withdrawn, sessions, clients, served.intersection(shared.routed), now_ms)
+        lost = self._evidence.lost_sessions(now_ms) if self._withdrawn != shared.routed else []
+        versions = " and ".join(f"IPv{version}" for version in lost)
+        self._conditions.report(
+            SESSION_LOST.because(versions and f"the machine has lost its BGP session over {versions}")
+        )
 
     def status(self, status: LocalStatus) -> LocalStatus:
         if status.unannounced is None:

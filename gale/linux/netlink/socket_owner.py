@@ -32,15 +32,16 @@ def is_local(address: str) -> bool:
     return not from_it.error or (not to_it.error and RTMSG.unpack(to_it.head)[3] == nl.RTN_LOCAL)
 
 
-def has_connection_on(port: int) -> bool:
-    """Return whether a TCP connection from or to this port is established. Without the module tcp_diag, none is."""
+def versions_connected_on(port: int) -> set[int]:
+    """Return the IP versions that have a TCP connection from or to this port. Without the module tcp_diag, none has."""
+    versions = set[int]()
     with suppress(OSError), closing(NetlinkSocket(NETLINK_SOCK_DIAG)) as kernel:
         for family, ports in product((socket.AF_INET, socket.AF_INET6), ((0, port), (port, 0))):
             head = DIAG_REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _ESTABLISHED)
             head += _SOCKET_ID.pack(*ports, b"", b"", _NO_COOKIE)
             if kernel.read_list(NetlinkRequest(SOCK_DIAG_BY_FAMILY, head, {}), _REPLY.size, most=0)[0]:
-                return True
-    return False
+                versions.add(4 if family == socket.AF_INET else 6)
+    return versions
 
 
 def tcp_owner(source: Endpoint, destination: Endpoint) -> int | None:

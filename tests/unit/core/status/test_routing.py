@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from gale.core.status.routing import RouteEvidence, has_served
-from gale.linux.netlink.socket_owner import has_connection_on
+from gale.linux.netlink.socket_owner import versions_connected_on
 
 VIP, OTHER = "192.0.2.50", "192.0.2.51"
 
@@ -27,38 +27,45 @@ def test_attempts_to_connect_are_no_evidence(mode, protocols, served, tried) -> 
 
 def test_a_client_confirms_its_address_for_as_long_as_any_client_comes() -> None:
     evidence = RouteEvidence()
-    evidence.add(True, True, (), {VIP}, 0)
+    evidence.add(True, {4}, (), {VIP}, 0)
     assert (evidence.of([VIP], 59_000), evidence.of([OTHER], 0)) == ("clients connect", "")
     assert not evidence.of([VIP], 60_000)
-    evidence.add(True, True, (), {OTHER}, 70_000)
+    evidence.add(True, {4}, (), {OTHER}, 70_000)
     assert evidence.of([VIP], 70_000)
 
 
 def test_only_a_session_that_has_existed_can_be_lost() -> None:
     evidence = RouteEvidence()
-    evidence.add(True, False, (), {VIP}, 0)
-    assert not evidence.has_lost_session(600_000)
-    evidence.add(True, True, (), {VIP}, 1_000)
-    evidence.add(True, False, (), {VIP}, 2_000)
+    evidence.add(True, set(), (), {VIP}, 0)
+    assert not evidence.lost_sessions(600_000)
+    evidence.add(True, {4}, (), {VIP}, 1_000)
+    evidence.add(True, set(), (), {VIP}, 2_000)
     assert not evidence.of([VIP], 2_000)
-    assert (evidence.has_lost_session(7_000), evidence.has_lost_session(8_000)) == (False, True)
-    evidence.add(True, True, (), set(), 9_000)
-    assert not evidence.has_lost_session(9_000)
+    assert (evidence.lost_sessions(7_000), evidence.lost_sessions(8_000)) == ([], [4])
+    evidence.add(True, {4}, (), set(), 9_000)
+    assert not evidence.lost_sessions(9_000)
+
+
+def test_a_session_over_one_ip_version_does_not_hide_the_loss_of_the_other() -> None:
+    evidence = RouteEvidence()
+    for now_ms, sessions in ((0, {4, 6}), (1_000, {4}), (8_000, {4})):
+        evidence.add(True, sessions, (), {VIP}, now_ms)
+    assert evidence.lost_sessions(8_000) == [6]
 
 
 def test_no_clients_are_expected_right_after_an_announcement() -> None:
     evidence = RouteEvidence()
     for now_ms in range(3):
-        evidence.add(True, True, (7, 9), set(), now_ms)
+        evidence.add(True, {4}, (7, 9), set(), now_ms)
     assert [evidence.clients(now_ms) for now_ms in (1_000, 70_000, 120_000)] == [2, None, 0]
-    evidence.add(False, True, (), set(), 130_000)
-    evidence.add(True, True, (), set(), 140_000)
+    evidence.add(False, {4}, (), set(), 130_000)
+    evidence.add(True, {4}, (), set(), 140_000)
     assert evidence.clients(200_000) is None
 
 
 def test_a_session_is_a_connection_and_not_a_listening_socket() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        assert not has_connection_on(port)
+        assert not versions_connected_on(port)
         with socket.create_connection(("127.0.0.1", port)):
-            assert has_connection_on(port)
+            assert versions_connected_on(port) == {4}
