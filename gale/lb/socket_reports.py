@@ -55,7 +55,7 @@ class _Agent:
 class SocketReports(Feature):
     """SocketReports keeps the agents' queries current, and passes their reports on to the maps."""
 
-    name = "socket reports"
+    name = "socket queries"
 
     def __init__(self, controller: Controller, table: Callable[[], ReportedSockets]) -> None:
         super().__init__(controller.clock)
