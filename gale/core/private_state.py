@@ -77,6 +77,11 @@ def removed_privately(private: ClusterState, committed: ClusterState) -> Iterato
                     yield f"{name}/{key}"
 
 
+def has_private_events(state: ClusterState) -> bool:
+    """Return whether this is a private state in which something has happened. Such events have no index in the log."""
+    return bool(state.transitions) and not state.transitions[-1].index
+
+
 class Handover(Enum):
     """A Handover is what becomes of a private state now that the quorum is back."""
 
