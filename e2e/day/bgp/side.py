@@ -8,7 +8,7 @@ from pathlib import Path
 
 from e2e.day.bgp.clients import Clients, Connection
 from e2e.day.bgp.cluster import Cluster
-from e2e.day.bgp.records import Absence, RoutedRecords
+from e2e.day.bgp.records import PORTS, Absence, RoutedRecords
 from e2e.day.bgp.routing import Routing
 from e2e.day.bgp.rules import RETURNS_WITHIN_S
 from e2e.day.bgp.site import BALANCERS, SERVERS, RoutedSite
@@ -76,8 +76,21 @@ class RoutedSide(Side):
                 self.await_routes(*balancers)
             # Otherwise, a connection that a server's absence has broken would count against a later event.
             self.traffic.each(Connection.renew, [one for one in self.traffic.connections if one.server in names])
+            for name in set(names) & set(SERVERS):
+                self._close_dead_sockets(name)
         finally:
             self.records.absences += [Absence(name, start_s, time.time()) for name in names]
+
+    def _close_dead_sockets(self, server: str) -> None:
+        """Close a server's connections whose clients gave up while it was absent.
+
+        A real server's idle timeout or keepalives would do that. This one has neither, so that clients can be silent.
+        """
+        sockets = "ss --no-header --numeric --tcp state established"
+        accepted = self.site.hosts[server].shell(f"{sockets} '( sport = {PORTS['l2']} or sport = {PORTS['l3']} )'")
+        clients = {line.split()[2] for line in self.site.hosts["client"].shell(sockets).splitlines()}
+        for client in {line.split()[3] for line in accepted.splitlines()} - clients:
+            self.site.hosts[server].shell(f"{sockets} --kill dst '{client}'")
 
     def power_on(self, name: str) -> None:
         self.gale.clear_kernel(name)
