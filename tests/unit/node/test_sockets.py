@@ -5,12 +5,18 @@ import errno
 from dataclasses import replace
 from unittest.mock import Mock
 
+import grpc
+import pytest
+
 from gale.core.flows.sockets import RECORD, UNKNOWN, ServiceSlots, SocketQuery, SocketReport, records_outside
 from gale.dataplane.address import packed
+from gale.errors import UnknownCallError
 from gale.linux.netlink.connections import Connections
 from gale.node import sockets
 from gale.node.sockets import RECORDS_PER_PART, SocketReporter, _Stream
+from gale.rpc.client import Server, node_link
 from gale.rpc.socket_messages import query_message, query_of, report_message, report_of
+from tests.support.timeouts import eventually
 
 PORT = (80).to_bytes(2)
 DRAINED = ServiceSlots("web", (packed("192.0.2.1") + PORT,), False, 64)
@@ -67,3 +73,18 @@ def test_scans_that_fail_withdraw_nothing(monkeypatch) -> None:
     reports = [reporter._scan({stream: QUERY}, set(DRAINED.listeners))[0][1] for _ in range(3)]
     assert reports == [[SocketReport(7, 1, counts=(UNKNOWN,))], [], []]
     assert scan(stream, {1, 2}) == (set(), set(), (2,))
+
+
+async def test_a_stream_that_ends_leaves_no_task_waiting_for_reports(tmp_path) -> None:
+    """A server without services answers as a load balancer before 0.9.0 does."""
+    server, address = grpc.aio.server(), f"unix:{tmp_path}/lb.sock"
+    server.add_insecure_port(address)
+    await server.start()
+    try:
+        async with node_link(Server(address)) as link:
+            reports = sockets._messages("web", _Stream())
+            with pytest.raises(UnknownCallError):
+                await anext(link.sockets(reports))
+            await eventually(lambda: not reports.ag_running, "nothing waits for a report")
+    finally:
+        await server.stop(None)
