@@ -10,7 +10,7 @@ from functools import partial
 from e2e.day.bgp.clients import ASLEEP, BUSY, Connection
 from e2e.day.bgp.records import Drain
 from e2e.day.bgp.rules import DRAIN_ENDS_WITHIN_S
-from e2e.day.bgp.side import RoutedSide
+from e2e.day.bgp.side import DIRECT_PORTS, RoutedSide
 from e2e.day.bgp.site import BALANCERS, SERVERS
 from e2e.day.events import CUT_OFF_S, DEAD_PORT_S, DEAD_S, DISK_STALL_S, SNAPSHOT_S
 from e2e.day.run import wait_for
@@ -314,7 +314,10 @@ def _watch_drain(side: RoutedSide, program: str, process: processes.Process, oth
         assert any(one.server == LEAVING for one in side.traffic.connections), f"no client is left on {LEAVING}"
         left_s = time.time()
         _leave(side, LEAVING)
-        processes.end(processes.wait_gone([process], 2 * DRAIN_ENDS_WITHIN_S), 10)
+        if waiting := processes.wait_gone([process], 2 * DRAIN_ENDS_WITHIN_S):
+            sockets = side.site.hosts[LEAVING].shell(f"ss -Hntoi state connected exclude time-wait {DIRECT_PORTS}")
+            side.report(f"{program} did not end, and {LEAVING} had these sockets: {sockets or 'none'}")
+        processes.end(waiting, 10)
     side.records.drains.append(Drain(program, left_s, ended.result()))
     return title.result()
 

@@ -16,6 +16,8 @@ from e2e.day.records import GALE
 from e2e.day.run import wait_for
 from e2e.day.sides import Side
 
+DIRECT_PORTS = f"'( sport = {PORTS['l2']} or sport = {PORTS['l3']} )'"  # This is a filter for ss.
+
 
 class RoutedSide(Side):
     """A RoutedSide is what an event acts on. `seconds` is the length of an event that can have any length."""
@@ -87,10 +89,11 @@ class RoutedSide(Side):
         A real server's idle timeout or keepalives would do that. This one has neither, so that clients can be silent.
         """
         sockets = "ss --no-header --numeric --tcp state established"
-        accepted = self.site.hosts[server].shell(f"{sockets} '( sport = {PORTS['l2']} or sport = {PORTS['l3']} )'")
-        clients = {line.split()[2] for line in self.site.hosts["client"].shell(sockets).splitlines()}
-        for client in {line.split()[3] for line in accepted.splitlines()} - clients:
-            self.site.hosts[server].shell(f"{sockets} --kill dst '{client}'")
+        accepted = self.site.hosts[server].shell(f"{sockets} {DIRECT_PORTS}").splitlines()
+        alive = {tuple(line.split()[2:4]) for line in self.site.hosts["client"].shell(sockets).splitlines()}
+        for service, client in (line.split()[2:4] for line in accepted):
+            if (client, service) not in alive:
+                self.site.hosts[server].shell(f"{sockets} --kill src '{service}' dst '{client}'")
 
     def power_on(self, name: str) -> None:
         self.gale.clear_kernel(name)
