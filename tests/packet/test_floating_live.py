@@ -13,6 +13,7 @@ import pytest
 from scapy.layers.l2 import ARP, Ether
 
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.floating.public_routes import PublicRoutes
 from gale.dataplane.flows import inherited
 from gale.dataplane.flows.table import state_of, table_slices
 from gale.dataplane.host.setup import detach
@@ -578,6 +579,18 @@ def test_detaching_keeps_settings_that_an_operator_has_changed_since(net: Networ
             path.write_text(value)
         detach("public", "private")
         assert [path.read_text() for path in paths] == ["2\n", "1\n", "2\n"]
+
+
+@pytest.mark.parametrize("routed", ["198.51.100.77", "2001:db8:9::77"])
+def test_no_routed_address_outlasts_the_programs(net: Network, routed: str) -> None:
+    """A killed gale-lb leaves its routed addresses behind. Without the programs, the kernel would reset clients."""
+    with namespace(net.balancer):
+        started(net, FIRST).close()
+        with closing(PublicRoutes([routed])) as routes:
+            routes.announce([routed], ())
+        assert routed in net.ip(net.balancer, "address", "show", "dev", "lo")
+        detach("public", "private")
+        assert routed not in net.ip(net.balancer, "address", "show", "dev", "lo")
 
 
 def test_detaching_restores_addresses_and_sysctls(net: Network) -> None:

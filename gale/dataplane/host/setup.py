@@ -1,10 +1,12 @@
 """Lists what the BPF programs need from the machine, keeps that in place, and removes it again for `--detach`."""
 
+import time
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from functools import partial
 
 import structlog
 
+from gale.core.floating.routes import LIFETIME_MS
 from gale.core.machine.cards import resets_link
 from gale.core.machine.interface_checks import LARGE_RECEIVE_OFFLOAD
 from gale.core.machine.reply_path import wants_program
@@ -29,9 +31,10 @@ from gale.linux.host.plan import HostChange, Key, UndoLog
 from gale.linux.host.reconcile import BestEffort, HostState, Requirement, apply_missing, reconcile
 from gale.linux.host.routing import LOOPBACK, LocalRouteMtu, LoopbackAddress
 from gale.linux.host.sysctls import Sysctl
-from gale.linux.netlink import attach, ethtool, offloads
+from gale.linux.netlink import attach, dumps, ethtool, offloads
 from gale.linux.netlink.attach import PASS_PROGRAM
 from gale.linux.netlink.cards import outgoing_card, qdiscs_of
+from gale.linux.netlink.constants import IFA_F_PERMANENT
 from gale.linux.netlink.interfaces import interface_index
 
 log = structlog.get_logger()
@@ -197,12 +200,27 @@ def detach(public: str, private: str) -> None:
     """
     pins = Pins(public)
     undo_log = PinnedUndoLog(pins, public, private)
+    _await_end_of_routes()
     _remove_public_side(public, undo_log)
     interface_index(private)
     _remove_rest(public, undo_log, pins)
     for card in filter(None, map(outgoing_card, (public, private))):  # The pins may be gone with their file system.
         egress.detach_pass_program(pins, card.name)
     pins.remove()
+
+
+def _await_end_of_routes() -> None:
+    """Wait until the routed addresses of a gale-lb that was just killed have expired on the loopback interface.
+
+    Routers send clients here for as long as they exist, and without the programs the kernel would reset those clients.
+    They are not removed, because an address with a lifetime may also belong to another program, which renews it.
+    """
+    loopback = interface_index(LOOPBACK)
+    deadline_s = time.monotonic() + LIFETIME_MS / 1_000 + 2  # The kernel's timers may be more than a second late.
+    while time.monotonic() < deadline_s and any(
+        entry.interface == loopback and not entry.flags & IFA_F_PERMANENT for entry in dumps.addresses()
+    ):
+        time.sleep(0.1)
 
 
 def _remove_public_side(public: str, undo_log: UndoLog, needed: Container[Key] = ()) -> None:
