@@ -209,23 +209,13 @@ def test_a_dead_node_excuses_only_what_it_causes(
     assert bool(harms.excuse(Harm(kind, connection), timeline)) == is_excused
 
 
-@pytest.mark.parametrize(
-    ("kind", "service", "opened", "is_excused"),
-    [
-        (Kind.HUNG, "cookies", 29.9, False),
-        (Kind.HUNG, "plain", 29.9, False),
-        (Kind.RESET, "cookies", 29.9, False),
-        (Kind.RESET, "direct", 29.9, True),
-        (Kind.RESET, "direct", 20, False),
-        (Kind.RESET, "direct", 99.9, False),
-        (Kind.HUNG, "direct", 29.9, False),
-    ],
-)
-def test_a_move_excuses_only_lost_pins(kind: Kind, service: str, opened: float, is_excused: bool) -> None:
+@pytest.mark.parametrize("kind", [Kind.HUNG, Kind.RESET, Kind.LEFT_OPEN])
+@pytest.mark.parametrize("service", ["plain", "cookies", "direct"])
+def test_a_move_excuses_no_connection_that_opened_just_before_it(kind: Kind, service: str) -> None:
     timeline = Timeline()
-    timeline.start, timeline.events = 0, [Event(30, MOVED, "lb-1"), Event(100, MOVED, "lb-2")]
-    client = End(SERVICE[service], "client", opened, established=opened)
-    assert bool(harms.excuse(Harm(kind, Connection(1, "greeting", (REQUEST,), client)), timeline)) == is_excused
+    timeline.start, timeline.events = 0, [Event(30, MOVED, "lb-1")]
+    client = End(SERVICE[service], "client", 29.9, established=29.9)
+    assert harms.excuse(Harm(kind, Connection(1, "greeting", (REQUEST,), client)), timeline) is None
 
 
 @pytest.mark.parametrize(
