@@ -10,7 +10,7 @@ import pytest
 from gale_lab.cluster import Lab
 from tests.support.commands import further_addresses, gale
 from tests.support.connections import await_served_by, further_server, is_answered, responding_nodes, service_endpoint
-from tests.support.ctl import Ctl
+from tests.support.ctl import Ctl, ExitCodes
 from tests.support.labs import CLUSTER
 from tests.support.listed_nodes import edit
 from tests.support.reconfigure import reconfigure
@@ -50,14 +50,15 @@ def destroy(lab: Lab, *names: str) -> None:
         shutil.rmtree(lab.store.state(name))
 
 
-def settings(lab: Lab, at: str) -> dict[str, Any]:
+def settings(lab: Lab, at: str, code: ExitCodes = 0) -> dict[str, Any]:
     nodes = {node["id"]: (node["phase"], node["weight"]) for node in Ctl.of(lab, at).json("node list")}
     shown = (("service", "list"), ("config", "history"), ("client", "list"))
-    return {"nodes": nodes, **{words[0]: Ctl.of(lab, at).json(*words) for words in shown}}
+    return {"nodes": nodes, **{words[0]: Ctl.of(lab, at).json(*words, code=code) for words in shown}}
 
 
 def serves_as_before(lab: Lab, before: dict[str, Any], at: str) -> None:
-    until(lambda: None if (now := settings(lab, at)) == before else f"{now} is not {before}", 20, pause_s=0.3)
+    # `service list` exits with 1 until the first member has passed its checks.
+    until(lambda: None if (now := settings(lab, at, (0, 1))) == before else f"{now} is not {before}", 20, pause_s=0.3)
     for name in LBS:
         until(
             lambda name=name: (
