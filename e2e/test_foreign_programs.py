@@ -10,7 +10,7 @@ import pytest
 from gale_lab import netns
 from gale_lab.clients.feed import python
 from gale_lab.cluster import Lab
-from tests.support.connections import await_served_by, is_answered, service_endpoint, web_page
+from tests.support.connections import await_served_by, is_answered, responding_nodes, service_endpoint, web_page
 from tests.support.ctl import Ctl
 from tests.support.floating import missing_new_holder, under_flows, wait_for_holder
 from tests.support.foreign_programs import ACCEPT, NAME, NO_TCX, PASS_ON, WITHOUT_TCX, ForeignProgram
@@ -18,7 +18,8 @@ from tests.support.labs import lenient_lab
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 OPTIONS = lenient_lab(nodes=2, agentless=True, floating=True, hook="tc")
-ALONE = lenient_lab(load_balancers=1, nodes=1)
+ALONE_IN_XDP = lenient_lab(load_balancers=1, nodes=1)
+ALONE_IN_TC = lenient_lab(load_balancers=1, nodes=1, hook="tc")
 INTERFACES = ("lo", "public", "private")
 
 pytestmark = [pytest.mark.thorough("it needs labs of its own"), pytest.mark.discards]
@@ -75,9 +76,8 @@ def test_connections_survive_a_failover_beside_another_tcx_program(lab: Lab) -> 
         await_status(lab, NAME, is_there=False, name=successor)
 
 
-@pytest.mark.release
-@pytest.mark.lab(ALONE)
-def test_without_tcx_the_filter_is_blamed_and_not_the_nodes(lab: Lab, tmp_path: Path) -> None:
+def restart_without_tcx(lab: Lab, tmp_path: Path) -> list[str]:
+    """Restart the load balancer as on a kernel without TCX, and return a command that runs gale-lb like that."""
     (tmp_path / "sitecustomize.py").write_text(WITHOUT_TCX)
     path = os.pathsep.join([str(tmp_path), str(Path(__file__).parents[1])])
     gale_lb = python("gale.cli.lb", "--config", str(lab.store.config("lb-0")))
@@ -86,8 +86,25 @@ def test_without_tcx_the_filter_is_blamed_and_not_the_nodes(lab: Lab, tmp_path: 
     with lab.edit_record() as record:
         record.environments["lb-0"] = {"PYTHONPATH": path}
     lab.start("lb-0")
-    endpoint, namespace = service_endpoint(lab), lab.topology.instance("lb-0").namespace
-    until(lambda: None if is_answered(lab, endpoint) else lab.log("lb-0"), STARTS_WITHIN_S, 0.2)
+    until(lambda: None if is_answered(lab, service_endpoint(lab)) else lab.log("lb-0"), STARTS_WITHIN_S, 0.2)
+    return ["env", f"PYTHONPATH={path}", *gale_lb]
+
+
+@pytest.mark.release
+@pytest.mark.lab(ALONE_IN_XDP)
+def test_a_filter_cannot_hide_replies_that_are_forwarded_in_xdp(lab: Lab, tmp_path: Path) -> None:
+    restart_without_tcx(lab, tmp_path)
+    with ForeignProgram(ACCEPT) as hiding:
+        netns.inside(lab.topology.instance("lb-0").namespace, partial(hiding.add_filter, "private", 1))
+        await_status(lab, "with priority 1 runs before gale's filters")
+        assert responding_nodes(lab, service_endpoint(lab), 50) == {"node-0": 50}
+        await_status(lab, NAME, is_there=False)
+
+
+@pytest.mark.release
+@pytest.mark.lab(ALONE_IN_TC)
+def test_without_tcx_the_filter_is_blamed_and_not_the_nodes(lab: Lab, tmp_path: Path) -> None:
+    gale_lb, namespace = restart_without_tcx(lab, tmp_path), lab.topology.instance("lb-0").namespace
 
     with ForeignProgram(PASS_ON) as harmless, ForeignProgram(ACCEPT) as hiding:
         netns.inside(namespace, partial(harmless.add_filter, "private", 2))
@@ -97,7 +114,7 @@ def test_without_tcx_the_filter_is_blamed_and_not_the_nodes(lab: Lab, tmp_path: 
 
             netns.inside(namespace, partial(hiding.add_filter, "private", 1))
             line = f"private: the bpf filter '{NAME}' with priority 1 runs before gale's filters"
-            assert line in lab.run("lb-0", ["env", f"PYTHONPATH={path}", *gale_lb, "--check"]).stderr
+            assert line in lab.run("lb-0", [*gale_lb, "--check"]).stderr
             unanswered = f"get no answer: their packets may not reach gale's programs: {line}"
             until(lambda: None if unanswered in lab.log("lb-0") else lab.log("lb-0"), 30, 0.2)
             text = await_status(lab, f"On lb-0: {line}")
