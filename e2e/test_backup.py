@@ -59,6 +59,7 @@ def settings(lab: Lab, at: str, code: ExitCodes = 0) -> dict[str, Any]:
 def serves_as_before(lab: Lab, before: dict[str, Any], at: str) -> None:
     # `service list` exits with 1 until the first member has passed its checks.
     until(lambda: None if (now := settings(lab, at, (0, 1))) == before else f"{now} is not {before}", 20, pause_s=0.3)
+    assert settings(lab, at) == before  # From now on, every command must exit with 0.
     for name in LBS:
         until(
             lambda name=name: (

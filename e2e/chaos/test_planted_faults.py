@@ -211,10 +211,11 @@ def test_a_dead_node_excuses_only_what_it_causes(
 
 @pytest.mark.parametrize("kind", [Kind.HUNG, Kind.RESET, Kind.LEFT_OPEN])
 @pytest.mark.parametrize("service", ["plain", "cookies", "direct"])
-def test_a_move_excuses_no_connection_that_opened_just_before_it(kind: Kind, service: str) -> None:
+@pytest.mark.parametrize("opened", [20, 29.9, 99.9])
+def test_a_move_excuses_no_broken_connection(kind: Kind, service: str, opened: float) -> None:
     timeline = Timeline()
-    timeline.start, timeline.events = 0, [Event(30, MOVED, "lb-1")]
-    client = End(SERVICE[service], "client", 29.9, established=29.9)
+    timeline.start, timeline.events = 0, [Event(30, MOVED, "lb-1"), Event(100, MOVED, "lb-2")]
+    client = End(SERVICE[service], "client", opened, established=opened)
     assert harms.excuse(Harm(kind, Connection(1, "greeting", (REQUEST,), client)), timeline) is None
 
 
