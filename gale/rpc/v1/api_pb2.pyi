@@ -1372,6 +1372,151 @@ class LocalStatus(_message.Message):
 Global___LocalStatus: _TypeAlias = LocalStatus  # noqa: Y015
 
 @_typing.final
+class GetTopClientsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HERE_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    DURATION_MS_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    here: _builtins.bool
+    service: _builtins.str
+    """If this is empty, all services count."""
+    duration_ms: _builtins.int
+    """This is how long to sample."""
+    limit: _builtins.int
+    """The response has at most this many clients for each of bytes, packets and new connections."""
+    def __init__(
+        self,
+        *,
+        here: _builtins.bool = ...,
+        service: _builtins.str = ...,
+        duration_ms: _builtins.int = ...,
+        limit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duration_ms", b"duration_ms", "here", b"here", "limit", b"limit", "service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetTopClientsRequest: _TypeAlias = GetTopClientsRequest  # noqa: Y015
+
+@_typing.final
+class GetTopClientsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOAD_BALANCERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def load_balancers(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopClients]: ...
+    def __init__(
+        self,
+        *,
+        load_balancers: _abc.Iterable[Global___TopClients] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_balancers", b"load_balancers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetTopClientsResponse: _TypeAlias = GetTopClientsResponse  # noqa: Y015
+
+@_typing.final
+class TopClients(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ClientsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Traffic: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Traffic | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    DURATION_MS_FIELD_NUMBER: _builtins.int
+    SAMPLES_FIELD_NUMBER: _builtins.int
+    CLIENTS_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    error: _builtins.str
+    duration_ms: _builtins.int
+    samples: _builtins.int
+    """The estimates come from this many packets."""
+    @_builtins.property
+    def clients(self) -> _containers.MessageMap[_builtins.str, Global___Traffic]:
+        """These are estimates for the whole duration, by client address."""
+
+    @_builtins.property
+    def total(self) -> Global___Traffic:
+        """This is the same estimate for all clients together."""
+
+    def __init__(
+        self,
+        *,
+        address: _builtins.str = ...,
+        error: _builtins.str = ...,
+        duration_ms: _builtins.int = ...,
+        samples: _builtins.int = ...,
+        clients: _abc.Mapping[_builtins.str, Global___Traffic] | None = ...,
+        total: Global___Traffic | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["total", b"total"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "clients", b"clients", "duration_ms", b"duration_ms", "error", b"error", "samples", b"samples", "total", b"total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TopClients: _TypeAlias = TopClients  # noqa: Y015
+
+@_typing.final
+class MemberTotals(_message.Message):
+    """These count from the start of gale-lb."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TRAFFIC_FIELD_NUMBER: _builtins.int
+    RETRIES_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    retries: _builtins.int
+    """This counts the connections that went on to another member, because this one refused or ignored them."""
+    errors: _builtins.int
+    """This counts the connections that the member refused, or that gale could not send to it."""
+    @_builtins.property
+    def traffic(self) -> Global___Traffic:
+        """This is counted by the member's address and port, so services that share a member show the same traffic."""
+
+    def __init__(
+        self,
+        *,
+        traffic: Global___Traffic | None = ...,
+        retries: _builtins.int = ...,
+        errors: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["traffic", b"traffic"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "retries", b"retries", "traffic", b"traffic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MemberTotals: _TypeAlias = MemberTotals  # noqa: Y015
+
+@_typing.final
 class GetCountersRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1622,6 +1767,27 @@ class Counters(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class MemberTotalsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___MemberTotals: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___MemberTotals | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
@@ -1635,6 +1801,7 @@ class Counters(_message.Message):
     HISTORY_AGES_MS_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
     LOST_FRAMES_FIELD_NUMBER: _builtins.int
+    MEMBER_TOTALS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     error: _builtins.str
     time_ms: _builtins.int
@@ -1673,6 +1840,10 @@ class Counters(_message.Message):
     def lost_frames(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """This counts the frames that an interface did not send after gale's verdict. A key is "INTERFACE CAUSE"."""
 
+    @_builtins.property
+    def member_totals(self) -> _containers.MessageMap[_builtins.str, Global___MemberTotals]:
+        """With `with_members`, this has the members that have had traffic. A key is "SERVICE MEMBER"."""
+
     def __init__(
         self,
         *,
@@ -1689,10 +1860,11 @@ class Counters(_message.Message):
         history_ages_ms: _abc.Iterable[_builtins.int] | None = ...,
         history: _abc.Mapping[_builtins.str, Global___TrafficHistory] | None = ...,
         lost_frames: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        member_totals: _abc.Mapping[_builtins.str, Global___MemberTotals] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "history", b"history", "history_ages_ms", b"history_ages_ms", "lost_frames", b"lost_frames", "nodes", b"nodes", "open_by_member", b"open_by_member", "open_by_node", b"open_by_node", "open_by_service", b"open_by_service", "services", b"services", "time_ms", b"time_ms", "unknown_names", b"unknown_names", "verdicts", b"verdicts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "history", b"history", "history_ages_ms", b"history_ages_ms", "lost_frames", b"lost_frames", "member_totals", b"member_totals", "nodes", b"nodes", "open_by_member", b"open_by_member", "open_by_node", b"open_by_node", "open_by_service", b"open_by_service", "services", b"services", "time_ms", b"time_ms", "unknown_names", b"unknown_names", "verdicts", b"verdicts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

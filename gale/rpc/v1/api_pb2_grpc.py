@@ -88,6 +88,11 @@ class ManagementServiceStub:
                 request_serializer=gale_dot_v1_dot_api__pb2.GetCountersRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_api__pb2.GetCountersResponse.FromString,
                 _registered_method=True)
+        self.GetTopClients = channel.unary_unary(
+                '/gale.v1.ManagementService/GetTopClients',
+                request_serializer=gale_dot_v1_dot_api__pb2.GetTopClientsRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_api__pb2.GetTopClientsResponse.FromString,
+                _registered_method=True)
         self.GetFlows = channel.unary_unary(
                 '/gale.v1.ManagementService/GetFlows',
                 request_serializer=gale_dot_v1_dot_flows__pb2.GetFlowsRequest.SerializeToString,
@@ -342,6 +347,13 @@ class ManagementServiceServicer:
 
     def GetCounters(self, request, context):
         """Returns what each load balancer has counted since it created its BPF maps.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetTopClients(self, request, context):
+        """This samples packets for a few seconds, and returns the clients with the most traffic.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -653,6 +665,11 @@ def add_ManagementServiceServicer_to_server(servicer, server):
                     servicer.GetCounters,
                     request_deserializer=gale_dot_v1_dot_api__pb2.GetCountersRequest.FromString,
                     response_serializer=gale_dot_v1_dot_api__pb2.GetCountersResponse.SerializeToString,
+            ),
+            'GetTopClients': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetTopClients,
+                    request_deserializer=gale_dot_v1_dot_api__pb2.GetTopClientsRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_api__pb2.GetTopClientsResponse.SerializeToString,
             ),
             'GetFlows': grpc.unary_unary_rpc_method_handler(
                     servicer.GetFlows,
@@ -1046,6 +1063,33 @@ class ManagementService:
             '/gale.v1.ManagementService/GetCounters',
             gale_dot_v1_dot_api__pb2.GetCountersRequest.SerializeToString,
             gale_dot_v1_dot_api__pb2.GetCountersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetTopClients(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/GetTopClients',
+            gale_dot_v1_dot_api__pb2.GetTopClientsRequest.SerializeToString,
+            gale_dot_v1_dot_api__pb2.GetTopClientsResponse.FromString,
             options,
             channel_credentials,
             insecure,
