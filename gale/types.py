@@ -116,6 +116,8 @@ class LocalStatus:
     unanswered: Mapping[str, str] = field(default_factory=dict)
     # For each service and cause that is reported, this is the share of the recent flows that it has cost.
     lost: Mapping[tuple[str, str], float] = field(default_factory=dict)
+    # For each pair of a service and a member that passes its checks but fails clients, this says what was seen.
+    member_faults: Mapping[tuple[str, str], str] = field(default_factory=dict, kw_only=True)
     evicted: Mapping[str, int] = field(default_factory=dict)  # This counts the evicted flows of each service.
     reused: Mapping[str, int] = field(default_factory=dict)  # This counts its unexpired UDP flows that lost their port.
     scarce: tuple[tuple[str, str], ...] = ()  # These are running out: ("table", "") or ("ports", a service).
@@ -166,7 +168,7 @@ class LocalStatus:
     @property
     def reasons(self) -> Reasons:
         """Return why nodes and members are out of service, as gale/core/status/ takes it."""
-        return Reasons(self.not_serving, self.check_reasons, dict(self.refusing))
+        return Reasons(self.not_serving, self.check_reasons, dict(self.refusing), self.member_faults)
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,7 +37,7 @@ async def fetch_overview(session: Session, strong: bool = False) -> dict[str, An
         await session.cluster_status(strong=True)
     cluster, services, addresses = await asyncio.gather(
         session.cluster_status(),
-        listed("GetServices", pb.GetServicesRequest(), "services"),
+        listed("GetServices", pb.GetServicesRequest(ask_others=True), "services"),
         listed("GetAddresses", pb.GetAddressesRequest(), "addresses"),
     )
     return overview(cluster, services, addresses, gaps)

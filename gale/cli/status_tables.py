@@ -77,7 +77,11 @@ def _section(table: Table, total: int, what: str) -> Iterator[RenderableType]:
 def _service_table(services: list[Plain], most: int | None) -> Table:
     """Lay out the services. Those without a healthy member come first, and then those with failed members."""
     table = Table("service", "address", "members", box=None)
-    for service in sorted(services, key=lambda row: (bool(row["states"]["healthy"]), not row["failures"]))[:most]:
+
+    def rank(row: Plain) -> tuple[bool, bool]:
+        return bool(row["states"]["healthy"]), not (row["failures"] or row["states"].get("failing"))
+
+    for service in sorted(services, key=rank)[:most]:
         endpoints = [with_port(address, service["port"]) for address in service["addresses"] or ["*"]]
         ports = "".join(f",{port}" for port in service["ports"])
         protocols = "" if service["protocols"] == ["tcp"] else f"/{'+'.join(service['protocols'])}"

@@ -11,13 +11,14 @@ from rich.markup import escape
 from rich.table import Column, Table
 
 from gale.cli.rates import summed
-from gale.core.status.terms import EJECTED, FAILED, HEALTHY, UNREACHABLE, members_text, node_state, shown_state
+from gale.core.status.terms import EJECTED, FAILED, FAILING, HEALTHY, UNREACHABLE, members_text, node_state, shown_state
 
 UNKNOWN_NAMES_MAX = 10
 STATE_STYLES = {
     "healthy": "green",
     "backup": "cyan",
     "ejected": "red",
+    "failing": "red",
     "joining": "cyan",
     "draining": "yellow",
     "failed": "red",
@@ -48,7 +49,7 @@ def state_of(node: Mapping[str, Any]) -> str:
 
 def members_cell(states: Mapping[str, int]) -> str:
     """Count a service's members in words and in colour."""
-    style = "yellow" if states.get(FAILED) or states.get(EJECTED) else "green"
+    style = "yellow" if any(map(states.get, (FAILED, EJECTED, FAILING))) else "green"
     return f"[{style if states[HEALTHY] else 'bold red'}]{members_text(states)}[/]"
 
 

@@ -22,7 +22,7 @@ from gale.core.status.terms import IGNORED, SHOWN_STATES, node_state, serving_ro
 from gale.linux.bpf.headers import Verdict, verdicts
 from gale.manual import with_manual_paths
 from gale.rpc.management.cluster_verdict import cluster_verdict, describe_cluster
-from gale.rpc.management.status import Answers
+from gale.rpc.management.status import Answers, with_findings_of_all
 from gale.rpc.verdict import load_balancer_names, shown_routes
 from gale.runner import in_slices, run_steps
 from gale.types import Counters, LocalStatus, OpenConnections, Traffic
@@ -90,7 +90,7 @@ class PageData:
         `with_clients` says whether the visitor may learn the addresses of clients. `search` has words that the page
         looks for in server names, because it does not get all of those.
         """
-        state, local = snapshot.state, snapshot.local
+        state, local = snapshot.state, with_findings_of_all(snapshot.local, snapshot.peers)
         rows = ServiceRows(state, local.reasons)
         cluster = describe_cluster(state, local, snapshot.peers)
         holds = {lb["address"]: frozenset(lb["holds"]) for lb in cluster["load_balancers"]}

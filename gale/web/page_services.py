@@ -12,7 +12,7 @@ from gale.core.config.server_names import normalised, patterns_for
 from gale.core.config.shared_config import Service
 from gale.core.state.cluster_state import ClusterState
 from gale.core.status.services import MemberRow, ServiceRows
-from gale.core.status.terms import HEALTHY, STANDBY, ServiceRow, urgency
+from gale.core.status.terms import STANDBY, ServiceRow, urgency
 from gale.core.text.host_port import with_port
 from gale.runner import in_slices
 from gale.types import Counters, LocalStatus, OpenConnections, Traffic
@@ -61,7 +61,7 @@ class PageServices:
             "held_by": [lb for lb in holders if lb and lb != self._local.address],
             "holders": holders,
             "cluster_traffic": None if self._is_unseen(holders) else self._traffic.service(service.name),
-            "nodes": health.states[HEALTHY],
+            "nodes": health.in_use,
             "standby": health.states.get(STANDBY, 0),
             "states": list(health.states.items()),
             "port": service.port,

@@ -45,7 +45,7 @@ async def service_list(session: Session) -> CommandResult:
 
     Exit code 1 means that a service has no node that receives new flows.
     """
-    answer = await session.ask("GetServices", pb.GetServicesRequest())
+    answer = await session.ask("GetServices", pb.GetServicesRequest(ask_others=True))
     services = [to_dict(status) for status in answer.services]
     for status in services:
         del status["shares"]  # only `service show` fills it
@@ -65,7 +65,7 @@ async def service_show(session: Session, name: str) -> CommandResult:
 
     Exit code 1 means that no node receives the service's new flows, or that there is no such service.
     """
-    answer = await session.ask("GetServices", pb.GetServicesRequest(name=name))
+    answer = await session.ask("GetServices", pb.GetServicesRequest(name=name, ask_others=True))
     service = to_dict(answer.services[0])
     parts = parts_to_dicts(await session.ask("GetConfiguration", pb.GetConfigurationRequest()))
     service["load_balancers"] = [

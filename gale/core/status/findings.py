@@ -11,7 +11,7 @@ from gale.core.status import causes
 from gale.core.status.facts import ClusterFacts, Impact, LoadBalancerHealth, Problem
 from gale.core.status.problems import FAILED_JOB, KNOWN_BY, LOADING, LOST_OWN_ADDRESS, PROBLEM_KINDS
 from gale.core.status.routing import BGP_SESSION
-from gale.core.status.terms import CHECKS, EJECTED, FAILED, HEALTHY, IGNORED, SLOW, UNREACHABLE, members_text
+from gale.core.status.terms import CHECKS, EJECTED, FAILED, IGNORED, SLOW, UNREACHABLE, members_text
 from gale.core.text.listing import counted, join_some
 
 _REJECTIONS = frozenset(
@@ -89,10 +89,10 @@ def _service_problems(cluster: ClusterFacts) -> Iterator[Problem]:
             which = shlex.join((service.name, *service.stays_on))
             step = f"To send clients back, run: gale-ctl member drain {which} && gale-ctl member undrain {which}"
             yield Problem(Impact.NONE, text, step if cluster.quorum else "You can send clients back with a quorum.")
-        elif service.waits_for and not service.states.get(HEALTHY):
+        elif service.waits_for and not service.in_use:
             text = f"Service {service.name} waits for the checks of {join_some(service.waits_for, 3)}."
             yield Problem(Impact.NOT_SERVED, text, "If they do not pass soon, another member serves.", [service.name])
-        elif not service.states.get(HEALTHY):
+        elif not service.in_use:
             by_members.setdefault(members_text(service.states).partition(", ")[2], []).append(service.name)
     for members, names in by_members.items():
         subject = f"Service {names[0]} has" if len(names) == 1 else f"Services {join_some(names, 3)} have"

@@ -10,7 +10,7 @@ from gale.core.config.shared_config import Service
 from gale.core.health.checks.failed_members import FailedMember, Reasons, failed_members
 from gale.core.state.cluster_state import DRAIN, Choice, ClusterState, MemberState, Node, Phase
 from gale.core.status.nodes import NodeRows, by_operator
-from gale.core.status.terms import EJECTED, FAILED, FAILURES_MAX, HEALTHY, STANDBY, ServiceRow, urgency
+from gale.core.status.terms import EJECTED, FAILED, FAILING, FAILURES_MAX, HEALTHY, STANDBY, ServiceRow, urgency
 from gale.core.steps import Steps
 
 
@@ -34,6 +34,7 @@ class ServiceRows:
         self.nodes = NodeRows(state, reasons)
         self._failed: dict[str, dict[str, FailedMember]] = {}
         self._failed_in: dict[str, list[str]] = {}
+        self._with_faults = {service for service, _ in reasons.faults}
 
     def find_failures(self) -> Steps[None]:
         for failure in failed_members(self._state, self._reasons):
@@ -50,10 +51,11 @@ class ServiceRows:
         return self._failed_in.get(node.info.id, ())
 
     def summary(self, service: Service) -> tuple[ServiceRow, list[MemberRow]]:
-        """Return the row of a service, and its members that get no new flows, the failed ones first."""
+        """Return the row of a service, and its members that are not healthy, the failed ones first."""
         state = self._state
         choice = state.choices.get(service.name, Choice())
-        if choice.withheld or service.members or service.check or service.drained_nodes or state.shared.nodes:
+        is_unusual = choice.withheld or service.drained_nodes or service.name in self._with_faults
+        if is_unusual or service.members or service.check or state.shared.nodes:
             members = state.members_of(service)
         else:  # Each member is as healthy as its node, so there is no need to go through thousands of them.
             members = [member for node in self._unusual_nodes for member in state.members_of(service, node)]
@@ -63,7 +65,8 @@ class ServiceRows:
         healthy = state.slot_owners(service.name) - {row.member.number for row in unused}
         states = {HEALTHY: len(healthy), **Counter(row.state for row in unused)}
         failures = {row.member.name: row.reason for row in unused[:FAILURES_MAX] if row.state in (FAILED, EJECTED)}
-        can_return = healthy and any(row.state == STANDBY and row.member.priority < choice.priority for row in unused)
+        has_better = any(row.state == STANDBY and row.member.priority < choice.priority for row in unused)
+        can_return = has_better and (healthy or FAILING in states)
         chosen = (member for member in members if member.priority == choice.priority and member.state != "draining")
         stays_on = [member.name for member in chosen] if can_return else ()
         awaited = () if choice.waiting is None else [member.name for member in choose(state, service)[1][:FAILURES_MAX]]
@@ -91,6 +94,8 @@ class ServiceRows:
             return MemberRow(member, EJECTED, reason)
         if member.state in (Phase.DRAINING, Phase.BANNED):
             return MemberRow(member, member.state, self.nodes.why_taken_out(node) or self._why_drained(service, member))
+        if serves and (reason := self._reasons.faults.get((service.name, member.name))):
+            return MemberRow(member, FAILING, reason)
         if serves or member.state == Phase.ROUTING:
             choice = self._state.choices.get(service.name, Choice())
             reason = f"clients stay on {choice.member}" if member.priority < choice.priority else ""

@@ -11,10 +11,11 @@ from gale.core.text.listing import join_some
 
 FAILURES_MAX = 5
 HEALTHY, STANDBY, FAILED, EJECTED = "healthy", "standby", "failed", "ejected"
+FAILING = "failing"  # The member passes its checks and gets new flows, but fails some or all of its clients.
 UNREACHABLE, SLOW, IGNORED = "unreachable", "slow", "ignored"
 CHECKS, HEARTBEATS = "checks", "heartbeats"  # These are the values of `servers_lost` in a load balancer's status.
 SHOWN_STATES = {Phase.ROUTING.value: HEALTHY, STANDBY: "backup"}
-_ORDER = ("failed", "banned", "ejected", "joining", "draining", "left", "routing", "healthy", "standby")
+_ORDER = ("failed", "banned", "ejected", "failing", "joining", "draining", "left", "routing", "healthy", "standby")
 
 
 class ServiceRow(NamedTuple):
@@ -22,11 +23,16 @@ class ServiceRow(NamedTuple):
 
     name: str
     addresses: Sequence[str]
-    states: Mapping[str, int]  # This counts the members in each state. The healthy ones get the new flows.
+    states: Mapping[str, int]  # This counts the members in each state. Healthy and failing ones get new flows.
     failures: Mapping[str, str]  # This has the reasons of the first few members that have failed or were ejected.
     mode: str
     stays_on: Sequence[str] = ()  # These backups keep the clients although a better member is healthy.
     waits_for: Sequence[str] = ()  # Healthy members get no clients until these have a verdict.
+
+    @property
+    def in_use(self) -> int:
+        """Return the number of members that get new flows."""
+        return self.states.get(HEALTHY, 0) + self.states.get(FAILING, 0)
 
 
 def members_text(states: Mapping[str, int]) -> str:

@@ -10,7 +10,7 @@ from gale.core.status.verdict import Verdict
 from gale.core.steps import at_once
 from gale.errors import RemoteError
 from gale.rpc.management.address_status import address_statuses
-from gale.rpc.management.status import Answers, local_status, status_without_nodes
+from gale.rpc.management.status import Answers, local_status, status_without_nodes, with_findings_of_all
 from gale.rpc.to_dict import to_dict
 from gale.rpc.verdict import verdict_of
 from gale.types import LocalStatus
@@ -28,7 +28,7 @@ def cluster_verdict(
     Describing the services may take long, so a caller on the event loop does that in steps and passes `services`.
     """
     if services is None:
-        rows = ServiceRows(state, own.reasons)
+        rows = ServiceRows(state, with_findings_of_all(own, others).reasons)
         at_once(rows.find_failures())
         services = [rows.summary(service)[0] for service in state.shared.services]
     answers = {**_with_unasked(state, own, others), own.address: local_status(own)}

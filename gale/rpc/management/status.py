@@ -5,7 +5,7 @@ This needs no quorum. Load balancers that do not answer are listed as unreachabl
 
 import time
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 
 from gale.core.cluster.lost_majority import LogStatus, where_to_recover
@@ -44,9 +44,25 @@ def local_status(local: LocalStatus) -> pb.LocalStatus:
         last_index=consensus.last_entry[1],
         refused=min(consensus.refused, 0xFFFF_FFFF),
         not_serving={name: local.not_serving[name][:REASON_MAX] for name in sorted(local.not_serving)[:REASONS_MAX]},
+        member_faults={" ".join(key): why for key, why in sorted(local.member_faults.items())[:REASONS_MAX]},
+        ejected={f"{number} {port}": why[:REASON_MAX] for (number, port), why in local.refusing[:REASONS_MAX]},
         behind=local.sharing.behind,
         replication=replication_messages(local),
     )
+
+
+def with_findings_of_all(own: LocalStatus, others: Answers) -> LocalStatus:
+    """Add what the others have learned from clients, so that a standby describes members as the holder does."""
+    faults, ejected, unanswered = dict[tuple[str, str], str](), dict[tuple[int, int], str](), dict[str, str]()
+    for answer in _answered(local_status(own), others):
+        unanswered.update(answer.unanswered)
+        for key, why in answer.member_faults.items():
+            service, _, member = key.partition(" ")
+            faults[service, member] = why
+        for key, why in answer.ejected.items():
+            number, port = map(int, key.split())
+            ejected[number, port] = why
+    return replace(own, member_faults=faults, refusing=tuple(ejected.items()), unanswered=unanswered)
 
 
 async def cluster_status(state: ClusterState, asked: pb.LocalStatus, others: Answers) -> pb.ClusterStatus:

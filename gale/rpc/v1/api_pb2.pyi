@@ -1154,6 +1154,46 @@ class LocalStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class MemberFaultsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class EjectedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
@@ -1194,6 +1234,8 @@ class LocalStatus(_message.Message):
     UNANNOUNCED_FIELD_NUMBER: _builtins.int
     WITHDRAWN_FIELD_NUMBER: _builtins.int
     ROUTED_CLIENTS_FIELD_NUMBER: _builtins.int
+    MEMBER_FAULTS_FIELD_NUMBER: _builtins.int
+    EJECTED_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     leader: _builtins.str
     term: _builtins.int
@@ -1308,6 +1350,14 @@ class LocalStatus(_message.Message):
 
     @_builtins.property
     def withdrawn(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def member_faults(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """This says what is wrong with members that pass their checks and get clients. A key is "SERVICE MEMBER"."""
+
+    @_builtins.property
+    def ejected(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """This says why ports of nodes are ejected. A key is "NUMBER PORT", with the node's number in the replicated state."""
+
     def __init__(
         self,
         *,
@@ -1351,10 +1401,12 @@ class LocalStatus(_message.Message):
         unannounced: _builtins.str | None = ...,
         withdrawn: _abc.Iterable[_builtins.str] | None = ...,
         routed_clients: _builtins.int | None = ...,
+        member_faults: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        ejected: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "leader", b"leader", "routed_clients", b"routed_clients", "unannounced", b"unannounced"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "address", b"address", "answered_elsewhere", b"answered_elsewhere", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "birth", b"birth", "candidacy", b"candidacy", "config_hash", b"config_hash", "conflicts", b"conflicts", "connected", b"connected", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "evidence", b"evidence", "generation", b"generation", "hook_reason", b"hook_reason", "host_names", b"host_names", "ignored", b"ignored", "ineligible", b"ineligible", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learner", b"learner", "leases", b"leases", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "replication", b"replication", "routed_clients", b"routed_clients", "servers_lost", b"servers_lost", "term", b"term", "unannounced", b"unannounced", "unanswered", b"unanswered", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings", "withdrawn", b"withdrawn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "address", b"address", "answered_elsewhere", b"answered_elsewhere", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "birth", b"birth", "candidacy", b"candidacy", "config_hash", b"config_hash", "conflicts", b"conflicts", "connected", b"connected", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "ejected", b"ejected", "evidence", b"evidence", "generation", b"generation", "hook_reason", b"hook_reason", "host_names", b"host_names", "ignored", b"ignored", "ineligible", b"ineligible", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learner", b"learner", "leases", b"leases", "member_faults", b"member_faults", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "replication", b"replication", "routed_clients", b"routed_clients", "servers_lost", b"servers_lost", "term", b"term", "unannounced", b"unannounced", "unanswered", b"unanswered", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings", "withdrawn", b"withdrawn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader: _TypeAlias = _typing.Literal["leader"]  # noqa: Y015
     _WhichOneofArgType__leader: _TypeAlias = _typing.Literal["_leader", b"_leader"]  # noqa: Y015
@@ -2221,11 +2273,16 @@ class GetServicesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
+    ASK_OTHERS_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """If set, only this service is returned, with its members, and an unknown name fails with FAILED_PRECONDITION. If
     empty, all services are returned without their members.
+    """
+    ask_others: _builtins.bool
+    """This also asks the other load balancers which members are ejected or failing, so that all of them give the same
+    response. Without it, no member has the state "failing".
     """
     page_size: _builtins.int
     """These request the response in pages, as ManagementService describes."""
@@ -2234,12 +2291,13 @@ class GetServicesRequest(_message.Message):
         self,
         *,
         name: _builtins.str = ...,
+        ask_others: _builtins.bool = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ask_others", b"ask_others", "name", b"name", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2503,7 +2561,9 @@ class Share(_message.Message):
     reason: _builtins.str
     """This says why it gets no new flows, or why it still gets them although it was removed. Otherwise it is empty."""
     state: _builtins.str
-    """This is its state for people: healthy, standby, failed, ejected, or else its phase. It is empty before version 0.6."""
+    """This is its state for people: healthy, standby, failed, ejected, failing, or else its phase. A failing member passes
+    its checks and gets clients, but does not serve all of them. The field is empty before version 0.6.
+    """
     awaits_check: _builtins.bool
     """This is true while its phase does not follow from its own check yet, as for a moment after it was added to a
     service. Only GetServices sets it.

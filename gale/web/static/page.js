@@ -16,7 +16,7 @@ let charts = new Map(), chartsAskedMs = 0, isAskingCharts = false; // Each value
 let drawn = new Set(); // the names of the charts on screen
 let live = new Map(); // These points were seen by this page. They stand in while the load balancers have recorded none.
 const droppedMs = new Map(); // when each verdict last dropped a packet
-const TONE = { routing: "good", healthy: "good", standby: "", ejected: "bad", joining: "warn", draining: "warn", failed: "bad", banned: "bad", left: "", active: "good", unreachable: "bad", ignored: "bad" };
+const TONE = { routing: "good", healthy: "good", standby: "", ejected: "bad", failing: "bad", joining: "warn", draining: "warn", failed: "bad", banned: "bad", left: "", active: "good", unreachable: "bad", ignored: "bad" };
 const ROLES = { TABLE: "table", THEAD: "rowgroup", TBODY: "rowgroup", TR: "row", TD: "cell" };
 
 // ---- Formatting numbers
@@ -222,9 +222,10 @@ const NO_RATES = { in_bytes: null, out_bytes: null, flows: null, open: null };
 const ratesOf = (item) => item.cluster_traffic ?? NO_RATES;
 const trafficOf = (service) => ratesOf(service).in_bytes + ratesOf(service).out_bytes;
 const isDown = (service) => !service.nodes || service.unanswered !== "" || now.unserved.has(service.name);
+const isDegraded = (service) => service.failed > 0 || service.states.some(([state]) => state === "failing" || state === "ejected");
 const inOrder = new Intl.Collator("en", { numeric: true }).compare;
 const ORDERS = {
-  problems: (a, b) => isDown(b) - isDown(a) || b.failed - a.failed,
+  problems: (a, b) => isDown(b) - isDown(a) || b.failed - a.failed || isDegraded(b) - isDegraded(a),
   name: () => 0,
   address: (a, b) => inOrder(endpoints(a)[0], endpoints(b)[0]),
   open: (a, b) => (ratesOf(b).open ?? -1) - (ratesOf(a).open ?? -1),
@@ -258,7 +259,7 @@ const ownerOf = (service) => (service.owner === "lb.toml" ? "" : service.owner);
 
 function showServices(shown) {
   const all = shown.services, order = $("sort").value;
-  const down = all.filter(isDown).length, degraded = all.filter((service) => service.failed && !isDown(service)).length;
+  const down = all.filter(isDown).length, degraded = all.filter((service) => isDegraded(service) && !isDown(service)).length;
   const counts = [[all.length - down - degraded, "up", "good"], [degraded, "degraded", "warn"], [down, "down", "bad"]];
   setContent($("service-counts"), counts.map(([count, state, tone]) => [count ? `${formatCount(count)} ${state}` : "", `pill ${tone}`]));
   const words = $("search").value.toLowerCase().split(" ").filter(Boolean);
@@ -282,7 +283,7 @@ function showServices(shown) {
 }
 
 function fillName(cell, service) {
-  cell.parentNode.className = isDown(service) ? "down" : service.failed ? "degraded" : "";
+  cell.parentNode.className = isDown(service) ? "down" : isDegraded(service) ? "degraded" : "";
   if (cell.firstChild) return;
   cell.append(Object.assign(document.createElement("button"), { type: "button", className: "plain", textContent: service.name, onclick: () => choose(service.name) }));
 }

@@ -26,6 +26,7 @@ class Reasons(NamedTuple):
     nodes: Mapping[str, str]  # LocalStatus.not_serving
     checks: Mapping[tuple[str, str], str]  # LocalStatus.check_reasons
     ejected: Mapping[tuple[int, int], str] = MappingProxyType({})  # LocalStatus.refusing
+    faults: Mapping[tuple[str, str], str] = MappingProxyType({})  # LocalStatus.member_faults
 
 
 class FailedMember(NamedTuple):
