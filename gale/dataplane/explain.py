@@ -8,6 +8,8 @@ import socket
 import struct
 from collections.abc import Sequence
 
+from gale.core.config.ports import ranges
+from gale.core.text.listing import join_some
 from gale.dataplane.flows.entry_state import flags
 from gale.dataplane.listeners import NO_LISTENER
 from gale.dataplane.next_hops.resolver import NextHop
@@ -15,7 +17,7 @@ from gale.dataplane.own_ports import conflicts
 from gale.dataplane.packets import build, dissect
 from gale.dataplane.programs.builds import EXPLAIN_FLAG
 from gale.dataplane.programs.program import Program, load_source
-from gale.dataplane.settings import MODES, DataplaneSettings, Listener, ListenerOption
+from gale.dataplane.settings import MODES, PROTOCOLS, DataplaneSettings, Listener, ListenerOption
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.compiler import source
@@ -26,6 +28,7 @@ from gale.types import Explanation, FlowEntry, Header, PacketQuery
 # These constants mirror bpf/explain.h.
 _MARKED = struct.Struct("=QI")
 _FOUND_LISTENER, _FOUND_SLOT, _FOUND_NODE, _FOUND_FLOW = 0x1, 0x2, 0x4, 0x8
+_UNMATCHED = ("not_a_reply", "not_held", "flow_awaited")  # The private side gives these to a packet without a flow.
 
 
 def explainers(program: Program, text: bytes | None = None) -> Program:
@@ -54,21 +57,17 @@ def explain(
     number, if that differs from their order in the settings. `chosen` is the listener that a new connection's server
     name selects. The caller fills in the outgoing interface. It raises DataplaneError if the program cannot run.
     """
-    side = _side(settings, question)
-    name = f"gale_explain_{side}"
-    if name not in program.fds:
-        raise DataplaneError(f"{question.destination} is this load balancer's own address, and no service uses mode l4")
+    listeners = _listeners_for(settings, question)
+    may_be_reply = not listeners and _is_source(settings, question.destination)
     _choose_listener(program, chosen)
-    try:
-        # A test run of a TC program uses the loopback interface, whose MAC address is all zeroes.
-        run = run_program(program.fds[name], build(question, macs if side == "public" else bytes(len(macs))))
-    except OSError as error:
-        raise DataplaneError(f"{name} cannot be run on a packet: {error.strerror}") from error
+    # Clients and nodes may send to the same address. Only a flow tells a node's reply from a client at a wrong port.
+    is_reply = may_be_reply and (not _is_public(settings, question.destination) or _has_flow(program, question, macs))
+    side = "private" if is_reply else "public"
+    packet = _run(program, side, question, macs)
     result = program.maps["explanation"][0]
     verdict = verdicts()[result.verdict]
     services = dict(enumerate(names or settings.services))
     service = services.get(result.service, "") if result.found & _FOUND_LISTENER else ""
-    listeners = _listeners_for(settings, question)
     if any(listener.server_names for listener in listeners):
         listeners = [listener for listener in listeners if listener.service == service]
         if verdict.name == "cookie_sent":  # The handshake succeeds, and the reset follows the name.
@@ -77,6 +76,10 @@ def explain(
     leaves = verdict.action in (Action.REDIRECT, Action.REPLY)
     modes = {number: mode for mode, number in MODES.items()}
     remarks = [*conflicts(listeners)]
+    if verdict.name == "no_service" and not listeners:
+        remarks.append(_served_ports(settings, question.destination))
+        if may_be_reply:
+            remarks.append("the packet is not a node's reply in a known flow either")
     if leaves and any(listener.options & ListenerOption.PROXY_PROTOCOL for listener in listeners):
         is_text = any(listener.options & ListenerOption.PROXY_TEXT for listener in listeners)
         header = "a PROXY header of version 1" if is_text else "a PROXY header"
@@ -92,8 +95,40 @@ def explain(
         node=result.node if result.found & _FOUND_NODE else None,
         passed_over=result.passed_over,
         flow=_flow(result.source_port, result.flags, result.age) if result.found & _FOUND_FLOW else None,
-        headers=_headers(program, run.packet) if leaves else (),
+        headers=_headers(program, packet) if leaves else (),
     )
+
+
+def _run(program: Program, side: str, question: PacketQuery, macs: bytes) -> bytes:
+    """Run one side's program, and return the outgoing frame. Its decisions are left in the map `explanation`."""
+    name = f"gale_explain_{side}"
+    if name not in program.fds:
+        raise DataplaneError(f"{question.destination} is this load balancer's own address, and no service uses mode l4")
+    try:
+        # A test run of a TC program uses the loopback interface, whose MAC address is all zeroes.
+        return run_program(program.fds[name], build(question, macs if side == "public" else bytes(len(macs)))).packet
+    except OSError as error:
+        raise DataplaneError(f"{name} cannot be run on a packet: {error.strerror}") from error
+
+
+def _has_flow(program: Program, question: PacketQuery, macs: bytes) -> bool:
+    """Return whether the private side recognises the packet as a node's reply."""
+    if "gale_explain_private" not in program.fds:
+        return False
+    _run(program, "private", question, macs)
+    result = program.maps["explanation"][0]
+    return bool(result.found & _FOUND_FLOW) or verdicts()[result.verdict].name not in _UNMATCHED
+
+
+def _served_ports(settings: DataplaneSettings, address: str) -> str:
+    """Say which ports the services have at an address."""
+    here = [listener for listener in settings.listeners if listener.address == address]
+    ports = [
+        f"{span}/{protocol}"
+        for protocol in PROTOCOLS
+        for span in ranges(listener.port for listener in here if listener.protocol == protocol)
+    ]
+    return f"{address} serves {join_some(ports, 20)}" if ports else f"no service uses {address} at all"
 
 
 def _choose_listener(program: Program, number: int) -> None:
@@ -160,14 +195,19 @@ def _headers(program: Program, frame: bytes) -> tuple[Header, ...]:
     return headers if any(macs) else headers[1:]
 
 
-def _side(settings: DataplaneSettings, question: PacketQuery) -> str:
-    """Return the side on which the packet would arrive, "public" or "private".
+def _is_source(settings: DataplaneSettings, address: str) -> bool:
+    """Return whether nodes send their replies to this address."""
+    is_own = address in (settings.source_address, settings.source_address6)
+    return is_own or any(address in floating.source for floating in settings.floating)
 
-    With a single interface, a service may have the same address that nodes reply to.
-    """
-    floating_sources = [source for address in settings.floating for source in address.source]
-    is_reply = question.destination in (settings.source_address, settings.source_address6, *floating_sources)
-    return "private" if is_reply and not _listeners_for(settings, question) else "public"
+
+def _is_public(settings: DataplaneSettings, address: str) -> bool:
+    """Return whether clients may send to this address."""
+    return (
+        address in settings.public_addresses
+        or any(address in floating.public for floating in settings.floating)
+        or any(address == listener.address for listener in settings.listeners)
+    )
 
 
 def _flow(source_port: int, bits: int, age: int) -> FlowEntry:

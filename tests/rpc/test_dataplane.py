@@ -229,11 +229,44 @@ async def test_gale_ctl_explains(box: Box, flowless: str) -> None:
     assert [part["verdict"] for part in result["load_balancers"]] == ["forwarded", ""]
 
 
+@pytest.mark.parametrize("client", ["192.0.2.1", "2001:db8::1", "[2001:DB8::1]"])
+async def test_gale_ctl_chooses_the_port_of_a_client(box: Box, client: str) -> None:
+    v6 = PacketQuery("2001:db8::1", 40_000, "2001:db8::10", 53)
+    box.dataplane.explanations = {MIDDLE: KNOWN, v6: KNOWN}
+    target = "[2001:db8::10]:53" if ":" in client else "203.0.113.10:8080"
+    result = json.loads(await ctl(box, "explain", client, target, "-o", "json"))
+    assert (result["load_balancers"][0]["verdict"], result["source_port"]) == ("forwarded", 40_000)
+
+
+@pytest.mark.parametrize(
+    ("client", "affinity", "members", "may_differ"),
+    [
+        ("192.0.2.1", "none", 2, True),
+        ("192.0.2.1:40000", "none", 2, False),
+        ("192.0.2.1", "client", 2, False),
+        ("192.0.2.1", "none", 1, False),
+    ],
+)
+async def test_gale_ctl_says_when_another_port_may_get_another_member(
+    client: str, affinity: str, members: int, may_differ: bool
+) -> None:
+    health = replace(SHARED.health, checks_timeout_ms=60_000)
+    shared = replace(SHARED, health=health, services=(replace(SHARED.services[0], affinity=affinity),))
+    nodes = [NodeInfo(f"web-{number}", f"10.1.0.{number + 1}") for number in range(members)]
+    async with load_balancer(shared=shared) as box:
+        await eventually(lambda: {box.gate.check(info, serving=True).phase for info in nodes} == {"routing"})
+        box.dataplane.explanations = {MIDDLE: OPENED}
+        assert ("may get another member" in await ctl(box, "explain", client, "203.0.113.10:8080")) == may_differ
+
+
 @pytest.mark.parametrize(
     ("ends", "words"),
     [
-        (("192.0.2.1", "203.0.113.10:80"), "'192.0.2.1': write e.g. 192.0.2.1:40000 or [2001:db8::1]:40000"),
-        (("2001:db8::1:80", "[2001:db8::10]:80"), "'2001:db8::1:80': write e.g."),
+        (("203.0.113.10:80", "192.0.2.1"), "'192.0.2.1': write e.g. 192.0.2.1:40000 or [2001:db8::1]:40000"),
+        (("[2001:db8::10]:80", "2001:db8::1:80"), "'2001:db8::1:80': write e.g."),
+        (("2001:db8::1:40000", "[2001:db8::10]:80"), "'2001:db8::1:40000': write e.g."),
+        (("[192.0.2.1]", "203.0.113.10:80"), "'[192.0.2.1]': write e.g."),
+        (("192.0.2.1:", "203.0.113.10:80"), "'192.0.2.1:': write e.g."),
         (("[192.0.2.1]:80", "203.0.113.10:80"), "'[192.0.2.1]:80': write e.g."),
         (("192.0.2.1:0", "203.0.113.10:80"), "'192.0.2.1:0': write e.g."),
         (

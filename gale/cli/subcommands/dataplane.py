@@ -18,6 +18,7 @@ from gale.rpc.v1 import api_pb2 as pb
 
 Endpoint = tuple[str, int]
 Parts = list[dict[str, Any]]
+ASSUMED_PORT = 40_000
 
 
 def endpoint(context: click.Context, parameter: click.Parameter, value: str) -> Endpoint:
@@ -33,6 +34,15 @@ def endpoint(context: click.Context, parameter: click.Parameter, value: str) -> 
     raise click.BadParameter(f"{value!r}: write e.g. 192.0.2.1:40000 or [2001:db8::1]:40000")
 
 
+def client_endpoint(context: click.Context, parameter: click.Parameter, value: str) -> Endpoint:
+    """Parse ADDRESS:PORT, or an address alone, for which the port is 0."""
+    is_bracketed = value.startswith("[") and value.endswith("]") and ":" in value
+    try:
+        return str(ip_address(value[1:-1] if is_bracketed else value)), 0
+    except ValueError:
+        return endpoint(context, parameter, value)
+
+
 def tls_name(context: click.Context, parameter: click.Parameter, value: str | None) -> str:
     try:
         return client_name(value) if value else ""
@@ -41,7 +51,7 @@ def tls_name(context: click.Context, parameter: click.Parameter, value: str | No
 
 
 @click.command()
-@click.argument("source", metavar="SRC:PORT", callback=endpoint)
+@click.argument("source", metavar="SRC[:PORT]", callback=client_endpoint)
 @click.argument("destination", metavar="DST:PORT", callback=endpoint)
 @click.option(
     "--protocol", type=click.Choice(["tcp", "udp"]), default="tcp", show_default=True, help="Protocol of the packet."
@@ -55,13 +65,13 @@ async def explain(
 
     Each load balancer runs its real forwarding program on a test packet, with its live maps. Nothing is sent or
     changed. A TCP packet is treated as part of an open flow, or as the first packet where the flow is unknown. A packet
-    to a load balancer's private address is treated as a node's reply.
+    to a load balancer's private address is treated as a node's reply. Without the client's port, gale-ctl assumes one.
 
     The first call takes longer, because each load balancer loads a program for it.
 
     \b
     Examples:
-      gale-ctl explain 198.51.100.7:40000 192.0.2.10:443
+      gale-ctl explain 198.51.100.7 192.0.2.10:443
       gale-ctl explain --server-name shop.example.com 198.51.100.7:40000 192.0.2.10:443
       gale-ctl explain --protocol udp [2001:db8:1::7]:40000 [2001:db8::10]:53
     """
@@ -69,7 +79,7 @@ async def explain(
         raise click.UsageError(f"{source[0]} and {destination[0]}: both addresses must have the same IP version")
     request = pb.ExplainRequest(
         source=source[0],
-        source_port=source[1],
+        source_port=source[1] or ASSUMED_PORT,
         destination=destination[0],
         destination_port=destination[1],
         protocol=protocol,
@@ -79,7 +89,18 @@ async def explain(
     parts = explanations_to_dicts(answer.load_balancers)
     require_answer(parts)
     named = await session.named(parts)
-    return CommandResult({"load_balancers": parts}, lambda: map(explanation_table, named))
+    notes = [] if source[1] else await _port_notes(session, parts)
+    data = {"load_balancers": parts, "source_port": request.source_port, "notes": notes}
+    return CommandResult(data, lambda: (*map(explanation_table, named), *notes))
+
+
+async def _port_notes(session: Session, parts: Parts) -> list[str]:
+    """Return a note if the member in an explanation holds only for the port that gale-ctl has assumed."""
+    name = next((part["service"] for part in parts if part["node"]), "")
+    services = (await session.ask("GetServices", pb.GetServicesRequest(name=name))).services if name else ()
+    if any(service.routing > 1 and service.affinity != "client" for service in services):
+        return [f"This assumes the client's port {ASSUMED_PORT}. From another port, it may get another member."]
+    return []
 
 
 @click.command(cls=CitingCommand)
