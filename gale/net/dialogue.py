@@ -91,6 +91,11 @@ class Dialogue:
             return self._check.protocol == "smtp"
         return not self._answer or self._matches(ERROR_REPLIES[self._check.protocol])
 
+    def refusal(self) -> str:
+        """Return the words with which PostgreSQL has refused the login. Without `user`, the check passes anyway."""
+        error = self._check.protocol == "postgresql" and re.match(rb"(?s)E.*?\0M([^\0]*)", self._answer)
+        return f"the login is refused: {self._quote(error[1])}" if error else ""
+
     def _matches(self, pattern: str) -> bool:
         return compile_pattern(pattern).search(self._answer) is not None
 

@@ -62,8 +62,9 @@ LOCAL_ERRORS = frozenset(
 NO_ROUTE_ERRORS = frozenset({errno.EINVAL, errno.EACCES, errno.ENETDOWN, errno.EHOSTDOWN})
 """These come from a route or a link, although their texts do not say "unreachable"."""
 
-# These databases, each an address with its check, have refused a login without TLS and then accepted one with TLS.
-_tls_servers = set[tuple[str, Check]]()
+# These databases have refused a login without TLS and then accepted one with TLS. The keys are the source address, the
+# server's address, and the check.
+_tls_servers = set[tuple[str, str, Check]]()
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +75,7 @@ class Result:
     drain: bool = False  # This is true if the HTTP status is listed in `drain_status`.
     error_number: int = field(default=0, compare=False)  # This is the errno of a failed system call, or ETIMEDOUT.
     skipped: bool = field(default=False, compare=False)  # This machine was in no position to run the check.
+    refusal: str = field(default="", compare=False)  # The check has passed, although its login was refused.
 
     @property
     def has_run(self) -> bool:
@@ -122,16 +124,16 @@ async def probe(
             return replace(result, problem=f"{ALIVE}: {result.problem}")
         return result
 
-    server = address, check
+    server = source.address if source else "", str(address), check
     with_tls = bool(check.protocol) and server in _tls_servers
     result = await attempt(first := Dialogue(check, with_tls))
     if with_tls and result.problem and LOGIN_DELAYED not in result.problem:
         _tls_servers.discard(server)
-    elif first.wants_tls and not (with_tls or check.tls or (await attempt(Dialogue(check, True))).problem):
+    elif first.wants_tls and not (with_tls or check.tls or (second := await attempt(Dialogue(check, True))).problem):
         if len(_tls_servers) >= SERVERS_MAX:
             _tls_servers.clear()
         _tls_servers.add(server)
-        return Result()
+        return second
     return result
 
 
@@ -162,7 +164,7 @@ async def _mysql_result_of(run: "_Probe", timeout_s: float) -> Result:
         if not (task.cancelled() or run.dialogue.may_be_delayed) and login.took_s >= LOGIN_DELAY_MIN_S:
             login.was_answered = bool(run.check.user) or not task.result().problem
         if run.dialogue.wants_tls and _delayed_logins.get(key) is login and not run.check.tls:
-            _tls_servers.add((run.address, run.check))  # Only a login that succeeds ends the delays.
+            _tls_servers.add(key)  # Only a login that succeeds ends the delays.
 
     login.task.add_done_callback(record)
     try:
@@ -265,7 +267,7 @@ class _Probe:
             raise
         if check.protocol == "mysql" and not writer.is_closing():
             writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, ORDERLY_CLOSE)
-        return Result(problem)
+        return Result(problem, refusal="" if problem else self.dialogue.refusal())
 
     async def _udp_check(self) -> Result:
         """Run the steps over UDP, where each `send` and each answer is one datagram.

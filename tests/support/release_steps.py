@@ -168,7 +168,7 @@ STEPS = {
         apt=f"{_NGINX} chromium haproxy postfix wireguard-go",
     ),
     "labs-addresses": _tests(
-        _files("e2e", "ecmp floating_neighbours hardening silent_link site transit"),
+        _files("e2e", "ecmp floating_neighbours hardening silent_link site source_checks transit"),
         f"{_FLOATING} {_LAB} gale/dataplane/next_hops/ gale/dataplane/host/ gale/lb/access.py",
         apt="bird2 frr wireguard-go wireguard-tools",
     ),

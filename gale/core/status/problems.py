@@ -313,6 +313,13 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "docs/HIGH-AVAILABILITY.md#choosing-a-holder",
         is_local=True,
     ),
+    "source check": ProblemKind(
+        "A member passes its check, but fails it from the address that its clients come from.",
+        "Add that address to the server's own lists, such as pg_hba.conf, accounts or trusted proxies. After a failed"
+        " login, reload gale-lb to check again.",
+        "docs/HEALTH-CHECKS.md#checks-from-the-source",
+        is_local=True,
+    ),
     "two primaries": ProblemKind(
         "Several members of a service pass a check for a primary. gale keeps using the first, or all that were in use.",
         "Make the others replicas. If they are meant to be independent, remove role from the check.",

@@ -5,5 +5,6 @@ receives heartbeats (heartbeats.py), paces the probes that the tracker has plann
 them (prober.py), and proposes the tracker's votes. Probes share the event loop with Raft and the leases, so all long
 work here yields often.
 
-path_mtu.py only measures, for operators: it finds nodes that large packets do not reach.
+Two modules only measure, for operators. path_mtu.py finds nodes that large packets do not reach, and source_checks.py
+finds members that turn the clients' source address away.
 """

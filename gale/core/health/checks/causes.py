@@ -5,7 +5,7 @@ The heartbeats of gale-node and the Raft log have only a text for the reason. No
 
 import re
 
-from gale.core.config.check import PROBE_REASON_PREFIX
+from gale.core.config.check import PROBE_REASON_PREFIX, Check
 
 REFUSED, NO_ANSWER, COMMAND_FAILED = "connection refused", "no answer", "command failed"
 UNEXPECTED = "unexpected answer"
@@ -32,6 +32,13 @@ def shows_life(reason: str) -> bool:
 def is_busy(reason: str) -> bool:
     """Return whether a server may merely be full, provided that its machine is known to be alive."""
     return shows_life(reason) or cause_of(reason) == NO_ANSWER
+
+
+def is_failed_login(check: Check, problem: str) -> bool:
+    """Return whether a server may count a check with this result like a wrong password. It may even have passed."""
+    if not problem:
+        return check.protocol == "mysql" and not check.user
+    return bool(re.search(r"Access denied|MySQL delays|the answer is 401", problem))
 
 
 def cause_of(reason: str) -> str:

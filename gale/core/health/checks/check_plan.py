@@ -12,6 +12,7 @@ from math import inf
 from gale.core.config.check import Check
 from gale.core.config.shared_config import SharedConfig
 from gale.core.health.checks.data_paths import OwnSources, data_paths_to, nat_sources, services_by_check, sole_forwarder
+from gale.core.health.checks.source_checks import Comparison, SourceCheck, source_checks_of
 from gale.core.health.checks.tally import MACHINE, CheckTarget, Subject
 from gale.core.health.member_health import NodeCheckPlan, node_check_plan
 from gale.core.state.cluster_state import ClusterState, Node, NodeInfo, Phase
@@ -30,6 +31,7 @@ class CheckedNode:
     checks: dict[str, tuple[CheckTarget, ...]]  # All of a key's checks must pass.
     data_paths: dict[str, set[CheckTarget | None]] = field(default_factory=dict)  # One must be open. None always is.
     forwarders: dict[str, str] = field(default_factory=dict)  # the only load balancer that forwards to it, if any
+    source_checks: dict[SourceCheck, list[tuple[str, str]]] = field(default_factory=dict)  # with their members
     delisted: bool = False  # The configuration no longer lists it, but it has not left yet.
     lacks_command: bool = False  # It is checked by a command that this machine's file does not have.
     only_paths: bool = False  # Its gale-node reports for it, and only its paths of l2 and l3 are probed.
@@ -56,6 +58,7 @@ class CheckPlan:
 
     nodes: dict[str, CheckedNode] = field(default_factory=dict)
     subjects: dict[CheckTarget, list[Subject]] = field(default_factory=dict)  # that depend on each target
+    comparisons: dict[SourceCheck, Comparison] = field(default_factory=dict)
     delisted: set[str] = field(default_factory=set)
     lacking_command: set[str] = field(default_factory=set)
     intervals_ms: Counter[int] = field(default_factory=Counter)  # how many checks have each; 0 is the default
@@ -70,6 +73,8 @@ class CheckPlan:
                     self.subjects[target].remove((name, key))
                     self.intervals_ms[target.check.interval_ms] -= not target.is_data_path
                     released.add(target)
+                for check in previous.source_checks.keys() - (node.source_checks if node else ()):
+                    del self.comparisons[check]
                 self.delisted.discard(name)
                 self.lacking_command.discard(name)
                 self._slow_keys.pop(name, None)
@@ -85,6 +90,8 @@ class CheckPlan:
         for key, target in node.targets():
             self.subjects.setdefault(target, []).append((name, key))
             self.intervals_ms[target.check.interval_ms] += not target.is_data_path
+        for check in node.source_checks:
+            self.comparisons.setdefault(check, Comparison())
         if node.delisted:
             self.delisted.add(name)
         if node.lacks_command:
@@ -192,6 +199,7 @@ class CheckPlanner:
     def _add_data_paths(self, node: CheckedNode, state: ClusterState, shared: SharedConfig, own: OwnSources) -> None:
         if self._sources is None:
             return
+        node.source_checks = source_checks_of(shared, node.info, node.checks, self._sources, own)
         for key, uses in services_by_check(shared, node.info).items():
             is_checked = key in node.checks or (key == MACHINE and node.info.agentless)
             if is_checked or (key == MACHINE and self._has_direct):

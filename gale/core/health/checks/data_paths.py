@@ -3,7 +3,7 @@
 Clients' packets may differ from the checks: they come from a floating source address, use IPv6, or are sent to the
 service's own address. A firewall may treat them differently, so each such data path gets a TCP probe at the service's
 port. The configured checks keep using the load balancer's own address, because replies to a floating source reach only
-its holder, and because a health port may be open to no other address.
+its holder, and because a health port may be open to no other address. source_checks.py repeats some of them.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping

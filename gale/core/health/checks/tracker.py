@@ -262,7 +262,8 @@ class HealthTracker:
             name
             for name, node in changes.items()
             if node and (old := self.plan.nodes.get(name))
-            if replace(old, data_paths=node.data_paths, forwarders=node.forwarders) == node
+            if replace(old, data_paths=node.data_paths, forwarders=node.forwarders, source_checks=node.source_checks)
+            == node
         }
         self._stop_probing(self.plan.update(changes) - self._control_targets)
         may_wait: dict[CheckTarget, bool] = {}
