@@ -37,7 +37,7 @@ def test_one_member_that_passes_its_check_but_serves_no_client_is_named(lab: Lab
     with lab.traffic([f"{lab.topology.lbs[0].public}:{service.port}"], concurrency=40, rate=20, client="client"):
         with filtered(lab, "node-1", f"ip daddr {lab.topology.lbs[0].public} tcp dport {service.port} drop"):
             await_report(True)
-            line = f"flows of {service.name} (TCP over IPv4) fail at member node-1: it counts as healthy, but"
+            line = f"flows of {service.name} (TCP over IPv4) fail at member node-1: clients repeat their SYNs: "
             assert line in " ".join(Ctl.of(lab)("cluster status").split())
         await_report(False)
 
@@ -52,7 +52,7 @@ def test_unanswered_services_are_reported_with_their_cause(lab: Lab) -> None:
             await_causes(lab, l4="unheard", l2="unheard", l3="unheard")
         with filtered(lab, "node-0", f"{of_clients} tcp flags syn drop"):
             await_causes(lab, l4="silent")
-            line = "(TCP over IPv4) get no answer: nodes send nothing back: they are down, or packets from or to"
+            line = "(TCP over IPv4) get no answer: the server does not answer SYNs: it is down or overloaded, or"
             status = Ctl.of(lab)("cluster status")
             assert line in " ".join(status.split())
             assert line in lab.log("lb-0")

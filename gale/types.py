@@ -118,6 +118,8 @@ class LocalStatus:
     lost: Mapping[tuple[str, str], float] = field(default_factory=dict)
     # For each pair of a service and a member that passes its checks but fails clients, this says what was seen.
     member_faults: Mapping[tuple[str, str], str] = field(default_factory=dict, kw_only=True)
+    # For each service, this has the retries and the errors of the members that have had flows, by their numbers.
+    attempts: Mapping[str, Mapping[int, tuple[int, int]]] = field(default_factory=dict, kw_only=True)
     evicted: Mapping[str, int] = field(default_factory=dict)  # This counts the evicted flows of each service.
     reused: Mapping[str, int] = field(default_factory=dict)  # This counts its unexpired UDP flows that lost their port.
     scarce: tuple[tuple[str, str], ...] = ()  # These are running out: ("table", "") or ("ports", a service).
@@ -193,6 +195,8 @@ class Counters:
     verdicts: Mapping[str, int] = field(default_factory=dict)  # This counts packets by verdict.
     services: Mapping[str, Traffic] = field(default_factory=dict)  # The key is the service's name.
     nodes: Mapping[int, Traffic] = field(default_factory=dict)  # The key is the node's number.
+    # Here, a member with a port of its own keeps its number, instead of being added to its node.
+    members: Mapping[int, Traffic] = field(default_factory=dict, kw_only=True)
     # For each service of l2 or l3, this counts the slots that have moved recently.
     moved: Mapping[str, int] = field(default_factory=dict)
     # This counts the connections that were reset because no service has their server name, for some recent names.

@@ -102,18 +102,26 @@ static __always_inline bool insert_fast(struct new_flow *new_flow, struct return
 /* Count a flow that has just been inserted, and send its first packet. `index` is that of its return path. */
 static __always_inline enum verdict send_first(struct xdp_md *ctx, struct packet *packet,
                                                const struct listener *listener, const struct node *node,
-                                               const struct new_flow *new_flow, __u32 index, const int version) {
+                                               struct new_flow *new_flow, __u32 index, const int version) {
     struct handshake_counts *counts = handshake_counts_of(listener, packet->protocol, version);
 
     if (!counts)
         return UNDECIDED;
     counts->begun++;
     if (packet->protocol == IPPROTO_TCP) {
-        sample_syn(counts, packet);
+        note_routed_client(&packet->source);
         if (WITH_FLOATING && listener->floating)
             expect_synack(packet, index);
     }
-    add_to_member(handshake_kind(listener, packet->protocol, version), new_flow->path.number, MEMBER_COUNTER(begun));
+
+    const struct tcphdr *tcp = packet->transport;
+    struct member_counts *member = add_to_member(handshake_kind(listener, packet->protocol, version),
+                                                 new_flow->path.number, MEMBER_COUNTER(begun));
+
+    if (packet->protocol == IPPROTO_TCP && member && is_next_followed(member) && (void *)(tcp + 1) <= packet->end) {
+        new_flow->syn = (struct followed_syn){return_index_of(new_flow), tcp->seq};
+        CALL(follow_connection, &new_flow->syn);
+    }
     packet->node = new_flow->path.number;
     packet->nat_source = FLOW_SOURCE(&new_flow->path);
     packet->nat_port = new_flow->path.source_port;
@@ -215,7 +223,7 @@ static __always_inline enum step open_fast(struct xdp_md *ctx, struct plain_args
 
 /* Send the first packet of a flow that insert_both() has inserted. */
 static __always_inline enum verdict send_inserted(struct xdp_md *ctx, struct plain_args *args, const int version) {
-    const struct new_flow *new_flow = current_new_flow();
+    struct new_flow *new_flow = current_new_flow();
     const struct node *node = new_flow ? node_at(new_flow->path.number) : NULL;
     struct packet packet;
 

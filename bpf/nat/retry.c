@@ -50,6 +50,8 @@ long may_retry(struct failed_attempt *failed) {
     struct attempts *tried = &selection->attempts;
     bool in_range = has_option(failed->listener, IN_RANGE); /* Most such ports are closed even on healthy nodes. */
 
+    note_mishap(&failed->client, failed->client_port, failed->listener,
+                failed->failure == SILENT ? SYN_IGNORED : SYN_REFUSED);
     if (!DRY_RUN) {
         *suspect_since(failed->node) = *suspect_since(selection->drawn) = selection->now | 1;
         if (!in_range)
@@ -62,6 +64,16 @@ long may_retry(struct failed_attempt *failed) {
     if (tried->count > (in_range ? 1 : RETRIES) || !CALL(best_member, selection))
         return false;
     return DRY_RUN || !attempts.update(&selection->flow, tried);
+}
+
+/* Call may_retry(), and count the retry. */
+static __always_inline bool grant_retry(struct failed_attempt *failed) {
+    if (!CALL(may_retry, failed))
+        return false;
+    if (!DRY_RUN)
+        COUNT_MEMBER(listener_at(failed->listener), IPPROTO_TCP, failed->version, failed->node,
+                     MEMBER_COUNTER(retried));
+    return true;
 }
 
 /* Return true if the flow's handshake has made no progress. */
@@ -100,7 +112,7 @@ long retry_silent(struct packet_meta *meta) {
 
     struct failed_attempt failed = {meta->source, meta->source_port, meta->listener, match.node, meta->version, SILENT};
 
-    if (!CALL(may_retry, &failed))
+    if (!grant_retry(&failed))
         return false;
     abandon(path, word);
     return true;
@@ -154,7 +166,7 @@ long handle_refusal(struct call call) {
     bool genuine = skb->ifindex == HAIRPIN->far || is_from_node(&packet, reply.node);
 
     failed.failure = !is_error_packet(meta) && genuine ? REFUSED : UNVERIFIED_REFUSAL;
-    return CALL(may_retry, &failed);
+    return grant_retry(&failed);
 }
 
 /* Turn a node's RST/ACK into an ACK with a wrong acknowledgement number. The metadata still describes it as a reset. */

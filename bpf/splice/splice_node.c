@@ -265,7 +265,6 @@ long join_node(struct packet_meta *meta) {
         *tcp_state = (struct sequences){work->segment.ack, work->handshake_ack};
     if (counts) {
         counts->answered++;
-        counts->confirmed++;
         COUNT_MEMBER(listener, IPPROTO_TCP, meta->version, path->number, MEMBER_COUNTER(answered));
     }
     HANDSHAKE_ACK(path) = bpf_htonl(work->handshake_ack);

@@ -119,11 +119,11 @@ class HandshakeCounters:
             return {}
         self._fingerprints[service] = (*previous_fingerprints[-1:], fingerprint)
         names = [field for field, *_ in table.Leaf._fields_]
-        packets, *_, flows = self._maps["service_traffic"].totals([service])[service]
+        packets, _, replies, _, flows = self._maps["service_traffic"].totals([service])[service]
         counts: dict[str, HandshakeCounts] = {}
         for index, words in table.totals(range(first, first + len(KINDS))).items():
             if any(words):
-                current = Counter(dict(zip(names, words, strict=True), later=packets - flows))
+                current = Counter(dict(zip(names, words, strict=True), later=packets - flows, replies=replies))
                 counts[KINDS[index - first]] = current - self._previous.get(index, Counter())
                 self._previous[index] = current
         return counts

@@ -66,7 +66,7 @@ class Operations:
         async for number, traffic in in_slices(counters.nodes.items()):
             node = node_of_member.get(number, number)
             nodes[node] = nodes[node] + traffic if node in nodes else traffic
-        return replace(counters, nodes=nodes)
+        return replace(counters, nodes=nodes, members=counters.nodes)
 
     async def explain(self, question: PacketQuery) -> tuple[PacketQuery, Explanation]:
         explanation = await self._dataplane.inspection.explain(question)

@@ -1,10 +1,15 @@
 """Test the counters from which gale-lb learns that flows are lost, and at which member."""
 
 import random
+import time
+from collections import Counter
 
 import pytest
 
+from gale.core.flows.outcomes import Connection
+from gale.core.steps import at_once
 from gale.dataplane.counters import KINDS, HandshakeCounters
+from gale.dataplane.flows.followed import HANDSHAKE_S, FollowedConnections
 from tests.packet.balancer import NUMBERS, Balancer, clear_globals
 from tests.packet.dsr import METHODS, NODE, DsrBalancer, from_client, ip, tcp
 from tests.packet.packets import BUILDERS, NEIGHBOUR, NODE_A, NODE_B, SPORT, FrameBuilder, builder_id
@@ -30,7 +35,10 @@ def establish(balancer: Balancer, builder: FrameBuilder) -> None:
 
 def by_member(counters: HandshakeCounters, kind: str = KIND) -> dict[int, dict[str, int]]:
     members = counters.take_members()["web", kind]
-    return {node: {name: count for name, count in counts.items() if count} for node, counts in members.items()}
+    return {
+        node: {name: count for name, count in counts.items() if count and name != "followed"}
+        for node, counts in members.items()
+    }
 
 
 @pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
@@ -106,3 +114,62 @@ def test_an_eviction_counts_for_the_victim_unless_it_is_half_open(
     assert balancer.public(udp.from_client(client=NEIGHBOUR)).verdict == "opened"
     evicted = {kind: counts["evicted"] for kind, counts in counters.take("web").items() if counts["evicted"]}
     assert evicted == ({KIND: 1} if is_established else {})
+
+
+def followed(balancer: Balancer) -> tuple[FollowedConnections, list[Connection]]:
+    time.sleep(2 * HANDSHAKE_S)
+    table = FollowedConnections(balancer.program.maps, lambda: balancer.maps.directory)
+    return table, [connection for connections in at_once(table.read()).values() for connection in connections]
+
+
+HANDSHAKE = [("client", "S", 100, 0), ("node", "SA", 500, 101), ("client", "A", 101, 501)]
+OPEN = {"is_accepted": True, "is_established": True}
+
+
+@pytest.mark.parametrize("builder", [builder for builder in BUILDERS if builder.tcp], ids=builder_id)
+@pytest.mark.parametrize(
+    ("segments", "state"),
+    [
+        (HANDSHAKE[:1], {}),
+        (HANDSHAKE[:1] * 2, {"is_repeated": True}),
+        ([HANDSHAKE[0], ("node", "RA", 0, 101)], {"was_refused": True}),
+        (HANDSHAKE[:2], {"is_accepted": True}),
+        (HANDSHAKE, OPEN),
+        ([*HANDSHAKE, ("node", "A", 501, 110)], {**OPEN, "has_request": True}),
+        ([*HANDSHAKE, ("node", "A", 502, 101)], {**OPEN, "has_answer": True}),
+        ([*HANDSHAKE, ("node", "FA", 501, 101)], {**OPEN, "closed_by": "server"}),
+        ([*HANDSHAKE, ("node", "RA", 501, 101)], {**OPEN, "closed_by": "server"}),
+        ([*HANDSHAKE, ("client", "R", 101, 0)], {**OPEN, "closed_by": "client"}),
+        ([*HANDSHAKE, ("client", "FA", 101, 501), ("node", "FA", 501, 102)], {**OPEN, "closed_by": "client"}),
+    ],
+)
+def test_a_followed_connection_shows_who_has_sent_and_closed(balancer, counters, builder, segments, state) -> None:
+    clear_globals(balancer.program.maps, "followed")
+    for sender, flags, seq, ack in segments:
+        if sender == "client":
+            balancer.public(builder.from_client(flags, seq=seq, ack=ack))
+        else:
+            balancer.private(builder.from_node(flags, seq=seq, ack=ack))
+    _, (connection,) = followed(balancer)
+    ignored = {"slot": 0, "age_s": 0, "lasted_s": 0, "is_half_closed": False}
+    assert connection._replace(**ignored) == Connection(0, A, 0, **state)
+
+
+def test_only_the_first_connections_of_each_member_are_followed(balancer, counters) -> None:
+    clear_globals(balancer.program.maps, "followed")
+    ports = iter(range(SPORT, SPORT + 200))
+    for node in (NODE_A, NODE_B):
+        balancer.set_slots(node)
+        for _ in range(50):
+            balancer.public(TCP4.from_client("S", sport=next(ports)))
+    table, connections = followed(balancer)
+    by_member = Counter(connection.member for connection in connections)
+    assert by_member.keys() == {A, B}
+    assert all(26 <= count <= 32 for count in by_member.values()), "two may want the same entry"
+    slots = {connection.slot for connection in connections}
+    table.keep(slots, (), busy_members=100)
+    counters.take_members()
+    for port in ports:
+        balancer.public(TCP4.from_client("S", sport=port))
+    assert 1 <= len(followed(balancer)[1]) <= 2
+    table.keep(slots, (), busy_members=1)

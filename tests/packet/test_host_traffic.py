@@ -85,8 +85,10 @@ def test_nodes_behind_another_interface_are_served(net: Network, interface: str)
         assert datagrams(net, PUBLIC, 4, 100) == 4
         web = dataplane.handshakes.take("web")
         for kind in ("TCP over IPv4", "TCP over IPv6"):
-            assert web[kind].keys() >= {"begun", "answered", "confirmed"}
-        assert dataplane.handshakes.take("dns") == {"UDP over IPv4": {"begun": 1, "answered": 1, "later": 3}}
+            assert web[kind].keys() >= {"begun", "answered"}
+        assert dataplane.handshakes.take("dns") == {
+            "UDP over IPv4": {"begun": 1, "answered": 1, "later": 3, "replies": 4}
+        }
         assert [dataplane.handshakes.take("dns") for _ in range(2)] == [{"UDP over IPv4": {}}, {}]
     detach("public", "public")
     assert "clsact" not in run("tc", "qdisc")

@@ -161,6 +161,9 @@ STEPS = {
         f"{_CHECKS} {_LAB} gale/lb/hostnames.py",
         apt=f"{_DATABASES} dnsmasq-base patroni python3-pysyncobj",
     ),
+    "labs-outcomes": _tests(
+        "e2e/outcomes", "bpf/nat/ gale/core/flows/ gale/core/status/ gale/lb/machine/", apt="haproxy nmap rsyslog"
+    ),
     "labs-busy": _tests("e2e/test_busy_servers.py", _CHECKS, apt=f"{_NGINX} apache2-bin haproxy postfix"),
     "labs-connections": _tests(
         _files("e2e", "colocated_servers connection_log flow_resets proxy_protocol server_names spliced_flows"),

@@ -1,40 +1,37 @@
-"""Decides from the packet counters whether a service loses new flows, and names the cause and the members.
+"""Decides whether a service loses new flows, and names the cause and the members.
 
-A cause is reported once it has cost at least three flows, and more than 1 % of those of a service or of one member. A
-flow that is lost to a shortage counts at once. Other failures also happen to healthy services, so they count only after
-nothing has succeeded for five seconds.
+In mode l4, judgement.py decides from the outcomes of connections whether servers fail their clients. This module adds
+what only the packet counters show: the flows that gale itself drops, and the repeated SYNs of modes l2 and l3.
+
+A shortage is reported once it has cost at least three flows, and more than 1 % of those of a service. Other drops also
+happen to healthy services, so they count only after nothing has succeeded for five seconds.
 
 The evidence comes from clients' packets, which anybody can forge. The result is therefore only shown to operators, and
 never changes how traffic is forwarded.
 """
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Mapping, Sequence
 from itertools import islice, takewhile
 from typing import NamedTuple
 
 from gale.core.config.shared_config import Service
+from gale.core.flows.judgement import ALL, KEPT_S, TFTP, Judge
+from gale.core.flows.outcomes import ADVICE
 
 HandshakeCounts = Mapping[str, int]
 """HandshakeCounts says what happened to the new flows of one IP version and protocol.
 
-bpf/nat/handshake_counters.h defines the names. In addition, "later" counts the service's packets that started no flow.
+bpf/nat/handshake_counters.h defines the names. In addition, "later" counts the service's packets that started no flow,
+and "replies" counts its packets to clients.
 """
 
-KEPT_S = 15  # After this long without new flows, nothing is known about a service.
 LASTING_S = 5  # A fault is reported only this long after the first unanswered flow.
 REPLY_TIMEOUT_S = 2  # A flow counts as unanswered only after this time.
 FLOWS_MIN = 3
 LOST_SHARE, RECOVERED_SHARE = 0.01, 0.0025  # A report begins above the first share, and ends below the second.
 SUSPECTS_MAX = 32  # At most this many members of a service are followed at once.
-UNCONFIRMED_MIN = 6  # Port scanners complete no handshake either.
 REPEATED_SHARE = 0.8
-TFTP = 69
-ANSWERING_PORTS = frozenset({53, TFTP, 88, 123, 443, 853, 1812, 3478})
-"""These UDP ports always reply: DNS, TFTP, Kerberos, NTP, QUIC, RADIUS and STUN.
-
-A UDP service on any other port is expected to reply only after it has been seen to do so.
-"""
 
 MORE_PORTS = (
     "add servers, add other addresses or ports of a server as members,"
@@ -52,29 +49,14 @@ COUNTED_CAUSES = {
     "no_neighbour": "this machine has no route to its nodes, or they do not answer ARP: see gale-ctl node show",
     "not_on_link": "its nodes are behind a router, which mode l2 cannot pass: use l3 or l4",
     "no_address6": "its nodes have no IPv6 address: give them one",
-    "refused": "its nodes refuse them: nothing listens on its target port there",
 }
 """The packet path counts these causes directly, so they are certain."""
-_DROPS = [cause for cause in COUNTED_CAUSES if cause not in ("evicted", "refused")]
-_EVIDENCE = dict.fromkeys(_DROPS, "dropped") | dict.fromkeys(("silent", "silent_udp", "refused"), "begun")
-_EVIDENCE["unheard"] = "repeated"
-
-# These counters cannot tell where a packet is lost. Only the probes of data paths can point at one node's firewall.
-_SILENT = "they are down, or packets from or to this load balancer's source address are lost on the way"
-_REPLIES_LOST = (
-    "nodes answer, so the return path to clients is likely wrong: check this machine's routes and its routers"
-)
-_DSR_REPLIES_LOST = (
-    "they go to the nodes, which likely lack the service's address or drop them (as rp_filter does), or their"
+_DROPS = [cause for cause in COUNTED_CAUSES if cause != "evicted"]
+_EVIDENCE = dict.fromkeys(_DROPS, "dropped") | {"unheard": "repeated"}
+_DIRECT_UNHEARD = (
+    "clients repeat their SYNs: the server likely lacks the service's address or drops them (as rp_filter does), or its"
     " replies are filtered as forged"
 )
-_MEMBER_CAUSES = {
-    "silent": "it counts as healthy, but answers no client: check its program, its firewall and its route to the"
-    " source address, or drain it; a health check that sends a real request would take it out",
-    "refused": "it counts as healthy, but refuses every client: check its target port and its firewall, or drain it",
-    "unheard": "it counts as healthy, but its clients repeat their SYNs: check that it has the service's address and"
-    " that its replies get out, or drain it",
-}
 
 Seconds = Sequence[Counter[str]]  # The newest second comes first.
 
@@ -93,30 +75,55 @@ class HandshakeHistory:
     def __init__(self, udp: bool) -> None:
         self.outage = ""  # This is the likeliest cause while no new flow at all is answered.
         self.losses: dict[str, Loss] = {}  # These are the shortages and the faults of single members, by cause.
-        self.suspects: dict[int, deque[Counter[str]]] = {}  # These members have had failures.
+        self.suspects: dict[int, deque[Counter[str]]] = {}  # These members have had drops or repeated SYNs.
+        self.judge = Judge()
         self._udp = udp
         self._seconds = deque[Counter[str]](maxlen=KEPT_S)
-        self._begun = self._answered = 0
-        self._two_way = False
+        self._counted = ""  # This is the cause of `outage` if the counters have shown it.
 
     @property
     def is_idle(self) -> bool:
-        return not any(self._seconds)
+        return not any(self._seconds) and self.judge.is_idle
 
     def add(
         self, service: Service, second: HandshakeCounts, members: Mapping[int, HandshakeCounts], owners: Collection[int]
     ) -> None:
-        """Add the counters of one more second, and judge again. `owners` are the members that get new flows now."""
-        counted = Counter(second)
-        self._seconds.appendleft(counted)
-        self._begun += counted["begun"]
-        self._answered += counted["answered"]
-        if counted["answered"]:  # An occasional reply does not turn a one-way service into a two-way service.
-            self._two_way |= self._answered >= FLOWS_MIN and 2 * self._answered >= self._begun
+        """Add the counters of one more second, and judge again. `owners` are the members that get new flows now.
+
+        For TCP in mode l4, pass the followed connections to `judge` first.
+        """
+        self._seconds.appendleft(Counter(second))
+        if self._udp and service.mode == "l4":
+            self.judge.count_datagrams({**members, ALL: second}, bool(second.get("replies")))
+        self.judge.conclude(service, owners)
         self._follow(members, () if self.is_idle else owners)
-        self.outage = self._outage(service)
+        self._counted = self._fault(service, self._seconds, self._counted)[0] or self._unheard(service)
+        whole = self.judge.faults.get(ALL)
+        self.outage = self._counted or (whole.failure.cause if whole and whole.share == 1 else "")
         losses = [*filter(None, map(self._shortage, SHORTAGES)), *self._member_losses(service)]
         self.losses = {loss.cause: loss for loss in losses}
+
+    def member_faults(self, service: Service, owners: Collection[int]) -> dict[int, str]:
+        """Say in a few words what was seen of each member that fails its clients, by its number."""
+        counted = {number: loss.cause for loss in self.losses.values() for number in loss.members}
+        counted |= dict.fromkeys(owners if self._counted and self._counted not in SHORTAGES else (), self._counted)
+        seen = {number: self.describe(cause, service).partition(": ")[0] for number, cause in counted.items()}
+        for number, (failure, share, *_) in self.judge.faults.items():
+            seen[number] = failure.seen + (f" ({_percent(share)} of them)" if share < 1 else "")
+        return {number: text for number, text in seen.items() if number != ALL}
+
+    def describe(self, cause: str, service: Service, obstacle: str = "") -> str:
+        """Explain a cause that is reported now. `obstacle` describes what may hide packets on this machine."""
+        if cause in COUNTED_CAUSES:
+            return COUNTED_CAUSES[cause]
+        if obstacle and cause not in ("refused", "closed", "hung"):
+            return f"their packets may not reach gale's programs: {obstacle}"
+        failures = (fault.failure for fault in self.judge.faults.values())
+        if (failure := next((failure for failure in failures if failure.cause.startswith(cause)), None)) is None:
+            return _DIRECT_UNHEARD
+        if self._udp and TFTP in (service.port, service.target_port):
+            return "TFTP servers must answer from the port that was asked, as dnsmasq does with --tftp-single-port"
+        return f"{failure.seen}: {ADVICE[failure.cause]}"
 
     def _follow(self, members: Mapping[int, HandshakeCounts], owners: Collection[int]) -> None:
         """Add a second to the history of each member that has had a failure lately."""
@@ -143,20 +150,10 @@ class HandshakeHistory:
                 return Loss(cause, share, members if cause == "no_port" else ())
         return None
 
-    def _outage(self, service: Service) -> str:
-        direct = service.mode != "l4"
-        cause, failed = self._fault(service, self._seconds, self.outage)
-        if cause == "silent" and self._udp:
-            return "silent_udp" if self._two_way or service.port in ANSWERING_PORTS else ""
-        if service.ports and cause == "silent" and not _total(failed, "repeated"):
-            return ""  # Unlike a client, a port scan does not retransmit its SYNs.
-        if self._udp or (failed and cause != "unheard"):
-            return cause
-        # A client that gets no reply retransmits its SYN after a second. A flood of forged SYNs usually does not.
-        unconfirmed = _since(self._seconds, "later" if direct else "confirmed")
-        if _persists(unconfirmed, "begun") and _total(unconfirmed, "repeated"):
-            return "unheard"
-        return "unconfirmed" if _persists(unconfirmed, "begun", UNCONFIRMED_MIN) and not service.ports else cause
+    def _unheard(self, service: Service) -> str:
+        """In l2 and l3, recognise that clients repeat their SYNs and none goes on. Forged SYNs are not repeated."""
+        seconds = _since(self._seconds, "later") if service.mode != "l4" and not self._udp else ()
+        return "unheard" if _persists(seconds, "begun") and _total(seconds, "repeated") else ""
 
     def _fault(self, service: Service, seconds: Seconds, reported: str) -> tuple[str, Seconds]:
         """Return why all flows of the service or of a member fail, if they do, and the seconds in which they have."""
@@ -176,38 +173,30 @@ class HandshakeHistory:
             repeated = _total(failed if reported else failed[:-1], "repeated")
             mostly = repeated >= REPEATED_SHARE * _total(failed[1:], "watched")
             return ("unheard", failed) if mostly and lasts(failed, "repeated") else ("", ())
-        if not lasts(failed := _since(seconds, "answered"), "begun"):
-            return "", ()
-        # It is normal that most ports of a range are closed.
-        return ("silent" if not _total(failed, "refused") else "" if service.ports else "refused"), failed
+        return "", ()
 
     def _member_losses(self, service: Service) -> list[Loss]:
-        """Return the faults of members that serve no client while others do."""
-        shares: dict[str, dict[int, float]] = {}
+        """Return the faults of members, while the service as a whole still serves some clients."""
+        shares = defaultdict[str, dict[int, float]](dict)
+        for number, fault in () if self.outage else self.judge.faults.items():
+            if number != ALL:
+                cause = fault.failure.cause.removesuffix("_udp")  # The metric of losses has one name for both.
+                shares[cause][number] = self.judge.share_of_service(number)
         reported = {number: cause for cause, _, members in self.losses.values() for number in members}
         for number, seconds in self.suspects.items():
-            is_new = reported.get(number) in (None, "no_port")
-            if is_new and (self.outage or not _has_failed(seconds[0])):
+            if reported.get(number) in (None, "no_port") and (self.outage or not _has_failed(seconds[0])):
                 continue
             cause, failed = self._fault(service, seconds, reported.get(number, ""))
-            may_be_normal = is_new and cause == "silent" and (self._udp or service.ports)
-            if not cause or cause in (*SHORTAGES, "no_node") or (may_be_normal and not self._stands_out(failed)):
-                continue
-            share = self._share(_total(failed, "begun") + _total(failed, "dropped"), len(failed))
             if cause == "unheard":  # Only a sample of the SYNs is watched.
-                share = _total(failed, "watched") / max(1, _total(list(self._seconds)[: len(failed)], "watched"))
-            shares.setdefault(cause, {})[number] = share
+                watched = _total(list(self._seconds)[: len(failed)], "watched")
+                shares[cause][number] = _total(failed, "watched") / max(1, watched)
+            elif cause and cause not in (*SHORTAGES, "no_node"):
+                shares[cause][number] = self._share(_total(failed, "dropped"), len(failed))
         return [Loss(cause, min(1, sum(members.values())), list(members)) for cause, members in shares.items()]
-
-    def _stands_out(self, failed: Seconds) -> bool:
-        """Return whether the other members answer so often that this one's silence cannot be chance."""
-        meanwhile, silent = list(self._seconds)[: len(failed)], _total(failed, "begun")
-        usual = min(0.9, _total(meanwhile, "answered") / (max(0, _total(meanwhile, "begun") - silent) + 1))
-        return usual > 0.1 and (1 - usual) ** silent < 1e-5
 
 
 def _has_failed(member: HandshakeCounts) -> bool:
-    return bool(member.get("dropped") or member.get("repeated") or (member.get("begun") and not member.get("answered")))
+    return bool(member.get("dropped") or member.get("repeated"))
 
 
 def _total(seconds: Seconds, name: str) -> int:
@@ -219,30 +208,16 @@ def _since(seconds: Seconds, *successes: str) -> Seconds:
     return list(takewhile(lambda second: not any(map(second.get, successes)), seconds))
 
 
-def _persists(seconds: Seconds, name: str, least: int = FLOWS_MIN) -> bool:
+def _persists(seconds: Seconds, name: str) -> bool:
     """Return whether a counter started to rise long enough ago, often enough, and in more than a single burst."""
     counts = [second[name] for second in seconds]
-    return any(counts[LASTING_S - 1 :]) and sum(counts[REPLY_TIMEOUT_S:]) >= least and sum(map(bool, counts)) > 1
+    return any(counts[LASTING_S - 1 :]) and sum(counts[REPLY_TIMEOUT_S:]) >= FLOWS_MIN and sum(map(bool, counts)) > 1
 
 
-def describe_loss(loss: Loss, service: str, kind: str, members: str) -> str:
+def _percent(share: float) -> str:
+    return f"{share * 100:.0f} %" if share >= LOST_SHARE else "under 1 %"
+
+
+def describe_loss(loss: Loss, service: str, kind: str, members: str, why: str) -> str:
     """Return one line for operators. `members` has the names of the loss's members."""
-    share, where = f"{loss.share * 100:.0f}" if loss.share >= LOST_SHARE else "under 1", members and f" at {members}"
-    why = (COUNTED_CAUSES | _MEMBER_CAUSES)[loss.cause]
-    return f"{share} % of the recent flows of {service} ({kind}) fail{where}: {why}"
-
-
-def describe_cause(cause: str, service: Service, obstacle: str = "") -> str:
-    """Return the explanation of a cause for operators. `obstacle` describes what may hide packets on this machine."""
-    if obstacle and cause not in COUNTED_CAUSES:
-        return f"their packets may not reach gale's programs: {obstacle}"
-    if cause == "silent_udp" and TFTP in (service.port, service.target_port):
-        return "TFTP servers must answer from the port that was asked, as dnsmasq does with --tftp-single-port"
-    unheard = _REPLIES_LOST if service.mode == "l4" else _DSR_REPLIES_LOST
-    return {
-        **COUNTED_CAUSES,
-        "silent": f"nodes send nothing back: {_SILENT}",
-        "silent_udp": f"nodes send nothing back: their program ignores these datagrams, {_SILENT}",
-        "unheard": f"clients repeat their SYNs: {unheard}",
-        "unconfirmed": f"no client continues after its SYN: unless the SYNs are forged, {unheard}",
-    }[cause]
+    return f"{_percent(loss.share)} of the recent flows of {service} ({kind}) fail{members and f' at {members}'}: {why}"

@@ -15,7 +15,7 @@ from gale.core.status.terms import CHECKS, EJECTED, FAILED, IGNORED, SLOW, UNREA
 from gale.core.text.listing import counted, join_some
 
 _REJECTIONS = frozenset(
-    {"refused", "no_port", "no_room", "not_on_link", "no_address6"}
+    {"refused", "closed", "hung", "no_port", "no_room", "not_on_link", "no_address6"}
 )  # See core/flows/unanswered.py.
 
 

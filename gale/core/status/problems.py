@@ -80,7 +80,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     ),
     "answers": ProblemKind(
         "A service's new flows get no answer from its members.",
-        "Follow a client's packets to a member and back, beginning with the cause in the message.",
+        "Begin with the cause in the message. gale-ctl capture --service NAME shows the packets.",
         "docs/TROUBLESHOOTING.md#new-flows-get-no-answer",
         is_local=True,
     ),
@@ -232,7 +232,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         is_local=True,
     ),
     "lost flows": ProblemKind(
-        "A service loses flows, because source ports or the flow table are used up, or a member serves no client.",
+        "A service loses flows, because source ports or the flow table are used up, or a member fails its clients.",
         "Apply the remedy in the message. The report ends within 15 seconds of the last loss.",
         "docs/TROUBLESHOOTING.md#some-flows-fail",
         is_local=True,

@@ -27,12 +27,20 @@ NO_HAIRPIN = (
 )
 
 
+def sources(take):
+    def read():
+        yield
+        return {}
+
+    followed = SimpleNamespace(read=read, keep=lambda *_: None)
+    return lambda: SimpleNamespace(handshakes=SimpleNamespace(take=take, take_members=dict), followed=followed)
+
+
 def test_a_service_without_replies_is_a_problem_until_a_flow_is_answered() -> None:
     services = tuple(Service(f"web-{number}", 80 + number, 80) for number in range(5))
     state = ClusterState(reference=Reference(SharedConfig(services=services), enforced=False))
-    clock, counts = ManualClock(), {"begun": 1}
-    source = SimpleNamespace(take=lambda service: {"TCP over IPv4": counts}, take_members=dict)
-    feature = UnansweredFlowsMonitor(lambda: source, clock)
+    clock, counts = ManualClock(), {"dropped": 1, "no_node": 1}
+    feature = UnansweredFlowsMonitor(sources(lambda service: {"TCP over IPv4": counts}), clock)
 
     def run_for(seconds: int) -> dict[str, str]:
         for _ in range(seconds):
@@ -45,15 +53,14 @@ def test_a_service_without_replies_is_a_problem_until_a_flow_is_answered() -> No
     assert problem.startswith("new flows of web-0 (TCP over IPv4) get no answer: ")
     assert problem.endswith("; and 2 more services")
     assert not not_ready_reasons(feature.conditions())
-    counts.update(answered=1, confirmed=1)
+    counts.update(begun=1, answered=1)
     assert run_for(1) == {}
 
 
 def test_a_single_reused_port_is_a_warning_for_some_minutes() -> None:
     state = ClusterState(reference=Reference(SharedConfig(services=(Service("vpn", 80, 80),)), enforced=False))
     clock, seconds = ManualClock(), [{"UDP over IPv4": {"begun": 900, "answered": 900, "reused": 1}}]
-    source = SimpleNamespace(take=lambda service: seconds.pop() if seconds else {}, take_members=dict)
-    feature, warnings = UnansweredFlowsMonitor(lambda: source, clock), []
+    feature, warnings = UnansweredFlowsMonitor(sources(lambda service: seconds.pop() if seconds else {}), clock), []
     for _ in range(REMEMBERED_S + 5):
         clock.now_ms += 1_000
         feature.advance(state)
@@ -68,7 +75,7 @@ def test_a_single_reused_port_is_a_warning_for_some_minutes() -> None:
 def test_a_filling_table_is_a_warning_and_then_one_problem_that_is_logged_once() -> None:
     state = ClusterState(reference=Reference(SharedConfig(services=(Service("web", 80, 80),)), enforced=False))
     clock, counts = ManualClock(), dict[str, dict[str, int]]()
-    feature = UnansweredFlowsMonitor(lambda: SimpleNamespace(take=lambda service: counts, take_members=dict), clock)
+    feature = UnansweredFlowsMonitor(sources(lambda service: counts), clock)
 
     def run_for(seconds: int, **second: int) -> dict[str, str]:
         counts["UDP over IPv4"] = second

@@ -8,30 +8,28 @@ import pytest
 
 from gale.core.config.shared_config import Service
 from gale.core.flows.occupancy import PORTS_LIMIT, REMEMBERED_S, Occupancy
-from gale.core.flows.unanswered import KEPT_S, SHORTAGES, HandshakeCounts, HandshakeHistory, describe_cause
+from gale.core.flows.unanswered import KEPT_S, SHORTAGES, HandshakeCounts, HandshakeHistory
 
 WEB = Service("web", 80, 80)
 DIRECT = replace(WEB, mode="l2")
-HEALTHY = {"begun": 5, "answered": 5, "confirmed": 5, "later": 50, "watched": 5}
+HEALTHY = {"begun": 5, "answered": 5, "later": 50, "watched": 5}
 REPEATING = {"begun": 4, "watched": 2, "repeated": 2, "later": 50}
 
 
 def causes(service: Service, seconds: list[HandshakeCounts], udp: bool = False) -> list[str]:
     history, found = HandshakeHistory(udp), []
     for second in seconds:
-        history.add(service, second, {}, ())
+        history.add(service, second, {1: second}, (1,))
         found.append(history.outage)
+        assert not history.outage or history.describe(history.outage, service)
     return found
 
 
 @pytest.mark.parametrize(
     ("service", "second", "cause"),
     [
-        (WEB, {"begun": 1, "later": 50}, "silent"),
-        (WEB, {"begun": 1, "refused": 1}, "refused"),
-        (WEB, {**REPEATING, "answered": 4}, "unheard"),
-        (WEB, {"begun": 900, "answered": 900, "watched": 200}, "unconfirmed"),
-        (DIRECT, {"begun": 1, "watched": 1}, "unconfirmed"),
+        (WEB, {"dropped": 1, "no_node": 1}, "no_node"),
+        (DIRECT, {"begun": 4, "watched": 4, "repeated": 1}, "unheard"),
         (DIRECT, REPEATING, "unheard"),
         (DIRECT, {"dropped": 1, "not_on_link": 1}, "not_on_link"),
     ],
@@ -43,7 +41,6 @@ def test_a_fault_is_reported_after_some_seconds_and_until_it_ends(
     found = causes(service, fault)
     assert not any(found[:24])
     assert set(found[27:]) == {cause}
-    assert describe_cause(cause, service)
     assert not causes(service, [*fault, HEALTHY, HEALTHY])[-1]
     assert not causes(service, fault + [{}] * KEPT_S)[-1]
 
@@ -51,14 +48,10 @@ def test_a_fault_is_reported_after_some_seconds_and_until_it_ends(
 @pytest.mark.parametrize(
     ("service", "seconds"),
     [
-        (WEB, [{"begun": 9_000, "answered": 9_000, "confirmed": 1}]),  # a flood beside one client
-        (DIRECT, [{"begun": 9_000, "watched": 250, "later": 3}]),
+        (DIRECT, [{"begun": 9_000, "watched": 250, "later": 3}]),  # a flood beside one client
+        (DIRECT, [{"begun": 9_000, "watched": 250}]),
         (DIRECT, [{"begun": 40, "watched": 20, "repeated": 7, "later": 90}]),  # one node of three is dead
         (DIRECT, [{"begun": 1, "watched": 1}, {}, {}]),  # scanners
-        (WEB, [{"begun": 50}, *[{}] * KEPT_S]),  # the address has moved away
-        (WEB, [{"begun": 50}] * 3 + [HEALTHY]),
-        (replace(WEB, ports=("2000-3000",)), [{"begun": 9, "refused": 9}]),
-        (replace(WEB, ports=("2000-3000",)), [{"begun": 9, "watched": 9}]),  # a scan of ports behind a firewall
         (replace(DIRECT, ports=("2000-3000",)), [{"begun": 9, "watched": 9}]),
     ],
 )
@@ -73,14 +66,31 @@ def test_udp_is_reported_only_where_replies_are_expected() -> None:
     assert causes(WEB, [HEALTHY, *one_way], udp=True)[-1] == "silent_udp"
     assert causes(replace(WEB, port=53), one_way, udp=True)[-1] == "silent_udp"
     tftp = replace(WEB, port=69)
-    assert "--tftp-single-port" in describe_cause(causes(tftp, one_way, udp=True)[-1], tftp)
+    history = HandshakeHistory(udp=True)
+    for second in one_way:
+        history.add(tftp, second, {1: second}, (1,))
+    assert "--tftp-single-port" in history.describe(history.outage, tftp)
+
+
+@pytest.mark.parametrize("port", [51820, 53])
+@pytest.mark.parametrize(
+    "seconds",
+    [
+        [{"begun": 1}, {}, {}],  # stray datagrams to an idle service
+        [{"begun": 50, "replies": 2}],  # a scan while lasting flows get replies
+        [{"begun": 50}, *[{}] * KEPT_S],  # The address has moved away.
+        [{"begun": 50}] * 3 + [HEALTHY],
+    ],
+)
+def test_strangers_datagrams_are_not_reported(port: int, seconds: list[HandshakeCounts]) -> None:
+    assert not any(causes(replace(WEB, port=port), [HEALTHY] * 20 + seconds * 50, udp=True))
 
 
 Members = dict[int, HandshakeCounts]
 
 
 def served(flows: int, **more: int) -> HandshakeCounts:
-    return {"begun": flows, "answered": flows, "confirmed": flows, "watched": flows, "later": 9 * flows, **more}
+    return {"begun": flows, "answered": flows, "watched": flows, "later": 9 * flows, **more}
 
 
 def losses(
@@ -114,10 +124,7 @@ def test_evictions_are_reported_without_new_flows_but_a_single_lost_flow_is_not(
 @pytest.mark.parametrize(
     ("service", "udp", "failing", "cause"),
     [
-        (WEB, False, {"begun": 1}, "silent"),
-        (WEB, True, {"begun": 1}, "silent"),
-        (replace(WEB, ports=("2000-3000",)), False, {"begun": 1}, "silent"),
-        (WEB, False, {"begun": 1, "refused": 1}, "refused"),
+        (WEB, True, {"begun": 2}, "silent"),
         (WEB, True, {"dropped": 1, "no_neighbour": 1}, "no_neighbour"),
         (DIRECT, False, {"watched": 1, "repeated": 1}, "unheard"),
     ],
