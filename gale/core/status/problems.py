@@ -315,10 +315,15 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     ),
     "source check": ProblemKind(
         "A member passes its check, but fails it from the address that its clients come from.",
-        "Add that address to the server's own lists, such as pg_hba.conf, accounts or trusted proxies. After a failed"
-        " login, reload gale-lb to check again.",
+        "Add that address to the server's own lists, such as pg_hba.conf, accounts or trusted proxies.",
         "docs/HEALTH-CHECKS.md#checks-from-the-source",
         is_local=True,
+    ),
+    "source hint": ProblemKind(
+        "A member refuses the clients' source address, but only for the check's account or a bypassed service.",
+        "Admit that address for the check and for the clients. Then reload gale-lb to check again.",
+        "docs/HEALTH-CHECKS.md#checks-from-the-source",
+        is_harmless=True,
     ),
     "two primaries": ProblemKind(
         "Several members of a service pass a check for a primary. gale keeps using the first, or all that were in use.",

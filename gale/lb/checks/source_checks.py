@@ -11,11 +11,12 @@ from gale.core.text.listing import join_some
 from gale.lb.checks.prober import Probe
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
+from gale.net.probe import Result
 from gale.types import LocalStatus
 
 ROUND_MS = 1_000  # A resting controller takes a step this often anyway.
 AT_ONCE = 20  # No more attempts than this run at a time, or start in one round.
-DIFFERENCE = Condition("source check")
+DIFFERENCE, HARMLESS_DIFFERENCE = Condition("source check"), Condition("source hint")
 
 
 class SourceChecks(Feature):
@@ -48,18 +49,25 @@ class SourceChecks(Feature):
         possible = (entry for entry in due if entry[0] not in self._running and entry[0].applies(self._tallies))
         for check, comparison in list(islice(possible, AT_ONCE - len(self._running))):
             self._running[check] = asyncio.create_task(self._attempt(check, comparison))
-        self._faults = {
-            member: f"its check fails from {check.repeated.source}, the clients' source address: {comparison.seen}"
-            for check, comparison in comparisons
-            if comparison.seen and check.applies(self._tallies)
-            for member in self._plan.nodes[check.node].source_checks[check]
-        }
-        self._conditions.report(DIFFERENCE.because(describe_faults(self._faults)))
+        faults: dict[Condition, dict[tuple[str, str], str]] = {DIFFERENCE: {}, HARMLESS_DIFFERENCE: {}}
+        for check, comparison in comparisons:
+            is_reported = comparison.seen and check.applies(self._tallies)
+            for member in self._plan.nodes[check.node].source_checks[check] if is_reported else ():
+                service = self._lb.state.shared.by_name.get(member[0])
+                is_harmless = check.is_about_account(comparison.seen) or (service and service.bypass)
+                text = f"its check fails from {check.repeated.source}, the clients' source address: {comparison.seen}"
+                faults[HARMLESS_DIFFERENCE if is_harmless else DIFFERENCE][member] = text
+        for kind, found in faults.items():
+            self._conditions.report(kind.because(describe_faults(found)))
+        self._faults = faults[HARMLESS_DIFFERENCE] | faults[DIFFERENCE]
 
     async def _attempt(self, check: SourceCheck, comparison: Comparison) -> None:
         timeout_s = check.own.check.interval_ms / 1_000 or usual_interval_s(self._lb.policy())
         try:
             results = [await self._probe(check.repeated, timeout_s)]
+            if front := check.front_page(results[0].problem):
+                own, repeated = [await self._probe(target, timeout_s) for target in (front.own, front.repeated)]
+                results = [Result()] if own.problem == repeated.problem else results
             # The control runs twice, because a server may fail exactly every second request.
             while (results[0].problem or results[0].refusal) and results[-1].has_run and len(results) < 3:
                 results.append(await self._probe(check.own, timeout_s))

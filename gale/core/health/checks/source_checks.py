@@ -5,10 +5,12 @@ probes of data_paths.py cannot see that, so a check that exchanges data with a s
 source. A difference is only reported, because the list may apply to nothing but the check's page or account.
 """
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import product
 from typing import NamedTuple
+from urllib.parse import urljoin
 
 from gale.core.config.check import ADDRESS, Check
 from gale.core.config.ports import span
@@ -41,6 +43,19 @@ class SourceCheck(NamedTuple):
             CheckTarget(self.repeated.address, tcp_check(self.own.check.probed_port), self.repeated.source)
         )
         return tallies[self.own].verdict == UP and (path is None or (path.has_passed and not path.failing))
+
+    def front_page(self, problem: str) -> "SourceCheck | None":
+        """Return the same comparison for the path "/", if the server may have closed only the check's own page."""
+        if not (self.own.check.http and re.match("the answer is 40[34]", problem)):
+            return None
+        own, repeated = (
+            target._replace(check=replace(target.check, http=urljoin(target.check.http, "/"))) for target in self[1:]
+        )
+        return self._replace(own=own, repeated=repeated) if own != self.own else None
+
+    def is_about_account(self, problem: str) -> bool:
+        """Return whether the server has refused only the check's own user. Clients have accounts of their own."""
+        return is_failed_login(self.own.check, problem) or bool(self.own.check.user and "pg_hba" in problem)
 
 
 def source_checks_of(

@@ -57,7 +57,7 @@ class Site:
         return self.to_source()
 
     def problem(self) -> str:
-        return problems_by_code(self.feature.conditions()).get("source check", "")
+        return "".join(problems_by_code(self.feature.conditions()).values())
 
     def stays_silent(self, seconds: int) -> bool:
         return not any(self._rig.wait(1) or self.problem() for _ in range(seconds))
@@ -120,6 +120,25 @@ def test_a_difference_is_reported_until_its_repair_and_takes_nothing_out(rig: Ri
     site.to_source = lambda: PASSING
     rig.wait(13)
     assert (site.problem(), rig.lb.local_status().member_faults) == ("", {})
+
+
+@pytest.mark.parametrize(("closed", "codes"), [({"/health"}, []), ({"/health", "/"}, ["source check"])])
+def test_a_health_page_for_the_load_balancers_alone_is_not_reported(rig: Rig, closed: set, codes: list) -> None:
+    site = Site(rig, '{ http = "/health" }')
+    rig.answer = lambda address, check: FORBIDDEN if ":" in address and check.http in closed else PASSING
+    rig.wait(60)
+    assert list(problems_by_code(site.feature.conditions())) == codes
+
+
+@pytest.mark.parametrize(
+    ("answer", "code"),
+    [("Access denied for user 'check'", "source hint"), ("Host is not allowed to connect", "source check")],
+)
+def test_a_refused_account_of_the_check_casts_no_doubt_on_clients(rig: Rig, answer: str, code: str) -> None:
+    site = Site(rig, '{ protocol = "mysql", user = "check" }')
+    site.to_source = lambda: Result(answer)
+    rig.wait(60)
+    assert list(problems_by_code(site.feature.conditions())) == [code]
 
 
 def test_the_report_ends_when_the_member_fails_or_goes(rig: Rig) -> None:
