@@ -213,6 +213,41 @@ class OpenConnections:
 
 
 @dataclass(frozen=True, slots=True)
+class PacketSample:
+    """A PacketSample is one forwarded packet that was chosen at random."""
+
+    client: str
+    service: str
+    length: int  # This is the length of the IP packet.
+    is_reply: bool
+    opens: bool  # The packet starts a connection.
+    weight: int  # The sample stands for this many packets.
+
+
+@dataclass(frozen=True, slots=True)
+class PacketFilter:
+    """A PacketFilter selects the packets of a capture. An empty field matches every packet."""
+
+    clients: IPv4Network | IPv6Network | None = None
+    service: str = ""
+    verdict: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class CapturedPacket:
+    """A CapturedPacket has the first bytes of a frame before and after gale, and the lengths of the whole frames."""
+
+    time_ns: int  # This is counted from 1970.
+    verdict: str
+    service: str
+    is_reply: bool
+    before: bytes
+    before_length: int
+    after: bytes  # This is empty if gale has sent nothing.
+    after_length: int
+
+
+@dataclass(frozen=True, slots=True)
 class PacketQuery:
     """A PacketQuery describes a packet to explain. Both addresses have the same IP version."""
 

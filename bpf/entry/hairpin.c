@@ -475,6 +475,7 @@ long at_entrance(struct __sk_buff *skb) {
         return finish_tc(MALFORMED);
     if (skb->vlan_present || (entrance->bare && !add_ethernet(skb)))
         return TC_ACT_UNSPEC;
+    enter_tc(skb);
     if (!CALL_ON(parse_for_hairpin, skb, meta))
         return CALL_CTX(further_neighbour, skb);
     if (skb->pkt_type != PACKET_HOST && skb->pkt_type != PACKET_OTHERHOST)
@@ -595,7 +596,7 @@ long at_far_end(struct __sk_buff *skb) {
     if (!parse_hairpin(skb, &meta) || meta.fragment != UNFRAGMENTED ||
         (meta.tcp_flags & (TCP_SYN | TCP_RST | TCP_ACK)) != TCP_ACK)
         return TC_ACT_SHOT;
-    return CALL_ON(send_reset, skb, &meta) == TC_ACT_REDIRECT ? TC_ACT_REDIRECT : TC_ACT_SHOT;
+    return reset_connection(skb, &meta) == TC_ACT_REDIRECT ? TC_ACT_REDIRECT : TC_ACT_SHOT;
 }
 
 /* This is the hairpin's TC program. It runs on all entrances and on both ends of the pair. */
@@ -612,6 +613,6 @@ int gale_hairpin(struct __sk_buff *skb) {
     }
     if (skb->ifindex == HAIRPIN->far)
         return CALL_CTX(at_far_end, skb);
-    return skb->ifindex == HAIRPIN->near ? CALL_CTX(at_near_end, skb) : CALL_CTX(at_entrance, skb);
+    return skb->ifindex == HAIRPIN->near ? CALL_CTX(at_near_end, skb) : leave_tc(skb, CALL_CTX(at_entrance, skb));
 }
 #endif

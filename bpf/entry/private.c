@@ -215,8 +215,10 @@ long private_fast(struct __sk_buff *skb) {
         verdict = return_plain(skb, &packet, skb->len - ETH_HLEN, 4);
     else if (frame_protocol(frame) == bpf_htons(ETH_P_IPV6) && SERVES_IPV6)
         verdict = return_plain(skb, &packet, skb->len - ETH_HLEN, 6);
-    if (likely(verdict == RETURNED))
-        return finish_tc(RETURNED); /* The compiler reduces this to a counter and a constant. */
+    if (likely(verdict == RETURNED)) {
+        count_only(RETURNED);
+        return TC_ACT_REDIRECT;
+    }
     if (verdict == UNDECIDED || verdict == TOO_BIG || (WITH_FLOATING && is_among(verdict, MISSING_FLOW)))
         return NO_ACTION;
     if (WITH_FLOATING && verdict == FLOW_MIRRORED)
@@ -240,12 +242,16 @@ static __always_inline long private_full(struct __sk_buff *skb, bool is_expected
 }
 
 /* Process a packet on the private side. On the hairpin's far end, a packet that no flow claims goes to this machine. */
-static __always_inline int private_side(struct __sk_buff *skb) {
+static __always_inline int private_side(struct __sk_buff *skb, const bool tapped) {
     if (!PRIVATE_ETHERNET && skb->ifindex != HAIRPIN->far && !add_ethernet(skb))
         return TC_ACT_UNSPEC;
+    if (tapped)
+        CALL_CTX(tap_arrival_tc, skb);
 
     long action = CALL_CTX(private_fast, skb);
 
+    if (tapped && action == TC_ACT_REDIRECT)
+        note_verdict(RETURNED);
     if (likely(action == TC_ACT_REDIRECT))
         return action;
     if (WITH_FLOATING && action == MIRROR_MESSAGE)
@@ -259,8 +265,14 @@ static __always_inline int private_side(struct __sk_buff *skb) {
     return action;
 }
 
+/* This is the private side while a tap is on. It is a copy, so that the fast path tests for taps only once. */
+long private_tapped(struct __sk_buff *skb) {
+    return leave_tc(skb, unknown_to_verifier(private_side(skb, true)));
+}
+
 /* This is the TC program of the private interface. */
 int gale_private(struct __sk_buff *skb) {
-    return private_side(skb);
+    JUMP_IF(GLOBALS->tap_until, private_tapped, skb);
+    return private_side(skb, false);
 }
 #endif

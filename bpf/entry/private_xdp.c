@@ -31,7 +31,7 @@ static __always_inline long return_frame(struct xdp_md *ctx, const int version) 
 
     if (unlikely(verdict != RETURNED && verdict != NO_ROOM))
         return XDP_PASS; /* The frame is unchanged, and TC counts it. */
-    count(verdict);
+    count_only(verdict);
     if (unlikely(verdict != RETURNED))
         return XDP_DROP;
     return GLOBALS->reply_card == PUBLIC_CARD ? XDP_TX : links.redirect_map(PUBLIC_LINK, XDP_DROP);
@@ -59,8 +59,24 @@ static __always_inline int return_in_xdp(struct xdp_md *ctx, const enum reply_ca
     return CALL_CTX(return_frame4, ctx);
 }
 
+/* This is return_in_xdp() while a tap is on. */
+static __always_inline int return_tapped(struct xdp_md *ctx, const enum reply_card card) {
+    int action = return_in_xdp(ctx, card);
+
+    if (action != XDP_PASS)
+        note_verdict(action == XDP_DROP ? NO_ROOM : RETURNED);
+    return action;
+}
+
+/* This is gale_replies while a tap is on. */
+long replies_tapped(struct xdp_md *ctx) {
+    CALL_CTX(tap_arrival_xdp, ctx);
+    return leave_xdp(ctx, return_tapped(ctx, OTHER_CARD));
+}
+
 /* This program forwards the replies that arrive on another card than the public one. */
 int gale_replies(struct xdp_md *ctx) {
+    JUMP_IF(GLOBALS->tap_until, replies_tapped, ctx);
     return return_in_xdp(ctx, OTHER_CARD);
 }
 

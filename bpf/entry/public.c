@@ -187,10 +187,15 @@ enum verdict public_neighbour(struct call call) {
  */
 #define COUNTED_IN_TC (ONLY(NO_SERVICE) | ONLY(UNRELATED_ERROR) | ONLY(LATER_FRAGMENT))
 
+/* Return true unless the private side counts a packet with this verdict. */
+static __always_inline bool is_counted_here(const struct xdp_md *ctx, enum verdict verdict) {
+    return !(is_among(verdict, COUNTED_IN_TC) && UPLINK->shared && ctx->ingress_ifindex == PUBLIC_IFINDEX);
+}
+
 /* Count the verdict, and return its XDP action. */
 static __always_inline int finish_xdp(struct xdp_md *ctx, enum verdict verdict, __u64 egress) {
-    if (!(is_among(verdict, COUNTED_IN_TC) && UPLINK->shared && ctx->ingress_ifindex == PUBLIC_IFINDEX))
-        count(verdict);
+    if (is_counted_here(ctx, verdict))
+        count_only(verdict);
     if (is_among(verdict, REPLIED) || verdict == TO_HOLDER)
         return XDP_TX;
     if (likely(is_among(verdict, REDIRECTED)))
@@ -207,7 +212,7 @@ static __always_inline long finish_fast(struct xdp_md *ctx, enum verdict verdict
     if (unlikely(verdict > STAYED))
         return verdict == NO_SERVICE || verdict == NO_PORT || verdict == NO_ROOM ? finish_xdp(ctx, verdict, 0)
                                                                                  : NO_ACTION;
-    count(verdict);
+    count_only(verdict);
     return XDP_REDIRECT - egress;
 }
 
@@ -284,7 +289,7 @@ static __always_inline long public_fast(struct xdp_md *ctx) {
 }
 
 /* Run the step that the fast path has asked for, and return an XDP action or NO_ACTION. */
-static __always_inline long run_fast_step(struct xdp_md *ctx, struct plain_args *args) {
+static __always_inline long run_fast_step(struct xdp_md *ctx, struct plain_args *args, const bool tapped) {
     enum step step = args->egress;
     bool is4 = args->version == 4;
     enum verdict verdict;
@@ -306,11 +311,13 @@ static __always_inline long run_fast_step(struct xdp_md *ctx, struct plain_args 
         verdict = CALL_ON(open_after_collision, ctx, args);
     else
         verdict = verdict_of(step);
+    if (tapped && (verdict <= STAYED || verdict == NO_PORT))
+        note_verdict(verdict);
     return finish_fast(ctx, unknown_to_verifier(verdict), args->egress);
 }
 
 /* Run the full path, and return an XDP action. */
-long public_full(struct xdp_md *ctx) {
+static __always_inline int run_full_path(struct xdp_md *ctx) {
     struct packet_meta *meta = new_meta();
 
     if (!meta)
@@ -327,6 +334,8 @@ long public_full(struct xdp_md *ctx) {
         count(COOKIE_SENT);
         return XDP_PASS;
     }
+    if (IS_TAPPED && is_counted_here(ctx, verdict))
+        note_verdict(verdict);
 
     int action = finish_xdp(ctx, verdict, meta->egress);
 
@@ -337,10 +346,51 @@ long public_full(struct xdp_md *ctx) {
     return action == XDP_TX ? reply_action(ctx) : action;
 }
 
+/* This is run_full_path() as a function to jump to. */
+long public_full(struct xdp_md *ctx) {
+    return leave_xdp(ctx, unknown_to_verifier(run_full_path(ctx)));
+}
+
+/* This is public_fast() without its own copy for the usual frames, which would need too much stack here. */
+static __always_inline long public_fast_by_call(struct xdp_md *ctx) {
+    struct packet packet = {.data = FRAME(ctx), .end = FRAME_END(ctx)};
+
+    if (packet.data + LINK_HEADER_MAX > packet.end || !accept_frame(packet.data, PUBLIC_SIDE))
+        return NO_ACTION;
+
+    int protocol = parse_frame(&packet);
+    __u8 tags = packet.tags;
+
+    if (protocol == bpf_htons(ETH_P_IP))
+        return CALL_ON(public_plain4, ctx, &tags);
+    return protocol == bpf_htons(ETH_P_IPV6) ? CALL_ON(public_plain6, ctx, &tags) : NO_ACTION;
+}
+
+/* This is the public side while a tap is on. It is a copy, so that the fast path tests for taps only once. */
+long public_tapped(struct xdp_md *ctx) {
+    CALL_CTX(tap_arrival_xdp, ctx);
+
+    union fast_result result = {unknown_to_verifier(public_fast_by_call(ctx))};
+    long action =
+        unknown_to_verifier(result.action <= NO_ACTION ? result.action : run_fast_step(ctx, &result.args, true));
+
+    if (action == NO_ACTION)
+        return JUMP(public_full, ctx);
+    if (action == XDP_PASS && !is_handed_over(ctx)) {
+        if (is_counted_here(ctx, NO_SERVICE))
+            note_verdict(NO_SERVICE);
+        return leave_xdp(ctx, return_tapped(ctx, PUBLIC_CARD));
+    }
+    note_fast_verdict(action);
+    return leave_xdp(ctx, action);
+}
+
 /* This is the XDP program of the public interface. */
 int gale_public(struct xdp_md *ctx) {
+    JUMP_IF(GLOBALS->tap_until, public_tapped, ctx);
+
     union fast_result result = {unknown_to_verifier(public_fast(ctx))};
-    long action = likely(result.action <= NO_ACTION) ? result.action : run_fast_step(ctx, &result.args);
+    long action = likely(result.action <= NO_ACTION) ? result.action : run_fast_step(ctx, &result.args, false);
 
     if (likely(action == XDP_TX || action == XDP_REDIRECT))
         return action;

@@ -111,6 +111,7 @@ int gale_public_tc(struct __sk_buff *skb) {
         skb->tc_index = 0;
         return TC_ACT_UNSPEC;
     }
-    return at_public_interface(skb, pair);
+    enter_tc(skb);
+    return leave_tc(skb, unknown_to_verifier(at_public_interface(skb, pair)));
 }
 #endif

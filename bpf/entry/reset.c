@@ -97,6 +97,17 @@ enum verdict send_reset(struct call call) {
     return BY_VERSION(turn_into_reset, call);
 }
 
+/* Call send_reset(), and show the reset to the taps. */
+static __always_inline int reset_connection(struct __sk_buff *skb, struct packet_meta *meta) {
+    enter_tc(skb);
+
+    int action = CALL_ON(send_reset, skb, meta);
+
+    if (IS_TAPPED && action == TC_ACT_REDIRECT)
+        note_verdict(TAP_RESET);
+    return leave_tc(skb, action);
+}
+
 /* This is the TC program that resets orphaned connections. It looks only at ACK segments without SYN or RST. */
 int gale_reset(struct __sk_buff *skb) {
     pull_only_headers(skb);
@@ -118,6 +129,6 @@ int gale_reset(struct __sk_buff *skb) {
     meta.listener = CALL(find_listener, &meta);
     if (meta.listener == NO_LISTENER ? !is_range_address(&meta.destination) : !CALL_ON(is_orphan, skb, &meta))
         return TC_ACT_UNSPEC;
-    return CALL_ON(send_reset, skb, &meta);
+    return reset_connection(skb, &meta);
 }
 #endif

@@ -33,9 +33,17 @@ struct call {
 
 /*
  * `return JUMP(name, ctx)` works like a tail call: the function takes over the program's stack. It may be used only
- * directly in a program. With it, the full path does not pay for the program's own stack.
+ * directly in a program, or in a function that is itself reached by a jump. With it, the full path does not pay for the
+ * program's own stack.
  */
 #define JUMP(name, ctx) ((long (*)(void *, long))(CALL_NUMBER(name, 1, 0) | 0x20000000UL))(ctx, 0)
+
+/*
+ * This jumps if a value is not 0. The compiler sees no branch, so the rest of the program stays as it would be without
+ * one. The first instruction only names the two registers, and the linker replaces both instructions.
+ */
+#define JUMP_IF(value, name, ctx)                                                                                      \
+    asm volatile("%0 = %1; call %2" : : "r"(ctx), "r"((__u64)(value)), "i"(CALL_NUMBER(name, 0, 0) | 0x20000000UL))
 
 #define NO_ACTION 0x100 /* A fast path returns this for a packet that it leaves to the full path. */
 

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from gale.contracts import FlowTable
+from gale.contracts import Capture, FlowTable
 from gale.core.admin.admin_commands import apply_admin_command, truncate_texts, why_command_unsupported
 from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import AdminCommand, Barrier
@@ -14,7 +14,7 @@ from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.open_connections import OpenConnectionCounter
 from gale.lb.statistics import Statistics
 from gale.runner import in_slices
-from gale.types import Counters, Explanation, NextHopStatus, PacketQuery, Traffic
+from gale.types import Counters, Explanation, NextHopStatus, PacketFilter, PacketQuery, PacketSample, Traffic
 
 FLOWLESS = ("no_flow", "taking_over", "derived", "to_holder", "not_held", "flow_awaited", "cookie_unproved")
 """A client's packet gets one of these verdicts if it is from the middle of an unknown flow."""
@@ -73,6 +73,12 @@ class Operations:
         if explanation.verdict in FLOWLESS and explanation.side != "private" and not question.opening:
             return await self.explain(replace(question, opening=True))
         return question, explanation
+
+    async def sample_packets(self, service: str, duration_s: float) -> list[PacketSample]:
+        return await self._dataplane.sample_packets(service, duration_s)
+
+    def capture(self, wanted: PacketFilter) -> Capture:
+        return self._dataplane.capture(wanted)
 
     def reached(self, node: str) -> Sequence[NextHopStatus]:
         committed = self.state.nodes.get(node)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator,
 from ipaddress import ip_address
 
 from gale.codec.backup import unpack_backup
+from gale.contracts import Capture
 from gale.core.apply import apply
 from gale.core.cluster.lost_majority import LogStatus, why_not_recoverable
 from gale.core.cluster.patience import USUAL_WAIT, Silence
@@ -30,7 +31,9 @@ from gale.types import (
     FlowCounts,
     LocalStatus,
     NextHopStatus,
+    PacketFilter,
     PacketQuery,
+    PacketSample,
     SharedFlows,
 )
 
@@ -204,6 +207,7 @@ class MemoryDataplane:
 
     - `counted` is what `counters` returns.
     - `explanations` maps queries to the results of `explain`. Any other query matches no service.
+    - `samples` is what `sample_packets` selects from, at once.
     - `differences` is what the next `verify` finds and repairs.
     - `attachment_error` makes `check_attachment` fail if it is not empty.
     - `flows` is the flow table.
@@ -222,6 +226,7 @@ class MemoryDataplane:
         self.refuse: Callable[[Write], bool] = lambda write: False
         self.counted = Counters()
         self.explanations: dict[PacketQuery, Explanation] = {}
+        self.samples: list[PacketSample] = []
         self.differences: tuple[str, ...] = ()
         self.attachment_error = ""
         self.served: dict[int, int] = {}
@@ -276,6 +281,12 @@ class MemoryDataplane:
 
     async def explain(self, question: PacketQuery) -> Explanation:
         return self.explanations.get(question, Explanation("no_service", "pass", "no service has this destination"))
+
+    async def sample_packets(self, service: str, duration_s: float) -> list[PacketSample]:
+        return [sample for sample in self.samples if service in ("", sample.service)]
+
+    def capture(self, wanted: PacketFilter) -> Capture:
+        raise DataplaneError("this data plane has no packets to capture")
 
     def check_attachment(self) -> tuple[str, ...]:
         if self.attachment_error:

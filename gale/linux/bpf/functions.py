@@ -10,6 +10,7 @@ _INSTRUCTION = struct.Struct("=BBhi")
 _CALL, _TO_FUNCTION = 0x85, 0x10  # BPF_JMP | BPF_CALL; BPF_PSEUDO_CALL as its source register
 # The opcode is BPF_JMP | BPF_JEQ. After an unconditional jump, the verifier would reject the code as unreachable.
 _IF_R2_IS = 0x15, 2
+_JUMP_UNLESS_EQUAL, _GOTO, _MOVE = 0x55, 0x05, 0xBF
 _MARK, _JUMP, _WITH_CONTEXT = 0x40000000, 0x20000000, 0x8000
 
 
@@ -65,10 +66,20 @@ def _with_jumps(program: bytes, names: Sequence[str], code_of: Callable[[str], b
     code = bytearray(program)
     size = _INSTRUCTION.size
     starts: dict[int, int] = {}
-    for at, (opcode, registers, _, number) in enumerate(_INSTRUCTION.iter_unpack(program)):
+    at = 0
+    while at * size < len(code):
+        opcode, registers, _, number = _INSTRUCTION.unpack_from(code, at * size)
         if opcode == _CALL and not registers and number & _JUMP:
-            if number not in starts:
-                starts[number] = len(code) // size
-                code += code_of(names[(number ^ _MARK ^ _JUMP) >> 16])
-            _INSTRUCTION.pack_into(code, at * size, *_IF_R2_IS, starts[number] - at - 1, 0)
+            name = names[(number ^ _MARK ^ _JUMP) >> 16]
+            if number & _WITH_CONTEXT:
+                if number not in starts:
+                    starts[number] = len(code) // size
+                    code += code_of(name)
+                _INSTRUCTION.pack_into(code, at * size, *_IF_R2_IS, starts[number] - at - 1, 0)
+            else:  # This is JUMP_IF. The kernel removes the jump to the next instruction.
+                value, context = divmod(code[(at - 1) * size + 1], 16)
+                _INSTRUCTION.pack_into(code, (at - 1) * size, _JUMP_UNLESS_EQUAL, value, len(code) // size - at, 0)
+                _INSTRUCTION.pack_into(code, at * size, _GOTO, 0, 0, 0)
+                code += _INSTRUCTION.pack(_MOVE, context << 4 | 1, 0, 0) + code_of(name)
+        at += 1
     return code
