@@ -41,6 +41,7 @@ COMMANDS = {
     "address": LazyCommand("address:address", "Show and move floating addresses (VIPs)."),
     "apply": LazyCommand("config_changes:apply", "Replace an owner's services with those in a file."),
     "backup": LazyCommand("backup:backup", "Save the cluster's state in a file."),
+    "capture": LazyCommand("capture:capture", "Show packets before and after gale, with their verdicts."),
     "client": LazyCommand("client:client", "Ban clients from all services, and list the bans."),
     "config": LazyCommand("config:config", "Inspect the configuration, and undo changes to it."),
     "counters": LazyCommand("dataplane:counters", "Show packet counts by verdict, and traffic by service and node."),

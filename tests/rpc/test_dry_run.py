@@ -25,6 +25,7 @@ from tests.support.timeouts import WAIT_S, eventually
 LAST = "has no member left that takes new connections"
 HARMLESS = {
     *("backup", "completion", "config check", "config export", "events", "import", "support-bundle", "tls show", "top"),
+    "capture",
     # These only add something, and refuse to replace what exists.
     *("cluster init", "cluster join", "cluster token create", "node join", "tls init", "tls issue", "wireguard key"),
     "node rekey",  # The node keeps its old key until the new one works.

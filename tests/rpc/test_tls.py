@@ -26,7 +26,7 @@ API = "gale.v1.ManagementService"
 OPEN = ("GetLocalStatus", "GetClusterStatus", "GetCounters")
 NOT_FOR_NODES = ("GetFlows", "CountFlows", "GetFlowResets", "Explain")
 # New methods start out closed.
-ADMIN_ONLY = ("SetDrain", "KillFlows", "GetFlowHistory", "VerifyDataplane", "AddedTomorrow")
+ADMIN_ONLY = ("SetDrain", "KillFlows", "CapturePackets", "GetFlowHistory", "VerifyDataplane", "AddedTomorrow")
 METHODS = (*OPEN, *NOT_FOR_NODES, *ADMIN_ONLY)
 
 

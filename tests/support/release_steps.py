@@ -186,7 +186,9 @@ STEPS = {
     "labs-recovery": _tests(
         _files("e2e", "backup joining rebuilding recovery rejoining"), f"{_RAFT} {_COMMANDS} {_LAB} docs/RECOVERY.md"
     ),
-    "labs-dataplane": _tests("e2e/dataplane", f"bpf/ gale/dataplane/ {_LAB}", apt="fail2ban sip-tester vsftpd"),
+    "labs-dataplane": _tests(
+        "e2e/dataplane", f"bpf/ gale/dataplane/ {_LAB}", apt="fail2ban sip-tester tcpdump tshark vsftpd"
+    ),
     "placement": _tests(
         "e2e/placement", _PACKETS, 40, apt=f"{_NGINX} busybox-static docker.io haproxy iptables podman runc"
     ),

@@ -35,6 +35,10 @@ from gale.rpc.v1.config_pb2 import PreviewReloadRequest as PreviewReloadRequest
 from gale.rpc.v1.config_pb2 import ReloadPreview as ReloadPreview
 from gale.rpc.v1.config_pb2 import RemoveNodeRequest as RemoveNodeRequest
 from gale.rpc.v1.config_pb2 import UndoConfigRequest as UndoConfigRequest
+from gale.rpc.v1.flows_pb2 import CapturePacketsRequest as CapturePacketsRequest
+from gale.rpc.v1.flows_pb2 import CapturePacketsResponse as CapturePacketsResponse
+from gale.rpc.v1.flows_pb2 import CapturedPacket as CapturedPacket
+from gale.rpc.v1.flows_pb2 import CapturedPackets as CapturedPackets
 from gale.rpc.v1.flows_pb2 import CountFlowsRequest as CountFlowsRequest
 from gale.rpc.v1.flows_pb2 import CountFlowsResponse as CountFlowsResponse
 from gale.rpc.v1.flows_pb2 import FlowBatch as FlowBatch

@@ -118,6 +118,11 @@ class ManagementServiceStub:
                 request_serializer=gale_dot_v1_dot_flows__pb2.GetFlowHistoryRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_flows__pb2.GetFlowHistoryResponse.FromString,
                 _registered_method=True)
+        self.CapturePackets = channel.unary_unary(
+                '/gale.v1.ManagementService/CapturePackets',
+                request_serializer=gale_dot_v1_dot_flows__pb2.CapturePacketsRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_flows__pb2.CapturePacketsResponse.FromString,
+                _registered_method=True)
         self.Explain = channel.unary_unary(
                 '/gale.v1.ManagementService/Explain',
                 request_serializer=gale_dot_v1_dot_api__pb2.ExplainRequest.SerializeToString,
@@ -389,6 +394,14 @@ class ManagementServiceServicer:
 
     def GetFlowHistory(self, request, context):
         """Searches the connection log of every load balancer. Unlike other queries, it needs the role operator.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CapturePackets(self, request, context):
+        """Returns the packets that each load balancer has captured since the previous call with the same ID. The first call
+        starts the capture, which ends by itself if three seconds pass without one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -695,6 +708,11 @@ def add_ManagementServiceServicer_to_server(servicer, server):
                     servicer.GetFlowHistory,
                     request_deserializer=gale_dot_v1_dot_flows__pb2.GetFlowHistoryRequest.FromString,
                     response_serializer=gale_dot_v1_dot_flows__pb2.GetFlowHistoryResponse.SerializeToString,
+            ),
+            'CapturePackets': grpc.unary_unary_rpc_method_handler(
+                    servicer.CapturePackets,
+                    request_deserializer=gale_dot_v1_dot_flows__pb2.CapturePacketsRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_flows__pb2.CapturePacketsResponse.SerializeToString,
             ),
             'Explain': grpc.unary_unary_rpc_method_handler(
                     servicer.Explain,
@@ -1225,6 +1243,33 @@ class ManagementService:
             '/gale.v1.ManagementService/GetFlowHistory',
             gale_dot_v1_dot_flows__pb2.GetFlowHistoryRequest.SerializeToString,
             gale_dot_v1_dot_flows__pb2.GetFlowHistoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CapturePackets(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/CapturePackets',
+            gale_dot_v1_dot_flows__pb2.CapturePacketsRequest.SerializeToString,
+            gale_dot_v1_dot_flows__pb2.CapturePacketsResponse.FromString,
             options,
             channel_credentials,
             insecure,

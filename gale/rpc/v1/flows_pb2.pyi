@@ -906,3 +906,150 @@ class FlowListener(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FlowListener: _TypeAlias = FlowListener  # noqa: Y015
+
+@_typing.final
+class CapturePacketsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    VERDICT_FIELD_NUMBER: _builtins.int
+    STOP_FIELD_NUMBER: _builtins.int
+    HERE_FIELD_NUMBER: _builtins.int
+    WHO_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The caller chooses this at random, and repeats it with the same filter in each call for one capture."""
+    client: _builtins.str
+    """This is an address or a network. An empty field matches every packet."""
+    service: _builtins.str
+    verdict: _builtins.str
+    stop: _builtins.bool
+    """This ends the capture, and returns its last packets."""
+    here: _builtins.bool
+    who: _builtins.str
+    """When a load balancer forwards the call, this names its author."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        client: _builtins.str = ...,
+        service: _builtins.str = ...,
+        verdict: _builtins.str = ...,
+        stop: _builtins.bool = ...,
+        here: _builtins.bool = ...,
+        who: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "here", b"here", "id", b"id", "service", b"service", "stop", b"stop", "verdict", b"verdict", "who", b"who"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CapturePacketsRequest: _TypeAlias = CapturePacketsRequest  # noqa: Y015
+
+@_typing.final
+class CapturePacketsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOAD_BALANCERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def load_balancers(self) -> _containers.RepeatedCompositeFieldContainer[Global___CapturedPackets]: ...
+    def __init__(
+        self,
+        *,
+        load_balancers: _abc.Iterable[Global___CapturedPackets] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_balancers", b"load_balancers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CapturePacketsResponse: _TypeAlias = CapturePacketsResponse  # noqa: Y015
+
+@_typing.final
+class CapturedPackets(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    PACKETS_FIELD_NUMBER: _builtins.int
+    STARTED_FIELD_NUMBER: _builtins.int
+    MATCHED_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    error: _builtins.str
+    started: _builtins.bool
+    """This call has started the capture here. In any call but the first, that means that it had been interrupted."""
+    matched: _builtins.int
+    """This counts the matching packets since that start. Those that no response has listed were missed."""
+    @_builtins.property
+    def packets(self) -> _containers.RepeatedCompositeFieldContainer[Global___CapturedPacket]:
+        """These are the packets since the previous call, the oldest first."""
+
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These describe events that may have left a gap."""
+
+    def __init__(
+        self,
+        *,
+        address: _builtins.str = ...,
+        error: _builtins.str = ...,
+        packets: _abc.Iterable[Global___CapturedPacket] | None = ...,
+        started: _builtins.bool = ...,
+        matched: _builtins.int = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "matched", b"matched", "notes", b"notes", "packets", b"packets", "started", b"started"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CapturedPackets: _TypeAlias = CapturedPackets  # noqa: Y015
+
+@_typing.final
+class CapturedPacket(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TIME_NS_FIELD_NUMBER: _builtins.int
+    VERDICT_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    IS_REPLY_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    BEFORE_LENGTH_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    AFTER_LENGTH_FIELD_NUMBER: _builtins.int
+    time_ns: _builtins.int
+    """This is counted from 1970, by the load balancer's clock."""
+    verdict: _builtins.str
+    """This is a verdict, or "reset" for the answer to a segment without a flow."""
+    service: _builtins.str
+    is_reply: _builtins.bool
+    """The packet has come from a node."""
+    before: _builtins.bytes
+    """These are the first bytes of the Ethernet frames that gale has received and sent, and the whole frames' lengths."""
+    before_length: _builtins.int
+    after: _builtins.bytes
+    after_length: _builtins.int
+    def __init__(
+        self,
+        *,
+        time_ns: _builtins.int = ...,
+        verdict: _builtins.str = ...,
+        service: _builtins.str = ...,
+        is_reply: _builtins.bool = ...,
+        before: _builtins.bytes = ...,
+        before_length: _builtins.int = ...,
+        after: _builtins.bytes = ...,
+        after_length: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "after_length", b"after_length", "before", b"before", "before_length", b"before_length", "is_reply", b"is_reply", "service", b"service", "time_ns", b"time_ns", "verdict", b"verdict"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CapturedPacket: _TypeAlias = CapturedPacket  # noqa: Y015
