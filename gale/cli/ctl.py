@@ -42,7 +42,7 @@ COMMANDS = {
     "apply": LazyCommand("config_changes:apply", "Replace an owner's services with those in a file."),
     "backup": LazyCommand("backup:backup", "Save the cluster's state in a file."),
     "capture": LazyCommand("capture:capture", "Show packets before and after gale, with their verdicts."),
-    "client": LazyCommand("client:client", "Ban clients from all services, and list the bans."),
+    "client": LazyCommand("client:client", "Rank clients by traffic, ban them, and list the bans."),
     "config": LazyCommand("config:config", "Inspect the configuration, and undo changes to it."),
     "counters": LazyCommand("dataplane:counters", "Show packet counts by verdict, and traffic by service and node."),
     "dataplane": LazyCommand("dataplane:dataplane", "Verify the BPF maps and programs in the kernel."),

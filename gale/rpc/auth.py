@@ -40,6 +40,7 @@ ALLOWED: Mapping[str, frozenset[Role]] = {
     "/gale.v1.ManagementService/GetLocalStatus": EVERYBODY,
     "/gale.v1.ManagementService/GetCounters": EVERYBODY,
     "/gale.v1.ManagementService/GetFlows": NOT_NODES,
+    "/gale.v1.ManagementService/GetTopClients": NOT_NODES,
     "/gale.v1.ManagementService/GetClientBans": NOT_NODES,
     "/gale.v1.ManagementService/CountFlows": NOT_NODES,
     "/gale.v1.ManagementService/GetFlowResets": NOT_NODES,

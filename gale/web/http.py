@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from email.utils import formatdate
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qsl, urlsplit
@@ -45,6 +45,7 @@ class Request:
     """A Request is one parsed HTTP request.
 
     The names of `headers` are in lower case. `who` is the identity in the client's certificate, or None if it has none.
+    `source` is the client's address.
     """
 
     method: str
@@ -53,6 +54,7 @@ class Request:
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes = b""
     who: "Identity | None" = None
+    source: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +125,7 @@ class Http:
         delay_s = self._sources.enter(source, asyncio.get_running_loop().time())
         try:
             await asyncio.sleep(delay_s)
-            response = await self._handler(request)
+            response = await self._handler(replace(request, source=source))
             await _send(connection, writer, response, whole=request.method != "HEAD")
         finally:
             self._sources.leave(source)

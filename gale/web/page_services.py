@@ -20,6 +20,7 @@ from gale.web.page_traffic import ClusterTraffic
 
 OUT_MAX = 5
 MEMBERS_MAX = 100
+TOTALS_SINCE = (0, 9)  # An older load balancer reports no totals of members, which would look like zero.
 ROW_NAMES_MAX, NAMES_MAX = 3, 100  # A service's row has this many server names, and its details this many.
 HIDDEN_KEYS = frozenset(
     ("addresses", "port", "ports", "protocols", "server_names", "nodes", "more_nodes", "allow", "deny", "check")
@@ -102,6 +103,7 @@ class PageServices:
         address = member.node.info.address if member.node else ""
         last_check, outages, downtime_ms = statistics.of_member(service.name, member) if statistics else (None, 0, 0)
         is_unseen = self._is_unseen(self._holders(service))
+        lacks_totals = is_unseen or self._state.why_unsupported(TOTALS_SINCE)
         return {
             "name": member.name,
             "address": with_port(address, member.port) if address else "",
@@ -112,6 +114,7 @@ class PageServices:
             "priority": member.priority,
             "open": None if opened is None else opened.get(member.name, 0),
             "cluster_open": None if is_unseen else self._traffic.member_open(service.name, member.name),
+            "cluster_totals": None if lacks_totals else self._traffic.member_totals(service.name, member.name),
             "has_agent": bool(member.node and not member.node.info.agentless),
             "last_check": last_check and last_check._asdict(),
             "outages": outages,

@@ -61,6 +61,16 @@ class ClusterTraffic:
 
         return self._open(read)
 
+    def member_totals(self, service: str, member: str) -> dict[str, int]:
+        """Add up what the machines have counted for a member since each of them started."""
+        key = f"{service} {member}"
+        rows = [part.member_totals[key] for part in self._now.values() if key in part.member_totals]
+        return {
+            **{name: sum(getattr(row.traffic, name) for row in rows) for name in RATES},
+            "retries": sum(row.retries for row in rows),
+            "errors": sum(row.errors for row in rows),
+        }
+
     def load_balancer(self, address: str) -> dict[str, Any]:
         """Return one machine's share. Its sums are comparable only if both readings list the same services."""
         now, before = self._now.get(address), self._before.get(address)

@@ -21,9 +21,10 @@ from gale.web.commands import JSON, handle_drain, may_send_commands
 from gale.web.exposition import CONTENT_TYPE, exposition
 from gale.web.http import Handler, Request, Response
 from gale.web.metrics import MetricsInput, collect_metrics
+from gale.web.page_clients import PageClients
 from gale.web.page_data import NodeFilter, PageData, Snapshot
 from gale.web.page_traffic import ClusterTraffic, charts_data
-from gale.web.server import CachedResult, alive, read, readiness
+from gale.web.server import LOOPBACK, CachedResult, alive, read, readiness
 
 COMMAND_PATH = "/order"
 ASK_COUNTERS_S = 1.0
@@ -64,6 +65,7 @@ class Site:
         self._metrics_without_nodes = CachedResult(lambda: self._exposition(nodes=False))
         self._snapshot = CachedResult(self._take_snapshot)
         self._page_data = PageData()
+        self._page_clients = PageClients(operator, self._fanout)
         self._charts_lock = asyncio.Lock()
         self._files = {path: Response((STATIC / name).read_text(), kind=kind) for path, (name, kind) in FILES.items()}
         self._paths: Mapping[str, Handler] = {
@@ -72,6 +74,8 @@ class Site:
             "/page.json": self._page,
             # The status page gets the last hour of the services that it shows from here.
             "/charts.json": self._charts,
+            # The status page gets the clients with the most traffic from here, when a visitor asks for them.
+            "/clients.json": self._clients,
             # Prometheus scrapes this. /metrics?nodes=no leaves out the metrics of each node.
             "/metrics": self._metrics_page,
             # Supervisors that restart gale-lb use this. It is 200 while the event loop runs.
@@ -97,20 +101,30 @@ class Site:
         data = await self._page_data.draw(
             snapshot,
             NodeFilter.of(request.query),
-            self._may_see_clients(request, snapshot),
+            self._may_see_clients(request),
             request.query.get("service", ""),
             request.query.get("search", ""),
             self._operator.statistics,
         )
         data["may_order"] = may_send_commands(request.who)
+        data["may_rank_clients"] = self._may_rank_clients(request)
         data["who"] = str(request.who or "")
         return Response([msgspec.json.encode(data)], kind=JSON)
 
-    def _may_see_clients(self, request: Request, snapshot: Snapshot) -> bool:
+    def _may_see_clients(self, request: Request) -> bool:
         """Return whether the API would show this visitor the bans of clients. Over WireGuard, it may be a node."""
         if self._credentials:
             return request.who is not None and request.who.role in NOT_NODES
-        return not snapshot.state.mesh
+        return not self._operator.state.mesh
+
+    def _may_rank_clients(self, request: Request) -> bool:
+        """Return whether the API would rank the clients for this visitor. Without TLS, it may be on loopback only."""
+        return self._may_see_clients(request) and (request.who is not None or request.source == LOOPBACK)
+
+    async def _clients(self, request: Request) -> Response:
+        if not self._may_rank_clients(request):
+            return Response("this visitor may not see the addresses of clients: run gale-ctl client top\n", 403)
+        return await self._page_clients.answer(request)
 
     async def _take_snapshot(self) -> Snapshot:
         peers = await self._fanout.local_statuses()

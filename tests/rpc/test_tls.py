@@ -24,7 +24,7 @@ from tests.support.timeouts import WAIT_S
 
 API = "gale.v1.ManagementService"
 OPEN = ("GetLocalStatus", "GetClusterStatus", "GetCounters")
-NOT_FOR_NODES = ("GetFlows", "CountFlows", "GetFlowResets", "Explain")
+NOT_FOR_NODES = ("GetFlows", "CountFlows", "GetFlowResets", "Explain", "GetTopClients")
 # New methods start out closed.
 ADMIN_ONLY = ("SetDrain", "KillFlows", "CapturePackets", "GetFlowHistory", "VerifyDataplane", "AddedTomorrow")
 METHODS = (*OPEN, *NOT_FOR_NODES, *ADMIN_ONLY)

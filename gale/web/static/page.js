@@ -16,6 +16,7 @@ let charts = new Map(), chartsAskedMs = 0, isAskingCharts = false; // Each value
 let drawn = new Set(); // the names of the charts on screen
 let live = new Map(); // These points were seen by this page. They stand in while the load balancers have recorded none.
 const droppedMs = new Map(); // when each verdict last dropped a packet
+let sampled = null; // This is the latest response of /clients.json.
 const TONE = { routing: "good", healthy: "good", standby: "", ejected: "bad", failing: "bad", joining: "warn", draining: "warn", failed: "bad", banned: "bad", left: "", active: "good", unreachable: "bad", ignored: "bad" };
 const ROLES = { TABLE: "table", THEAD: "rowgroup", TBODY: "rowgroup", TR: "row", TD: "cell" };
 
@@ -318,7 +319,7 @@ function showDetails(shown) {
     ...(service.server_name_count ? [["server names", serverNames(service, details.server_names)]] : []), ...Object.entries(details.settings), ["owner", service.owner]] : []);
   $("details-chart").parentNode.hidden = !service;
   if (service) setContent($("details-scale"), chart($("details-chart"), chosen, service.mode === "l4"));
-  setContent($("counted-by"), details.found === null ? "" : `Checks and outages are those that ${shown.name} has seen since it started, on ${formatTime(Date.now() - details.counted_for_ms)}. Connections are those of the cluster.`);
+  setContent($("counted-by"), details.found === null ? "" : `Checks and outages are those that ${shown.name} has seen since it started, on ${formatTime(Date.now() - details.counted_for_ms)}. Connections, bytes, retries and errors are those of the cluster, and each load balancer counts from its own start. Services that share a member's port show the same traffic.`);
   setContent($("members-found"), details.found === null ? "" : counted(details.found, "member") + (details.found > details.members.length ? `; ${details.members.length} are shown, failed ones first` : ""));
   rows($("member-rows"), details.members, (member) => member.name, [
     (member) => [[member.name], [member.address === member.name ? "" : member.address, "faint"], [member.hostnames.join(", "), "faint"]],
@@ -327,6 +328,9 @@ function showDetails(shown) {
     (member) => formatCount(member.last_check?.failures ?? null) || "–",
     (member) => formatCount(member.outages),
     (member) => (member.outages ? formatDuration(member.downtime_ms) : "none"),
+    ({ cluster_totals: totals }) => (!totals ? "–" : [[formatCount(totals.flows)], [counted(totals.errors, "error"), totals.errors ? "warn" : "faint"],
+      [service.mode === "l4" ? `${formatCount(totals.retries)} ${totals.retries === 1 ? "retry" : "retries"}` : "", totals.retries ? "warn" : "faint"]]),
+    ({ cluster_totals: totals }) => (!totals ? "–" : [[`${formatNumber(totals.in_bytes, "B")} in`, "in"], [service.mode === "l4" ? `${formatNumber(totals.out_bytes, "B")} out` : "", "out"]]),
     (member) => formatCount(member.cluster_open) || "–",
     (member) => String(member.weight),
   ]);
@@ -336,6 +340,55 @@ function lastCheckParts({ last_check: check, has_agent: hasAgent, state }) {
   if (!check) return [hasAgent ? "no heartbeat" : ["joining", "failed"].includes(state) ? "no result" : "not checked", "faint"];
   const result = check.took_ms === null ? (check.passed ? "agent is serving" : "agent is not serving") : `${check.passed ? "passed in" : "failed after"} ${formatCount(check.took_ms || 1)} ms`;
   return [[result, check.passed ? "" : "bad"], [`${check.kind}, ${check.age_ms < 1000 ? "just now" : `${formatDuration(check.age_ms)} ago`}`, "faint"]];
+}
+
+// ---- Top clients
+
+function showClientsForm(shown) {
+  $("clients-form").hidden = !shown.may_rank_clients;
+  $("clients-rights").hidden = shown.may_rank_clients;
+  const choice = $("clients-service"), names = shown.services.map((service) => service.name).sort(inOrder), kept = choice.value;
+  if (!shown.may_rank_clients || choice.dataset.names === names.join(" ")) return;
+  choice.dataset.names = names.join(" ");
+  choice.replaceChildren(new Option("all", ""), ...names.map((name) => new Option(name, name, false, name === kept)));
+}
+
+// Only the button calls this, because sampling costs the load balancers time.
+async function sampleClients(event) {
+  event.preventDefault();
+  if ($("sample").ariaDisabled) return;
+  const service = $("clients-service").value;
+  $("sample").ariaDisabled = "true"; // A button that is really disabled would lose the focus.
+  setContent($("clients-said"), "Sampling…");
+  try {
+    const answer = await fetch(`/clients.json?${new URLSearchParams({ service })}`, { headers: { "x-gale-order": "1" }, signal: AbortSignal.timeout(2 * LATE_MS) });
+    if (!answer.ok) throw new Error((await answer.text()).trim());
+    sampled = { ...(await answer.json()), service, time_ms: Date.now() };
+    showClients();
+  } catch (error) {
+    sampled = null;
+    showClients();
+    setContent($("clients-said"), [`Failed: ${error.message}`, "bad"]);
+  }
+  $("sample").ariaDisabled = null;
+}
+
+function showClients() {
+  const clients = sampled?.rankings[$("clients-by").value] ?? [];
+  $("client-rows").parentNode.hidden = !clients.length;
+  rows($("client-rows"), clients, (client) => client.address, [
+    (client) => client.address,
+    (client) => `${(100 * client.share).toFixed(1)} %`,
+    (client) => formatBits(client.per_s.in_bytes),
+    (client) => formatBits(client.per_s.out_bytes),
+    (client) => formatRate(client.per_s.in_packets + client.per_s.out_packets),
+    (client) => formatRate(client.per_s.flows),
+  ]);
+  if (sampled) setContent($("clients-said"), [
+    [clients.length ? "" : `No ${$("clients-by").value} of clients were seen.`],
+    [`This is an estimate from ${counted(sampled.samples, "sampled packet")} of ${sampled.service || "all services"}, on ${formatTime(sampled.time_ms)}. Replies in modes l2 and l3 bypass gale, and are not seen.`, "faint"],
+    ...Object.entries(sampled.errors).map(([address, error]) => [`${nameOf(address)} is not included: ${error}`, "warn"]),
+  ]);
 }
 
 // ---- The whole page
@@ -348,6 +401,7 @@ function show(shown) {
   showServices(shown);
   if (chosen) showDetails(shown);
   showNodes(shown);
+  showClientsForm(shown);
   showEvents(shown);
   showPackets(shown);
   showFacts(shown);
@@ -494,6 +548,8 @@ for (const head of document.querySelectorAll("[data-sort]")) head.addEventListen
 $("more-services").addEventListener("click", redraw(() => (servicesShown *= 2)));
 $("more-problems").addEventListener("click", redraw(() => (allProblems = !allProblems)));
 $("details").addEventListener("close", () => { if (!$("details").open) chosen = ""; });
+$("clients-form").addEventListener("submit", sampleClients);
+$("clients-by").addEventListener("change", showClients);
 $("find").addEventListener("input", () => poll());
 $("phase").addEventListener("change", () => poll());
 document.addEventListener("visibilitychange", () => (document.hidden ? clearTimeout(timer) : poll()));
