@@ -32,6 +32,7 @@ CREDIT = 9  # A service that is known to answer counts as if it had done so this
 USUAL_MAX = 2_000  # At this count, a service's past outcomes are halved.
 PATIENCE_S, PATIENT_FOR_S = 6, 3_600  # A slower answer, as to a long poll, raises the patience for this long.
 WAITING_MAX, FOLLOWED_S = 32, 300  # So many waiting connections are followed further, for so long.
+TALLIES_FEW, TALLIES_MAX = 16, 48  # Beyond the first number of members, only those with failures are tallied.
 TFTP = 69
 ANSWERING_PORTS = frozenset({53, TFTP, 88, 123, 443, 853, 1812, 3478})
 """These UDP ports always reply: DNS, TFTP, Kerberos, NTP, QUIC, RADIUS and STUN."""
@@ -53,11 +54,13 @@ class Tally:
     def __init__(self) -> None:
         self.seconds = defaultdict[int, Counter[Outcome]](Counter)
         self.served_at = -1
+        self.failed_at = set[int]()
 
     def between(self, first: int, last: int) -> Counter[Outcome]:
         total = Counter[Outcome]()
         for second, outcomes in self.seconds.items():
-            total.update(outcomes if first <= second <= last else ())
+            for outcome, count in outcomes.items() if first <= second <= last else ():
+                total[outcome] = total.get(outcome, 0) + count
         return total
 
     def share(self, fault: Fault, of: "Tally") -> float:
@@ -108,13 +111,16 @@ class Judge:
         """Count one second's new UDP flows, by member and under ALL. `has_replies` includes those in older flows."""
         for number, second in counts.items():
             answered = second.get("answered", 0)
+            if answered and number != ALL and number not in self._tallies:
+                continue
             self._count(number, SERVED, answered)
             self._count(number, NO_DATAGRAM, second.get("begun", 0) - answered)
         if has_replies:
             self._tallies[ALL].served_at = self._now
 
     def _count(self, number: int, outcome: Outcome, count: int, age_s: int = 0) -> None:
-        if count <= 0:
+        has_room = len(self._tallies) <= (TALLIES_MAX if isinstance(outcome, Failure) else TALLIES_FEW)
+        if count <= 0 or not (has_room or number in self._tallies or number == ALL):
             return
         tally, began = self._tallies[number], self._now - age_s
         if number == ALL and not self.faults:
@@ -122,7 +128,10 @@ class Judge:
         if outcome == SERVED:
             tally.served_at = self._now
         # A client may give up after minutes. That still counts if nothing has succeeded in the meantime.
-        tally.seconds[max(began, self._now - KEPT_S // 2) if began > tally.served_at else began][outcome] += count
+        second = max(began, self._now - KEPT_S // 2) if began > tally.served_at else began
+        tally.seconds[second][outcome] += count
+        if isinstance(outcome, Failure):
+            tally.failed_at.add(second)
 
     def conclude(self, service: Service, owners: Collection[int]) -> None:
         """End a second, and update `faults`. `owners` are the members that get new flows now."""
@@ -130,7 +139,9 @@ class Judge:
         for number, tally in list(self._tallies.items()):
             for second in [second for second in tally.seconds if second <= self._now - KEPT_S]:
                 del tally.seconds[second]
-            if number != ALL and (number not in owners or not tally.seconds):
+                tally.failed_at.discard(second)
+            is_needed = tally.failed_at if len(self._tallies) > TALLIES_FEW + 1 else tally.seconds
+            if number != ALL and not (is_needed and number in owners):
                 del self._tallies[number]
         faults = {number: fault for number in self._tallies if (fault := self._fault(number, service))}
         if shared := faults.pop(ALL, None):  # Each member may have too few connections for a fault of its own.
@@ -152,7 +163,7 @@ class Judge:
     def _fault(self, number: int, service: Service) -> Fault | None:
         """Judge a member, or ALL. A fault that is reported continues on less evidence."""
         tally, reported = self._tallies[number], self.faults.get(number)
-        failed_at = sorted(second for second, outcomes in tally.seconds.items() if _failures(outcomes))
+        failed_at = sorted(tally.failed_at)
         if run := [second for second in failed_at if second > tally.served_at]:
             outcomes = tally.between(run[0], self._now - REPLY_S)
             failures, strong = _failures(outcomes), _failures(outcomes, Evidence.CERTAIN, Evidence.STRONG).total()

@@ -5,7 +5,7 @@ closed. judgement.py decides from many such outcomes whether a member fails its 
 """
 
 from collections.abc import Mapping
-from enum import Enum, auto
+from enum import IntEnum, auto
 from typing import NamedTuple
 
 from gale.core.config.service import Service
@@ -34,7 +34,7 @@ class Connection(NamedTuple):
     is_half_closed: bool = False  # Only that side has closed.
 
 
-class Evidence(Enum):
+class Evidence(IntEnum):
     """Evidence says how much an outcome proves."""
 
     CERTAIN = auto()  # It never happens to a healthy member, so a share of such connections is a fault.

@@ -117,6 +117,13 @@ def test_a_quiet_service_with_many_members_is_judged_as_a_whole():
     assert (cause, len(named) > 5) == ("hung", True)
 
 
+def test_one_faulty_member_among_hundreds_is_named_although_all_have_had_a_failure():
+    site, turns = Site(PLAIN, range(1, 301)), count()
+    members = [lambda: [GOOD, *[TURNED_AWAY] * (next(turns) % 301 == 0)]] * 299
+    assert site.run(30, *members) == [QUIET] * 30
+    assert site.run(15, *members, [FROZEN])[-1] == ("", {300})
+
+
 @pytest.mark.parametrize(("share", "is_named"), [(0.12, True), (0.5, True), (0.002, False)])
 def test_a_share_of_lost_connections_is_named_without_flicker(share, is_named):
     chance, site = random.Random(1), Site(PLAIN)
