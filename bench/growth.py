@@ -17,12 +17,13 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from statistics import fmean, median, stdev
 from typing import Any
 
 from bench import path_runner
-from bench.path_runner import FLOODED, MOVED, USED, Run
+from bench.path_runner import FLOODED, MOVED, TAPS, USED, Run
 from bench.turns import Turns
 from tests.support.released import make_loadable
 
@@ -184,7 +185,7 @@ def by_turns(turns: Turns, sides: Sequence[PathProcess], case: str) -> tuple[flo
     return then_ns - floor_ns, ns - floor_ns
 
 
-def open_flows(mode: str, then: Path, loads: int = OPEN_FLOWS_LOADS) -> list[Ratio]:
+def open_flows(mode: str, then: Path, loads: int = OPEN_FLOWS_LOADS, tap: str = "") -> list[Ratio]:
     """Compare the packets of open flows in one mode between this tree and the tree `then`.
 
     The two take very short turns (turns.py), so other work on the machine hardly matters. What remains is the position
@@ -198,6 +199,8 @@ def open_flows(mode: str, then: Path, loads: int = OPEN_FLOWS_LOADS) -> list[Rat
         for load in range(loads):
             for side in sides if load else ():
                 side.call("load")
+            if tap:
+                sides[1].call("switch_tap_on", tap)
             for version, protocol in FAMILIES:
                 known = [side.call("prepare", version, protocol) for side in sides]
                 for case in (case for case in OPEN_FLOWS if all(case in supported for supported in known)):
@@ -261,18 +264,22 @@ def main() -> int:
     kinds = parser.add_mutually_exclusive_group()
     kinds.add_argument("--open-flows", action="store_true")
     kinds.add_argument("--many-flows", action="store_true")
+    kinds.add_argument("--tap", choices=TAPS, help="compare open flows while a tap is on in this tree")
     parser.add_argument("--mode", choices=MODES, action="append", help="only this one")
     parser.add_argument("--loads", type=int, help="how often each revision is loaded; more is slower and more precise")
     options = parser.parse_args()
     compare, loads = (open_flows, OPEN_FLOWS_LOADS) if options.open_flows else (growth, LOADS)
+    if options.tap:
+        compare, loads = partial(open_flows, tap=options.tap), OPEN_FLOWS_LOADS
     modes = options.mode or MODES
     if options.many_flows:
         compare, loads, modes = many_flows, MANY_FLOWS_LOADS, [mode for mode in modes if mode in NAT_MODES]
     revision = options.revision or revision_of_figures()
     with tree_of(revision) as then:
         grown = [result for mode in modes for result in compare(mode, then, loads=options.loads or loads)]
-    print(f"over the floor, from {revision[:12]} to this tree:", *grown, sep="\n")
-    return any(result.too_much for result in grown)
+    lines = [str(result).removesuffix(", TOO MUCH" if options.tap else "") for result in grown]
+    print(f"over the floor, from {revision[:12]} to this tree:", *lines, sep="\n")
+    return not options.tap and any(result.too_much for result in grown)
 
 
 if __name__ == "__main__":

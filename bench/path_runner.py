@@ -9,6 +9,7 @@ import sys
 from array import array
 from dataclasses import replace
 from functools import partial
+from ipaddress import ip_network
 from typing import Any
 
 PACKETS = 20_000
@@ -17,6 +18,8 @@ KERNEL_PORTS = range(32_768, 61_000)
 USED = "new, where others have been"
 FLOODED = "new, among half-open flows"
 MOVED = "slot has moved"
+TAPS = "unmatched", "missed", "copied", "sampled"
+"""A packet does not match a capture's filter, is beyond its budget, is copied, or has a small chance to be sampled."""
 USED_BATCH_FLOWS, USED_BATCHES = 400_000, 10
 """This many batches of this many flows leave only one entry in fifty of the return table unused."""
 _STRIDES = {"flows": 32, "returns": 64}
@@ -120,6 +123,19 @@ class PathRunner:
         for name in ("established", "back to the client"):
             pairs = words[2 * self._cases[name].first :][: 2 * flows]
             pairs[:] = array("Q", [pairs[2 * flow + half] for flow in order for half in (0, 1)])
+
+    def switch_tap_on(self, kind: str) -> None:
+        """Start a tap of one of the kinds in TAPS, which lasts until the next load."""
+        from gale.dataplane import taps
+        from gale.dataplane.listeners import Directory
+        from gale.types import PacketFilter
+
+        taps.DEADLINE_S = 3_600
+        if kind == "copied":
+            taps.CAPTURE_BUDGETS = (taps.Budget(0, 1 << 40),)
+        wanted = PacketFilter(ip_network("240.0.0.0/4") if kind == "unmatched" else None)
+        number = (taps.SAMPLING if kind == "sampled" else taps.CAPTURING)[0]
+        taps.KernelTap(taps.Tapped(self._rig.program, lambda: Directory({})), number, wanted).renew()
 
     def forget_flows(self) -> None:
         self._rig.forget_flows()

@@ -1,7 +1,9 @@
 """Test the messages with which a load balancer tells the others about its SYN cookies, frame by frame."""
 
+import asyncio
 import socket
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -14,9 +16,11 @@ from gale.dataplane.flows.pending_cookies import PROMPT_AT_S, PendingCookies
 from gale.dataplane.local_addresses import mac_number
 from gale.dataplane.programs.program import RESET_PROGRAM
 from gale.dataplane.settings import Splicing
+from gale.dataplane.taps import Tapped, Taps
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.test_run import run_program
 from gale.linux.netlink import attach
+from gale.types import PacketFilter
 from tests.packet import needs
 from tests.packet.floating import FLOATING, TCP4, SyncingBalancer
 from tests.packet.mirror_rig import HOLDER, MEMBERS, STANDBY, Rig, both_versions, connected, synack
@@ -61,6 +65,20 @@ def answer_syn(rig: Rig, builder: FrameBuilder, port: int = SPORT) -> TCP:
     assert (passed.returned, sent.returned) == (XDP_PASS, TC_REDIRECT)
     assert sent.packet == passed.packet[:-8], "the secret mark must not leave"
     return Ether(sent.packet)[TCP]
+
+
+@both_versions
+def test_a_capture_has_the_cookie_without_its_mark(rig: Rig, builder: FrameBuilder) -> None:
+    programs = [Tapped(rig.holder.program, lambda: rig.holder.maps.directory)]
+
+    async def run() -> None:
+        with closing(Taps(lambda: programs).capture(PacketFilter())) as capture:
+            sent = bytes(answer_syn(rig, builder))
+            (packet,), _ = capture.take()
+        assert (packet.verdict, packet.after[-len(sent) :]) == ("cookie_sent", sent)
+        assert packet.after_length == len(packet.after)
+
+    asyncio.run(run())
 
 
 @both_versions

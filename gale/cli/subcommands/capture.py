@@ -106,9 +106,8 @@ async def capture(
 ) -> None:
     """Show packets before and after gale, with their verdicts.
 
-    It captures on all load balancers until you press Ctrl-C, also where tcpdump sees nothing. A client's packets
-    include the translated ones to and from its node. Without --client or --verdict, only packets of services are
-    shown. In pcapng, the verdict is the packet's comment.
+    It captures on all load balancers until you press Ctrl-C. A client's packets include those to and from its node.
+    Without --client or --verdict, only packets of services are shown. In pcapng, the verdict is the packet's comment.
 
     Each load balancer copies the first 224 bytes of at most 2,000 packets a second, and counts the rest as missed.
     Packets that it passes to its own kernel are cut after their headers.
@@ -116,7 +115,6 @@ async def capture(
     \b
     Examples:
       gale-ctl capture --client 198.51.100.7
-      gale-ctl capture --service web --duration 10s -w web.pcapng
       gale-ctl capture --verdict no_flow -w - | tcpdump -nr -
     """
     if file == "-" and sys.stdout.isatty():
