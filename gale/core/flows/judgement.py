@@ -1,8 +1,9 @@
 """Decides from the outcomes of recent connections (outcomes.py) whether a member or a service fails its clients.
 
-There is one rule, `_fault`, for every cause. Failures must be spread over several seconds. Certain ones count from a
-small share on. All others count only while nothing succeeds, and weak ones only if that cannot be chance, given how
-often the service's other connections get an answer.
+The rule does not depend on a failure's cause, but only on how much it proves. Failures must be spread over several
+seconds. Certain ones count from a small share on. All others count only while nothing succeeds, and weak ones only if
+that cannot be chance, given how often the service's other connections get an answer. A report then continues for as
+long as any failure remains, so that it does not flicker.
 """
 
 from collections import Counter, defaultdict
@@ -24,7 +25,7 @@ from gale.core.flows.outcomes import (
 )
 
 KEPT_S = 15  # After this long without new flows, nothing is known about a service.
-SPREAD_S, REPLY_S = 3, 2  # Failures must lie this far apart, and must be this old.
+SPREAD_S, REPLY_S = 3, 2  # Failures must lie this far apart and in this many seconds, and must be this old.
 FAILURES_MIN, SHARED_MIN, SHARE_MIN = 3, 5, 0.03  # The last two apply while other connections succeed.
 CHANCE = 1e-5  # Whatever is less likely than this is not taken for chance.
 ANSWERED_MAX = 0.85  # Every service is granted some unanswered flows, so weak evidence needs at least seven.
@@ -43,9 +44,13 @@ class Fault(NamedTuple):
     """A Fault is the most frequent failure among the connections that began from the second `first` to `last`."""
 
     failure: Failure
-    share: float  # This is 1 if no connection has succeeded since.
+    share: float | None  # This is None if no connection has succeeded since.
     first: int
     last: int
+
+    @property
+    def is_total(self) -> bool:
+        return self.share is None
 
 
 class Tally:
@@ -86,7 +91,7 @@ class Judge:
 
     def follow(self, service: Service, connections: Iterable[Connection]) -> list[int]:
         """Count the TCP connections that have an outcome by now, and return the slots of those to follow further."""
-        before, self._slow, further, room = self._slow, {}, [], Counter[bool]()
+        before, self._slow, further, slow = self._slow, {}, [], Counter[bool]()
         patience_s = max(PATIENCE_S, self._patience_s if self._now < self._patient_until else 0)
         for connection in connections:
             outcome, age_s = outcome_of(connection, service, patience_s), connection.age_s
@@ -94,14 +99,16 @@ class Judge:
             if outcome == SERVED and 1.5 * age_s > patience_s and self._now - age_s > self._reported_at:
                 patience_s = self._patience_s = 1.5 * age_s
                 self._patient_until = self._now + PATIENT_FOR_S
+            outcome = outcome or before.get(connection.slot)  # It stays counted as waiting if the patience has grown.
             if outcome and outcome != before.get(connection.slot):
                 for number in (connection.member, ALL):
                     self._count(number, outcome, 1, 0 if outcome == SERVED else int(age_s))
             if outcome not in (None, WAITING) or age_s > FOLLOWED_S:
                 continue
             if age_s >= PATIENCE_S:  # Old long polls must leave room for the connections since the last success.
-                room[is_old := self._now - age_s < self._tallies[ALL].served_at] += 1
-                if room[is_old] > WAITING_MAX:
+                predates_success = self._now - age_s < self._tallies[ALL].served_at
+                slow[predates_success] += 1
+                if slow[predates_success] > WAITING_MAX:
                     continue
                 self._slow[connection.slot] = outcome
             further.append(connection.slot)
@@ -127,7 +134,7 @@ class Judge:
             self._usual[outcome] += count
         if outcome == SERVED:
             tally.served_at = self._now
-        # A client may give up after minutes. That still counts if nothing has succeeded in the meantime.
+        # A client may give up after minutes. If nothing has succeeded meanwhile, that counts in a second that is kept.
         second = max(began, self._now - KEPT_S // 2) if began > tally.served_at else began
         tally.seconds[second][outcome] += count
         if isinstance(outcome, Failure):
@@ -143,13 +150,18 @@ class Judge:
             is_needed = tally.failed_at if len(self._tallies) > TALLIES_FEW + 1 else tally.seconds
             if number != ALL and not (is_needed and number in owners):
                 del self._tallies[number]
-        faults = {number: fault for number in self._tallies if (fault := self._fault(number, service))}
+        found = (
+            (number, self._total_fault(number, service) or self._partial_fault(number)) for number in self._tallies
+        )
+        faults = {number: fault for number, fault in found if fault}
         if shared := faults.pop(ALL, None):  # Each member may have too few connections for a fault of its own.
             for number, tally in self._tallies.items():
-                if number != ALL and (share := tally.share(shared, tally)) >= shared.share / 2:
-                    faults.setdefault(number, shared._replace(share=1 if shared.share == 1 else share))
+                if (
+                    number != ALL and (share := tally.share(shared, tally)) >= (shared.share or 1) / 2
+                ):  # It has its part.
+                    faults.setdefault(number, shared if shared.is_total else shared._replace(share=share))
             faults |= {ALL: shared} if faults else {}
-        if faults and not self.faults:
+        if faults and not self.faults:  # The failures that have led to the report are not usual either.
             self._usual -= _failures(whole.between(min(fault.first for fault in faults.values()), self._now))
         if self._usual.total() > USUAL_MAX:
             self._usual = Counter({outcome: count // 2 for outcome, count in self._usual.items()})
@@ -160,32 +172,36 @@ class Judge:
         """Return the share of the service's connections that a faulty member has failed."""
         return self._tallies[number].share(self.faults[number], self._tallies[ALL])
 
-    def _fault(self, number: int, service: Service) -> Fault | None:
-        """Judge a member, or ALL. A fault that is reported continues on less evidence."""
+    def _total_fault(self, number: int, service: Service) -> Fault | None:
+        """Judge the connections of a member, or of ALL, since its last success."""
         tally, reported = self._tallies[number], self.faults.get(number)
-        failed_at = sorted(tally.failed_at)
-        if run := [second for second in failed_at if second > tally.served_at]:
-            outcomes = tally.between(run[0], self._now - REPLY_S)
-            failures, strong = _failures(outcomes), _failures(outcomes, Evidence.CERTAIN, Evidence.STRONG).total()
-            failure = max(failures, key=failures.__getitem__, default=None)
-            share_min = 0.9 if failure and failure.evidence == Evidence.CERTAIN else 0.5
-            is_plain = strong >= max(FAILURES_MIN, share_min * outcomes.total())
-            is_new = _is_spread(run) and (is_plain or self._is_beyond_chance(number, service, run[0]))
-            if failure and (is_new or (reported and reported.share == 1)):
-                return Fault(failure, 1, run[0], run[-1])
-        settled = self._now - int(SETTLED_S) - 1
-        run = [
-            second for second in failed_at if second <= settled and _failures(tally.seconds[second], Evidence.CERTAIN)
-        ]
-        if not run:
+        seconds = sorted(second for second in tally.failed_at if second > tally.served_at)
+        outcomes = tally.between(seconds[0], self._now - REPLY_S) if seconds else Counter()
+        if not (failures := _failures(outcomes)):
             return None
-        outcomes = tally.between(run[0], run[-1])
+        failure = max(failures, key=failures.__getitem__)
+        # Scans may be among the outcomes. But certain failures hit scans too, so a lower share is a partial fault.
+        share_min = 0.9 if failure.evidence == Evidence.CERTAIN else 0.5
+        strong = _failures(outcomes, Evidence.CERTAIN, Evidence.STRONG).total()
+        is_clear = strong >= max(FAILURES_MIN, share_min * outcomes.total())
+        is_new = _is_spread(seconds) and (is_clear or self._is_beyond_chance(number, service, seconds[0]))
+        return Fault(failure, None, seconds[0], seconds[-1]) if is_new or (reported and reported.is_total) else None
+
+    def _partial_fault(self, number: int) -> Fault | None:
+        """Judge the share of certain failures, among the connections that are old enough to have shown one."""
+        tally, settled = self._tallies[number], self._now - int(SETTLED_S) - 1
+        seconds = sorted(
+            at for at in tally.failed_at if at <= settled and _failures(tally.seconds[at], Evidence.CERTAIN)
+        )
+        if not seconds:
+            return None
+        outcomes = tally.between(seconds[0], seconds[-1])
         failures = _failures(outcomes, Evidence.CERTAIN)
         lost, share = failures.total(), failures.total() / outcomes.total()
-        is_new = _is_spread(run) and lost >= max(SHARED_MIN, SHARE_MIN * tally.between(0, settled).total())
-        has_ended = (1 - share) ** tally.between(run[-1] + 1, settled)[SERVED] < CHANCE
-        if (is_new or reported) and not has_ended:
-            return Fault(max(failures, key=failures.__getitem__), min(share, 0.99), run[0], run[-1])
+        is_new = _is_spread(seconds) and lost >= max(SHARED_MIN, SHARE_MIN * tally.between(0, settled).total())
+        has_ended = (1 - share) ** tally.between(seconds[-1] + 1, settled)[SERVED] < CHANCE
+        if (is_new or number in self.faults) and not has_ended:
+            return Fault(max(failures, key=failures.__getitem__), share, seconds[0], seconds[-1])
         return None
 
     def _is_beyond_chance(self, number: int, service: Service, first: int) -> bool:
@@ -209,7 +225,7 @@ def _failures(outcomes: Counter[Outcome], *kinds: Evidence) -> Counter[Failure]:
 
 
 def _is_spread(seconds: Sequence[int]) -> bool:
-    return len(seconds) >= FAILURES_MIN and seconds[-1] - seconds[0] >= SPREAD_S
+    return len(seconds) >= SPREAD_S and seconds[-1] - seconds[0] >= SPREAD_S
 
 
 def _answered_share(outcomes: Counter[Outcome], credit: int = 0) -> float:
@@ -218,7 +234,10 @@ def _answered_share(outcomes: Counter[Outcome], credit: int = 0) -> float:
 
 
 def _credit(service: Service, outcomes: Counter[Outcome]) -> int:
-    """Return how many answers to add to those that a service was seen to give, when judging these outcomes."""
+    """Return how many answers to add to those that a service was seen to give, when judging these outcomes.
+
+    A negative number means that the service must first have given that many.
+    """
     if NO_DATAGRAM in outcomes:
         return CREDIT * (service.port in ANSWERING_PORTS)
     if service.port in SERVER_FIRST_PORTS:

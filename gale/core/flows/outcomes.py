@@ -53,7 +53,7 @@ class Failure(NamedTuple):
 SERVED, NEUTRAL = "served", "neutral"  # The second one stands for scans, other proxies' checks and idle connections.
 REFUSED = Failure("refused", Evidence.CERTAIN, "the server refuses connections")
 IGNORED = Failure("silent", Evidence.CERTAIN, "the server does not answer SYNs")
-IGNORED_ONCE = IGNORED._replace(evidence=Evidence.STRONG)
+PERHAPS_IGNORED = IGNORED._replace(evidence=Evidence.STRONG)  # The SYN may be forged, or for a closed port.
 UNHEARD = Failure("unheard", Evidence.STRONG, "clients repeat their SYNs although the server answers them")
 TURNED_AWAY = Failure("closed", Evidence.STRONG, "the server closes new connections without sending a byte")
 CLOSED = TURNED_AWAY._replace(evidence=Evidence.WEAK)
@@ -79,32 +79,34 @@ def outcome_of(connection: Connection, service: Service, patience_s: float) -> O
     """Return a connection's outcome, or None while it is open. WAITING is the only outcome that may still change."""
     if connection.has_answer:
         return SERVED
+    is_answer_due = connection.has_request or service.port in SERVER_FIRST_PORTS
     if connection.closed_by == "server":
         if connection.age_s < SETTLED_S:
             return CLOSED if connection.has_request else TURNED_AWAY
-        return ABANDONED if connection.has_request else NEUTRAL  # It has timed out an idle connection.
+        return ABANDONED if is_answer_due else NEUTRAL  # Servers time out idle connections.
     if not connection.is_established:
         return _handshake_outcome(connection, service) if connection.age_s >= SETTLED_S else None
-    is_due = connection.has_request or service.port in SERVER_FIRST_PORTS
-    if connection.closed_by and (connection.lasted_s >= WAITED_S or not connection.is_half_closed):
-        if connection.is_half_closed and connection.age_s - connection.lasted_s < CLOSES_WITHIN_S:
+    has_waited = connection.lasted_s >= WAITED_S
+    if connection.closed_by and not connection.is_half_closed:
+        return ABANDONED if is_answer_due and has_waited else NEUTRAL
+    # A client that half-closes right after its request is still waiting. One that does so later has given up.
+    if connection.closed_by and has_waited:
+        if connection.age_s - connection.lasted_s < CLOSES_WITHIN_S:
             return None
-        if not is_due or connection.lasted_s < WAITED_S:
-            return NEUTRAL
-        return HUNG if connection.is_half_closed and connection.has_request else ABANDONED
+        return HUNG if connection.has_request else ABANDONED if is_answer_due else NEUTRAL
     if connection.age_s < patience_s:
         return None
-    return WAITING if is_due else NEUTRAL
+    return WAITING if is_answer_due else NEUTRAL
 
 
 def _handshake_outcome(connection: Connection, service: Service) -> Outcome:
     """Judge a handshake that has not completed. Forged SYNs and port scans are not retransmitted."""
     if connection.is_accepted:
         return UNHEARD if connection.is_repeated and not connection.closed_by else NEUTRAL
-    if service.ports:  # It is normal that most ports of a range are closed.
-        return IGNORED_ONCE if connection.is_repeated and not connection.was_refused else NEUTRAL
-    if connection.was_refused:
-        return REFUSED
+    if connection.was_refused:  # It is normal that most ports of a range are closed.
+        return NEUTRAL if service.ports_in_ranges else REFUSED
     if connection.is_forgotten:
         return NEUTRAL
-    return IGNORED if connection.is_repeated else IGNORED_ONCE
+    if service.ports_in_ranges:
+        return PERHAPS_IGNORED if connection.is_repeated else NEUTRAL
+    return IGNORED if connection.is_repeated else PERHAPS_IGNORED

@@ -76,6 +76,7 @@ QUIET = ("", set())
         (PLAIN, IGNORED_ONCE, "silent", False),
         (RANGE, IGNORED, "silent", False),
         (PLAIN, REFUSED, "refused", False),
+        (replace(PLAIN, ports=("7443",)), REFUSED, "refused", False),
         (PLAIN, UNHEARD, "unheard", False),
         (PLAIN, TURNED_AWAY, "closed", False),
         (PLAIN, CLOSED, "closed", True),
@@ -147,7 +148,7 @@ def test_a_share_of_lost_connections_is_named_without_flicker(share, is_named):
         (WEB, [RESCUED]),
         (WEB, [GOOD, TURNED_AWAY, CLOSED, ABANDONED, FROZEN, UNHEARD, IGNORED_ONCE]),  # strangers beside a client
         (WEB, [always(is_forgotten=True)]),
-        (RANGE, [REFUSED, IGNORED_ONCE]),
+        (RANGE, [REFUSED, IGNORED_ONCE, always(is_forgotten=True, is_repeated=True)]),
         (PLAIN, [answered_after(100)]),
         (WEB, [answered_after(25)]),
         (WEB, [answered_after(100)]),
