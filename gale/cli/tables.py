@@ -119,9 +119,10 @@ def explanation_table(part: Mapping[str, Any]) -> Table:
         if flow
         else ""
     )
+    place = "the first" if part["opening"] else "in the middle"
     rows = {
         "meaning": f"{part['meaning']} ({part['action']})",
-        "packet": f"{'the first' if part['opening'] else 'in the middle'} of a flow, on the {part['side']} interface",
+        "packet": "" if part["verdict"] == "no_service" else f"{place} of a flow, on the {part['side']} interface",
         "server name": part.get("name_match", ""),
         "service": f"{part['service']}, {part['mode']}" if part["service"] else "",
         "slot": "" if part["slot"] is None else str(part["slot"]),

@@ -18,6 +18,11 @@ FAILS, RETURNS = f"node db|routing|failed|checks missed at {A}", f"node db|joini
     ("event", "sentence"),
     [
         (RETURNS, "Node db is healthy: it passed 3 checks at lb-0, lb-1."),
+        (
+            "client 192.0.2.7/32|packets with verdict banned|captured|an operator runs gale-ctl capture",
+            "Packets of client 192.0.2.7/32 with verdict banned were captured: an operator ran gale-ctl capture.",
+        ),
+        ("traffic|packets of service web|captured|", "Packets of service web were captured."),
         ("token ab|none|valid|an operator creates it for nodes", "Token ab was created by an operator for nodes."),
         (f"token ab|valid|revoked|an operator revokes it: {A}", f"Token ab was revoked by an operator: {A}."),
         (
