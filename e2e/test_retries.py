@@ -12,7 +12,7 @@ import pytest
 from gale_lab.cluster import Lab
 from tests.support.clients import FlowFeed, keep_flows
 from tests.support.commands import filtered
-from tests.support.connections import responding_nodes, service_endpoint
+from tests.support.connections import responding_nodes, service_endpoint, web_page
 from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
 from tests.support.floating import holder, wait_for_standbys
@@ -94,3 +94,38 @@ def test_balanced_flows_survive_their_holder_and_are_counted_by_the_next_one(lab
         before = nodes_of(first)
         with keep_flows(lab, at, 130, seed="1") as second:
             assert before + nodes_of(second) == pytest.approx({f"node-{n}": 110 for n in range(3)}, rel=0.1)
+
+
+@pytest.mark.lab(LISTED)
+def test_a_standby_shows_the_holders_ejection_and_totals(lab: Lab) -> None:
+    wait_for_standbys(lab)
+    standby = next(lb.name for lb in lab.topology.lbs if lb.name != holder(lab))
+
+    def on_page() -> dict[str, tuple[str, dict[str, int]]]:
+        members = json.loads(web_page(lab, standby, "/page.json?service=default"))["details"]["members"]
+        return {member["name"]: (member["state"], member["cluster_totals"]) for member in members}
+
+    before = on_page()
+
+    def mismatch(state: str) -> str | None:
+        assert "" not in connect(lab)
+        shares = Ctl.of(lab, standby).json("service show default")["shares"]
+        states, page = {share["node"]: share["state"] for share in shares}, on_page()
+        grown = {
+            (name, key)
+            for name, (_, totals) in page.items()
+            for key in ("flows", "retries", "errors")
+            if totals[key] > before[name][1][key]
+        }
+        wanted = {
+            ("node-0", "flows"),
+            ("node-2", "flows"),
+            *(("node-1", key) for key in ("flows", "retries", "errors")),
+        }
+        return None if states["node-1"] == page["node-1"][0] == state and grown == wanted else f"{states} {page}"
+
+    with filtered(lab, "node-1", f"{HTTP} tcp sport >= 1024 reject with tcp reset"):
+        until(partial(mismatch, "failing"), 20, pause_s=0.2)  # gale-lb's probes, from lower ports, end each ejection.
+        assert Ctl.of(lab, standby).json("status")["impact"] == "none"
+    with filtered(lab, "node-1", f"{HTTP} reject with tcp reset"):
+        until(partial(mismatch, "ejected"), 20, pause_s=0.2)

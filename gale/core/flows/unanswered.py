@@ -16,7 +16,7 @@ from itertools import islice, takewhile
 from typing import NamedTuple
 
 from gale.core.config.shared_config import Service
-from gale.core.flows.judgement import ALL, KEPT_S, TFTP, Judge
+from gale.core.flows.judgement import ALL, KEPT_S, SHARE_MIN, TFTP, Judge
 from gale.core.flows.outcomes import ADVICE
 
 HandshakeCounts = Mapping[str, int]
@@ -58,6 +58,8 @@ _DIRECT_UNHEARD = (
     " replies are filtered as forged"
 )
 
+RETRIED = "the server refuses or ignores connections, which gale retries on other members"
+
 Seconds = Sequence[Counter[str]]  # The newest second comes first.
 
 
@@ -75,7 +77,7 @@ class HandshakeHistory:
     def __init__(self, udp: bool) -> None:
         self.outage = ""  # This is the likeliest cause while no new flow at all is answered.
         self.losses: dict[str, Loss] = {}  # These are the shortages and the faults of single members, by cause.
-        self.suspects: dict[int, deque[Counter[str]]] = {}  # These members have had drops or repeated SYNs.
+        self.suspects: dict[int, deque[Counter[str]]] = {}  # These members have had drops, retries or repeated SYNs.
         self.judge = Judge()
         self._udp = udp
         self._seconds = deque[Counter[str]](maxlen=KEPT_S)
@@ -99,17 +101,28 @@ class HandshakeHistory:
         self._follow(members, () if self.is_idle else owners)
         self._counted = self._fault(service, self._seconds, self._counted)[0] or self._unheard(service)
         whole = self.judge.faults.get(ALL)
-        self.outage = self._counted or (whole.failure.cause if whole and whole.share == 1 else "")
+        self.outage = self._counted or (whole.failure.cause if whole and whole.is_total else "")
         losses = [*filter(None, map(self._shortage, SHORTAGES)), *self._member_losses(service)]
         self.losses = {loss.cause: loss for loss in losses}
+
+    def retried_members(self, service: Service) -> list[int]:
+        """Return the members whose connections keep going to others. Those clients are served, after a delay."""
+        return [
+            number
+            for number, seconds in self.suspects.items()
+            if _persists(seconds, "retried") and _total(list(seconds)[:LASTING_S], "retried")
+            if self._share(_total(seconds, "retried"), len(seconds)) >= SHARE_MIN
+            if number not in self.judge.faults and not service.ports_in_ranges
+        ]
 
     def member_faults(self, service: Service, owners: Collection[int]) -> dict[int, str]:
         """Say in a few words what was seen of each member that fails its clients, by its number."""
         counted = {number: loss.cause for loss in self.losses.values() for number in loss.members}
         counted |= dict.fromkeys(owners if self._counted and self._counted not in SHORTAGES else (), self._counted)
         seen = {number: self.describe(cause, service).partition(": ")[0] for number, cause in counted.items()}
+        seen = dict.fromkeys(self.retried_members(service), RETRIED) | seen
         for number, (failure, share, *_) in self.judge.faults.items():
-            seen[number] = failure.seen + (f" ({_percent(share)} of them)" if share < 1 else "")
+            seen[number] = failure.seen + (f" ({_percent(share)} of them)" if share else "")
         return {number: text for number, text in seen.items() if number != ALL}
 
     def describe(self, cause: str, service: Service, obstacle: str = "") -> str:
@@ -132,7 +145,11 @@ class HandshakeHistory:
             self.suspects[number] = deque(maxlen=KEPT_S)
         for number, seconds in list(self.suspects.items()):
             seconds.appendleft(Counter(members.get(number, {})))
-            is_suspect = _total(seconds, "dropped") or any(map(_has_failed, _since(seconds, "answered")))
+            is_suspect = (
+                _total(seconds, "dropped")
+                or _total(seconds, "retried")
+                or any(map(_has_failed, _since(seconds, "answered")))
+            )
             if number not in owners or not is_suspect:
                 del self.suspects[number]
 
@@ -196,7 +213,7 @@ class HandshakeHistory:
 
 
 def _has_failed(member: HandshakeCounts) -> bool:
-    return bool(member.get("dropped") or member.get("repeated"))
+    return bool(member.get("dropped") or member.get("repeated") or member.get("retried"))
 
 
 def _total(seconds: Seconds, name: str) -> int:

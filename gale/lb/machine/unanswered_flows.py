@@ -17,6 +17,7 @@ from gale.core.flows.outcomes import Connection
 from gale.core.flows.unanswered import (
     MORE_PORTS,
     MORE_ROOM,
+    RETRIED,
     SHORTAGES,
     HandshakeCounts,
     HandshakeHistory,
@@ -152,6 +153,10 @@ class UnansweredFlowsMonitor(Feature):
                 if seen := history.member_faults(service, self._state.slot_owners(name)):
                     faulty = (member for member in self._state.members_of(service) if member.number in seen)
                     member_faults |= {(name, member.name): seen[member.number] for member in faulty}
+                if retried := history.retried_members(service):
+                    uncertain.append(
+                        f"new flows of {name} ({kind}) are delayed at {self._names(service, retried)}: {RETRIED}"
+                    )
                 for loss in history.losses.values():
                     lost[name, loss.cause] = max(loss.share, lost.get((name, loss.cause), 0))
                     members = self._names(service, loss.members if len(losses) < NAMED_MAX else ())

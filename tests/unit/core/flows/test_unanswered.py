@@ -142,6 +142,17 @@ def test_a_member_that_serves_no_client_is_named(
     assert not any(losses(service, [healthy, faulty, faulty, *[{}] * 20], udp)), "the address has moved"
 
 
+@pytest.mark.parametrize(("retried", "is_named"), [([20, 0, 0], True), ([1], False), ([20, *[0] * KEPT_S], False)])
+def test_a_member_whose_clients_keep_being_retried_is_named_without_a_loss(retried: list[int], is_named: bool) -> None:
+    history, found = HandshakeHistory(udp=False), []
+    for count in [*retried * 30, *[0] * 5]:
+        history.add(WEB, served(100), {2: {"retried": count}}, (1, 2))
+        found.append(list(history.member_faults(WEB, (1, 2))))
+        assert not history.losses
+    assert found[8:-8] == [[2] * is_named] * (len(found) - 16)
+    assert not found[-1]
+
+
 @pytest.mark.parametrize("rate", [1, 30])
 @pytest.mark.parametrize("answered", [0, 0.02, 0.5, 0.97])
 def test_members_that_leave_equally_many_datagrams_unanswered_are_not_blamed(rate: int, answered: float) -> None:
