@@ -35,16 +35,27 @@ static __always_inline struct tap_work *current_tap_work(void) {
     return &scratch->tap_work;
 }
 
-/* Start the record of a frame, and parse its link layer. Return NULL if the taps have expired. */
+/* Draw lots for a packet whose chance was halved this often, and return true if it loses. */
+static __always_inline bool is_left_out(__u8 halvings) {
+    return halvings && bpf_get_prandom_u32() & ((1U << halvings) - 1);
+}
+
+/* Start the record of a frame, and parse its link layer. Return NULL if the taps have expired or leave it out. */
 static __always_inline struct tap_work *begin_record(void *frame, void *end, __u32 length) {
     struct tap_work *work = current_tap_work();
-    struct packet packet = {.data = frame, .end = end};
+    __u32 now = bpf_jiffies64();
 
-    if ((__s32)(GLOBALS->tap_until - (__u32)bpf_jiffies64()) < 0)
+    if ((__s32)(GLOBALS->tap_until - now) < 0)
         GLOBALS->tap_until = 0;
     if (!work || !GLOBALS->tap_until)
         return NULL;
+    work->arrivals = work->tick == now ? work->arrivals + 1 : 0;
+    work->tick = now;
+    work->halvings = IS_CAPTURING ? 0 : work->arrivals < 6 * HALVING_ARRIVALS ? work->arrivals / HALVING_ARRIVALS : 6;
+    if (is_left_out(work->halvings))
+        return NULL;
 
+    struct packet packet = {.data = frame, .end = end};
     int protocol = parse_frame(&packet);
 
     work->has_arrived = true;
@@ -151,8 +162,9 @@ long offer_to_tap(__u32 *number) {
     if (captures && debt >= 0)
         return fetch_and_increment(&tap->missed);
     sample->halvings = debt < 0 ? 0 : debt < 31 * HALVING_SAMPLES ? (__u64)debt / HALVING_SAMPLES : 31;
-    if (sample->halvings && bpf_get_prandom_u32() & ((1U << sample->halvings) - 1))
+    if (is_left_out(sample->halvings))
         return 0;
+    sample->halvings += work->halvings;
     fetch_and_increment(&tap->taken[kind]);
     sample->time = bpf_ktime_get_boot_ns() + GLOBALS->clock_offset;
 

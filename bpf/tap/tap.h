@@ -6,11 +6,12 @@
 #define TAPS 8
 #define CAPTURING_TAPS 4 /* The first taps copy frames, and the others take samples. */
 #define TAP_RING (1 << 18)
-#define TAP_FRAME 224       /* A record has at most this many bytes of a frame. */
-#define TAP_ANY 0xffff      /* As a tap's service or verdict, this matches every packet. */
-#define TAP_NO_SERVICE 8192 /* A record has this service if its packet belongs to none. */
-#define TAP_RESET 255       /* A record has this verdict for a reset of reset.c, whose segment has its own record. */
-#define HALVING_SAMPLES 64  /* A packet's chance halves whenever a tap has taken this many samples on credit. */
+#define TAP_FRAME 224        /* A record has at most this many bytes of a frame. */
+#define TAP_ANY 0xffff       /* As a tap's service or verdict, this matches every packet. */
+#define TAP_NO_SERVICE 8192  /* A record has this service if its packet belongs to none. */
+#define TAP_RESET 255        /* A record has this verdict for a reset of reset.c, whose segment has its own record. */
+#define HALVING_SAMPLES 64   /* A packet's chance halves whenever a tap has taken this many samples on credit. */
+#define HALVING_ARRIVALS 128 /* Without a capture, it also halves after this many packets on a CPU in one jiffy. */
 
 /* A tap selects packets. Index 1 of its budget is for the samples that open a connection, and index 0 for the rest. */
 struct tap {
@@ -51,6 +52,8 @@ _Static_assert(sizeof(struct tap_sample) == 64 && sizeof(struct tap_record) == 5
 struct tap_work {
     struct tap_record record;
     struct packet_meta meta;
-    __u8 has_arrived; /* This is 0 if the tap was off when the packet arrived. */
-    __u8 is_unnamed;  /* The packet is at a port with server names, and no name has led to another service. */
+    __u32 tick, arrivals; /* This many packets have arrived in this jiffy. */
+    __u8 halvings;        /* The current packet's chance to be examined at all was halved this often. */
+    __u8 has_arrived;     /* This is 0 if the tap was off when the packet arrived. */
+    __u8 is_unnamed;      /* The packet is at a port with server names, and no name has led to another service. */
 };
