@@ -83,7 +83,7 @@ static __always_inline struct handshake_counts *sample_dsr_syn(const struct pack
                                                                const struct listener *listener, const int version) {
     bool is_syn = (packet->tcp_flags & (TCP_SYN | TCP_ACK)) == TCP_SYN;
     struct handshake_counts *counts = unlikely(is_syn) ? handshake_counts_of(listener, IPPROTO_TCP, version) : NULL;
-    __u32 counter = unlikely(counts) ? sample_syn(counts, packet) : 0;
+    __u32 counter = unlikely(counts) ? sample_syn(packet) : 0;
 
     if (unlikely(counter))
         COUNT_MEMBER(listener, IPPROTO_TCP, version, packet->node, counter);

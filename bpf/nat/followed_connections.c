@@ -29,38 +29,51 @@ static __always_inline bool is_next_followed(struct member_counts *member) {
     return true;
 }
 
-/* Follow a SYN's connection if its entry is free. If it is followed already, move on to its latest attempt. */
-long follow_connection(struct followed_syn *syn) {
-    const struct return_path *path = syn ? returns.lookup(&syn->index) : NULL;
+/* Complete the description of a SYN from its return path. This is a function of its own, because stack is short. */
+long describe_followed(struct followed_syn *syn) {
+    if (!syn)
+        return 0;
+
+    __u32 index = syn->index;
+    const struct return_path *path = returns.lookup(&index);
 
     if (!path)
         return 0;
+    syn->version = (path->word & VERSION_MASK) / WORD_VERSION;
+    syn->node = path->number;
+    syn->kind = handshake_kind(listener_at(path->listener), IPPROTO_TCP, is_mapped(&path->client) ? 4 : 6);
+    syn->hash = flow_hash(&path->client, path->client_port, path->listener);
+    return 0;
+}
 
-    __u64 hash = flow_hash(&path->client, path->client_port, path->listener);
-    struct followed *entry = followed_at(hash);
-    __u32 key = followed_key(hash);
-
-    if (entry->key && entry->key != key)
+/* Follow a SYN's connection if its entry is free. If it is followed already, move on to its latest attempt. */
+long record_followed(struct followed_syn *syn) {
+    if (!syn)
         return 0;
-    /* The barriers keep LLVM from loading everything at once, because stack is short here. */
+
+    struct followed *entry = followed_at(syn->hash);
+
+    if (entry->key && entry->key != followed_key(syn->hash))
+        return 0;
     entry->is_repeated = entry->key && entry->sequence == syn->sequence;
-    asm volatile("" : : : "memory");
     if (!entry->is_repeated)
         entry->started = bpf_jiffies64();
-
-    __u16 version = (path->word & VERSION_MASK) / WORD_VERSION;
-
-    if (!entry->is_repeated || entry->index != syn->index || entry->version != version)
+    if (!entry->is_repeated || entry->index != syn->index || entry->version != syn->version)
         entry->mishap = NO_MISHAP;
-    entry->version = version;
-    asm volatile("" : : : "memory");
     entry->sequence = syn->sequence;
     entry->index = syn->index;
-    entry->kind = handshake_kind(listener_at(path->listener), IPPROTO_TCP, is_mapped(&path->client) ? 4 : 6);
-    entry->node = path->number;
+    entry->version = syn->version;
+    entry->kind = syn->kind;
+    entry->node = syn->node;
     asm volatile("" : : : "memory"); /* gale-lb may read the entry as soon as it has a key. */
-    entry->key = key;
+    entry->key = followed_key(syn->hash);
     return 0;
+}
+
+/* Follow the connection of a SYN, of which only the index and the sequence number are filled in. */
+static __always_inline void follow_connection(struct followed_syn *syn) {
+    CALL(describe_followed, syn);
+    CALL(record_followed, syn);
 }
 
 /* Call follow_connection() for a SYN on the full path, whose flow is in the metadata. */
@@ -79,7 +92,7 @@ long follow_on_full_path(struct call call) {
                                              meta->listener, IPPROTO_TCP, node, meta->version, &word);
 
     if (path && (void *)(tcp + 1) <= FRAME_END(ctx))
-        CALL(follow_connection, (&(struct followed_syn){index_of_path(path), tcp->seq}));
+        follow_connection(&(struct followed_syn){index_of_path(path), tcp->seq});
     return 0;
 }
 
