@@ -142,6 +142,13 @@ def test_a_member_that_serves_no_client_is_named(
     assert not any(losses(service, [healthy, faulty, faulty, *[{}] * 20], udp)), "the address has moved"
 
 
+def test_a_member_that_ignores_one_datagram_a_second_is_named_within_ten_seconds() -> None:
+    healthy, faulty = ({1: served(2), 2: counts} for counts in (served(2), {"begun": 1}))
+    found = losses(WEB, [healthy] * 20 + [faulty] * 30, udp=True)
+    assert not any(found[:24])
+    assert found[29:] == [{"silent": [2]}] * 21
+
+
 @pytest.mark.parametrize(("retried", "is_named"), [([20, 0, 0], True), ([1], False), ([20, *[0] * KEPT_S], False)])
 def test_a_member_whose_clients_keep_being_retried_is_named_without_a_loss(retried: list[int], is_named: bool) -> None:
     history, found = HandshakeHistory(udp=False), []
