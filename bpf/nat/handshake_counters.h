@@ -56,6 +56,14 @@ struct sampled_syn {
 #define SAMPLED_SYNS 1024
 #define SAMPLE_LIFETIME TICKS(4)
 
+/* This describes a SYN whose connection is to be followed. Most fields are as in struct followed. */
+struct followed_syn {
+    __u32 index;
+    __be32 sequence;
+    __u64 hash; /* This is its flow_hash(). */
+    __u16 version, kind, node;
+};
+
 enum mishap { NO_MISHAP, SYN_REFUSED, SYN_IGNORED, CONNECTION_RESET };
 
 /* This is a connection whose outcome gale-lb waits for (followed_connections.c).

@@ -119,9 +119,11 @@ static __always_inline enum verdict send_first(struct xdp_md *ctx, struct packet
                                                  new_flow->path.number, MEMBER_COUNTER(begun));
 
     if (packet->protocol == IPPROTO_TCP && member && is_next_followed(member) && (void *)(tcp + 1) <= packet->end) {
-        new_flow->syn.index = return_index_of(new_flow);
-        new_flow->syn.sequence = tcp->seq;
-        follow_connection(&new_flow->syn);
+        struct followed_syn *syn = &((struct scratch *)new_flow)->followed_syn; /* `new_flow` is its first field. */
+
+        syn->index = return_index_of(new_flow);
+        syn->sequence = tcp->seq;
+        follow_connection(syn);
     }
     packet->node = new_flow->path.number;
     packet->nat_source = FLOW_SOURCE(&new_flow->path);

@@ -169,15 +169,16 @@ long offer_to_tap(__u32 *number) {
     sample->time = bpf_ktime_get_boot_ns() + GLOBALS->clock_offset;
 
     __u64 sequence = fetch_and_increment(&tap->written);
-    __u8 *ring = GLOBALS->tap_rings + index * TAP_RING;
 
     if (captures) {
-        struct tap_record *slot = (struct tap_record *)ring + (sequence & (TAP_RING / sizeof(*slot) - 1));
+        __u8 *ring = GLOBALS->tap_rings + index % CAPTURING_TAPS * CAPTURE_RING;
+        struct tap_record *slot = (struct tap_record *)ring + (sequence & (CAPTURE_RING / sizeof(*slot) - 1));
 
         *slot = work->record;
         write_word(&slot->sample.sequence, sequence + 1);
     } else {
-        struct tap_sample *slot = (struct tap_sample *)ring + (sequence & (TAP_RING / sizeof(*slot) - 1));
+        __u8 *ring = GLOBALS->tap_rings + CAPTURING_TAPS * CAPTURE_RING + index % CAPTURING_TAPS * SAMPLE_RING;
+        struct tap_sample *slot = (struct tap_sample *)ring + (sequence & (SAMPLE_RING / sizeof(*slot) - 1));
 
         *slot = *sample;
         write_word(&slot->sequence, sequence + 1);

@@ -5,7 +5,8 @@
 
 #define TAPS 8
 #define CAPTURING_TAPS 4 /* The first taps copy frames, and the others take samples. */
-#define TAP_RING (1 << 18)
+#define CAPTURE_RING (1 << 18)
+#define SAMPLE_RING (1 << 17)
 #define TAP_FRAME 224        /* A record has at most this many bytes of a frame. */
 #define TAP_ANY 0xffff       /* As a tap's service or verdict, this matches every packet. */
 #define TAP_NO_SERVICE 8192  /* A record has this service if its packet belongs to none. */

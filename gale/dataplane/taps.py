@@ -43,7 +43,8 @@ SAMPLE_BUDGETS = Budget(3_500, 256), Budget(1_500, 256)  # The second is for the
 
 # These repeat bpf/tap/tap.h.
 CAPTURING, SAMPLING = range(4), range(4, 8)
-_RING, _FRAME, _ANY, _NO_SERVICE, _RESET = 1 << 18, 224, 0xFFFF, 8_192, 255
+_RINGS = (1 << 18,) * len(CAPTURING) + (1 << 17,) * len(SAMPLING)
+_FRAME, _ANY, _NO_SERVICE, _RESET = 224, 0xFFFF, 8_192, 255
 _FILTER = struct.Struct("=16s16s3H2x")
 _SAMPLE = struct.Struct("=2Q16s3I2H4B12x")
 _TAP_WORDS, _ALLOWED, _TAKEN, _WRITTEN, _MISSED = 11, 5, 7, 9, 10
@@ -73,7 +74,7 @@ class KernelTap:
         self._tapped, self._bit, self._wanted = tapped, 1 << number, wanted
         shared = tapped.program.maps["globals"]
         self._words = shared.field("taps").cast("Q")[number * _TAP_WORDS :][:_TAP_WORDS]
-        self._ring = shared.field("tap_rings")[number * _RING :][:_RING]
+        self._ring = shared.field("tap_rings")[sum(_RINGS[:number]) :][: _RINGS[number]]
         self._size = _SAMPLE.size + (2 * _FRAME if number in CAPTURING else 0)
         self._budgets = CAPTURE_BUDGETS if number in CAPTURING else SAMPLE_BUDGETS
         self._read, self._missed = self._words[_WRITTEN], self._words[_MISSED]
@@ -101,7 +102,7 @@ class KernelTap:
     def records(self) -> Iterator[bytes]:
         """Yield the records that are complete and have not been read yet."""
         for number in range(self._read, self._words[_WRITTEN]):
-            slot = self._ring[number * self._size % _RING :][: self._size]
+            slot = self._ring[number * self._size % len(self._ring) :][: self._size]
             sequence = slot.cast("Q")[0]
             if sequence <= number:  # A processor is still writing it.
                 return
