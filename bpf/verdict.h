@@ -155,7 +155,15 @@
     /* Nothing, if it happens only around a failover. The node repeats the segment. */                                 \
     VERDICT(CLIENT_PROBED, REPLY, "l4: a node's segment does not fit its flow's numbers, so the client gets a probe")  \
     /* The client has to send again. If servers pause for longer than the service's `idle_timeout`, raise it. */       \
-    VERDICT(COPY_EXPIRED, DROP, "l4: a node's datagram is for an expired flow that another load balancer has opened")
+    VERDICT(COPY_EXPIRED, DROP, "l4: a node's datagram is for an expired flow that another load balancer has opened")  \
+    /* The client repeats its SYN. If this lasts, add members or raise [the                                            \
+     * limit](docs/LIMITS.md#protecting-servers). */                                                                   \
+    VERDICT(MEMBERS_FULL, DROP, "l4, new flow: every member that it could use has its max_connections")                \
+    /* `gale-ctl service show SERVICE` names the clients. Raise [the limit](docs/LIMITS.md#limiting-clients) or exempt \
+     * them if that is wrong. */                                                                                       \
+    VERDICT(CLIENT_FULL, DROP, "l4, new flow: the client has its client_max_connections")                              \
+    /* The same applies as for `client_full`. */                                                                       \
+    VERDICT(CLIENT_TOO_FAST, DROP, "new connection: the client has exceeded its client_max_rate")
 
 enum verdict {
 #define NAME(name, action, meaning) name,

@@ -128,6 +128,7 @@ class LocalStatus:
     refusing: tuple[tuple[tuple[int, int], str], ...] = ()
     # For each pair of an interface and a cause, this counts the frames that were lost after gale had forwarded them.
     lost_frames: Mapping[tuple[str, str], int] = field(default_factory=dict, kw_only=True)
+    limits: Mapping[str, "LimitUsage"] = field(default_factory=dict, kw_only=True)  # This has each limited service.
     repairs: int = 0  # This counts the differences that were repaired in the kernel.
     # For each interface that leads to nodes, this says whether packets reach it by XDP or by TC.
     node_interfaces: Mapping[str, str] = field(default_factory=dict)
@@ -201,6 +202,25 @@ class Counters:
     moved: Mapping[str, int] = field(default_factory=dict)
     # This counts the connections that were reset because no service has their server name, for some recent names.
     unknown_names: Mapping[str, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class LimitUsage:
+    """LimitUsage says how a service's limits have acted on one load balancer.
+
+    A limit is named by its key: "max_connections", "client_max_connections" or "client_max_rate".
+    """
+
+    # For each member with a maximum, by its number, these are its open connections and that maximum. The count includes
+    # the flows that other load balancers have replicated.
+    members: Mapping[int, tuple[int, int]] = field(default_factory=dict)
+    # For each limit, these count the attempts that it has refused since gale-lb started, and those that it has only
+    # reported. Each retransmitted SYN is an attempt.
+    refused: Mapping[str, int] = field(default_factory=dict)
+    reported: Mapping[str, int] = field(default_factory=dict)
+    # For each limit, these are the clients that it has refused or reported in the last ten seconds, or a sample of them
+    # if there are hundreds. A client is an IPv4 address, or an IPv6 network such as "2001:db8::/64".
+    clients: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,6 +313,8 @@ class Explanation:
     flow: FlowEntry | None = None
     interface: str = ""  # The packet leaves through this interface.
     headers: tuple[Header, ...] = ()  # These are the headers of the packet that leaves, the outermost first.
+    limit: str = ""  # This limit of the service, named by its key, refuses the packet or reports it (see LimitUsage).
+    owner_is_full: bool = False  # The member that would have got the new flow is at its limit.
     name_match: str = ""  # At a port with server names, this says which service the name selects, and why.
 
 

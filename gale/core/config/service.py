@@ -38,6 +38,16 @@ from gale.core.config.keys import (
     texts,
     to_table,
 )
+from gale.core.config.limits import (
+    REFUSE,
+    REPORT,
+    Limits,
+    client_network,
+    connection_limit,
+    exempt_networks,
+    rate_of,
+    read_rate,
+)
 from gale.core.config.networks import AccessList, allowed_networks, networks, summary
 from gale.core.config.ports import PORT_MAX, merged, port_range, span
 from gale.core.config.server_names import WILDCARD, read_server_names
@@ -110,6 +120,11 @@ class Member:
 
     Default: `0`, or `1` for a backup.
     """
+    max_connections: int = key(connection_limit, 0, since=(0, 9))
+    """This member has [at most this many open connections](docs/LIMITS.md#protecting-servers).
+
+    Default: the service's `max_connections`.
+    """
 
     @property
     def name(self) -> str:
@@ -123,7 +138,8 @@ class Member:
         weight = self.weight and f"weight {self.weight}"
         check = self.check and f"check {check_text(self.check, unredacted)}"
         priority = self.priority and f"priority {self.priority}"
-        words = self.name or "[]", weight, self.backup and "backup", priority, self.drain and "drain", check
+        limit = self.max_connections and f"max_connections {self.max_connections}"
+        words = self.name or "[]", weight, self.backup and "backup", priority, self.drain and "drain", limit, check
         return " ".join(str(word) for word in words if word)
 
 
@@ -391,6 +407,34 @@ class Service:
     for 3 seconds, so that another anycast site takes over. They return after 10 seconds with one. Other services at
     those addresses go along. Backups count as healthy, and drained members do not.
     """
+    max_connections: int = key(connection_limit, 0, since=(0, 9))
+    """In `l4`, each member has [at most this many open connections](docs/LIMITS.md#protecting-servers) of this service,
+    unless it has a maximum of its own. A connection counts from its SYN until the server closes it. A UDP flow that has
+    lasted a few seconds counts until its `idle_timeout`, and a shorter one for about two seconds.
+
+    Default: no limit.
+    """
+    client_max_connections: int = key(connection_limit, 0, since=(0, 9))
+    """In `l4`, each [client](docs/LIMITS.md#limiting-clients) has at most this many open connections to this service. A
+    connection counts until either end closes it, and UDP flows count as they do for `max_connections`.
+
+    Default: no limit.
+    """
+    client_max_rate: str = key(read_rate, "", since=(0, 9))
+    """Each client may open this many connections in this time. `"30/3s"` allows 30 at once, and then ten a second.
+    Refused attempts do not count, so a client waits no longer than the time for one connection, also after forged SYNs.
+    In `l4`, new UDP flows count too. In `l2` and `l3`, only TCP is limited, and every SYN counts.
+
+    Default: no limit.
+    """
+    exempt_clients: tuple[str, ...] = key(exempt_networks, (), since=(0, 9))
+    """The two limits for clients do not apply to these addresses and networks, such as proxies and offices. There may
+    be 1,000. An IPv6 address exempts its whole /64.
+    """
+    on_limit: str = key(one_of(REFUSE, REPORT), REFUSE, since=(0, 9))
+    """With `"report"`, the service's limits refuse nobody and change no choice of member. gale only
+    [shows whom they would have refused](docs/LIMITS.md#trying-a-limit).
+    """
 
     def validated(self) -> "Service":
         """Check the rules between the keys, and return the service with its ports filled in and its lists sorted."""
@@ -406,6 +450,7 @@ class Service:
         require(not slow_ms or 1_000 <= slow_ms <= 3_600_000, "slow_start", f"{slow_ms}ms", at_once)
         self._require_l4()
         self._require_flows()
+        self._require_limits()
         port, ports = self._ports()
         self._require_members(self.target_port or port, bool(ports))
         return replace(
@@ -452,6 +497,27 @@ class Service:
             require(self.mode == "l4", "idle_timeout", written, rule)
             is_valid = idle_ms % 1_000 == 0 and idle_ms <= IDLE_TIMEOUT_MAX_MS
             require(is_valid, "idle_timeout", written, 'write whole seconds from "1s" to "24d"')
+
+    def _require_limits(self) -> None:
+        rule = f"{self.mode} does not track connections: use mode l4, or limit only client_max_rate"
+        for name, limit in (("max_connections", self._most), ("client_max_connections", self.client_max_connections)):
+            require(not limit or self.mode == "l4", name, limit, rule)
+        rule = f"{self.mode} cannot see where a UDP flow begins: use mode l4"
+        sees_openings = self.mode == "l4" or "tcp" in self.protocols
+        require(not self.client_max_rate or sees_openings, "client_max_rate", self.client_max_rate, rule)
+
+    @property
+    def _most(self) -> int:
+        """Return the largest `max_connections` of the service and its members, or 0 if there is none."""
+        return max((self.max_connections, *(member.max_connections for member in self.members)))
+
+    @cached_property
+    def limits(self) -> Limits | None:
+        if not (self.client_max_rate or self.client_max_connections or self._most):
+            return None
+        burst, period_ms = rate_of(self.client_max_rate) if self.client_max_rate else (0, 0)
+        exempt = AccessList.of(tuple(map(client_network, self.exempt_clients))) if self.exempt_clients else None
+        return Limits(burst, period_ms, self.client_max_connections, self._most > 0, exempt, self.on_limit != REPORT)
 
     def _ports(self) -> tuple[int, tuple[str, ...]]:
         """Return the main port, which may have a target port, and the other ports.
@@ -576,6 +642,7 @@ class Service:
         pairs.update(
             allow=summary(self.allow),
             deny=summary(self.deny),
+            exempt_clients=summary(self.exempt_clients),
             server_names=summary(self.server_names, "names"),
             name="",
             addresses=pairs["addresses"] or OWN,

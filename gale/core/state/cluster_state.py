@@ -53,6 +53,7 @@ class MemberState(NamedTuple):
     state: str  # a phase, or "unknown", "without IPv4", "without IPv6" or "without a number"
     key: str = ""  # the key of its check
     last_resort: bool = False  # It only waits for the first probe of its port, and serves if no other member does.
+    max_connections: int = 0  # This is 0 if it has no limit.
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,8 +345,11 @@ class ClusterState:
         """Work out a member's state from its node's phase, the result of its check and the configuration."""
         port, own_port = member.port or service.target_port, service.own_port(member)
         priority = member.priority or int(member.backup or (node is not None and node.info.backup))
+        most = member.max_connections or service.max_connections
         if node is None:
-            return MemberState(member.name, None, 0, port, member.weight or 1, priority, None, "unknown")
+            return MemberState(
+                member.name, None, 0, port, member.weight or 1, priority, None, "unknown", "", False, most
+            )
         info = node.info
         state = str(node.phase)
         last_resort = False
@@ -364,7 +368,8 @@ class ClusterState:
             state = state if number in self.slot_owners(service.name) else "joining"
             last_resort = not (member.check or service.check)
         weight = node.ordered_weight or member.weight or info.weight
-        return MemberState(member.name or info.id, node, number, port, weight, priority, check, state, key, last_resort)
+        name = member.name or info.id
+        return MemberState(name, node, number, port, weight, priority, check, state, key, last_resort, most)
 
     def weights(self, table: str, without: Container[object] = ()) -> Mapping[int, int]:
         """Map the number of each member that takes new flows of a slot table to its weight.

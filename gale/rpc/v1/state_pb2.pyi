@@ -1026,6 +1026,11 @@ class Service(_message.Message):
     SYN_COOKIES_FIELD_NUMBER: _builtins.int
     BYPASS_FIELD_NUMBER: _builtins.int
     WITHDRAW_WHEN_DOWN_FIELD_NUMBER: _builtins.int
+    MAX_CONNECTIONS_FIELD_NUMBER: _builtins.int
+    CLIENT_MAX_CONNECTIONS_FIELD_NUMBER: _builtins.int
+    CLIENT_MAX_RATE_FIELD_NUMBER: _builtins.int
+    EXEMPT_CLIENTS_FIELD_NUMBER: _builtins.int
+    ON_LIMIT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     port: _builtins.int
     target_port: _builtins.int
@@ -1056,6 +1061,13 @@ class Service(_message.Message):
     """New connections go to the load balancers' own programs."""
     withdraw_when_down: _builtins.bool
     """Its routed addresses are withdrawn while it has no healthy member."""
+    max_connections: _builtins.int
+    """Each member, and each client, has at most this many open connections. 0 stands for no limit."""
+    client_max_connections: _builtins.int
+    client_max_rate: _builtins.str
+    """Each client may open this many connections in this time, such as "30/3s". It is empty for no limit."""
+    on_limit: _builtins.str
+    """With "report", the limits refuse nobody. It is empty if they do."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1092,6 +1104,10 @@ class Service(_message.Message):
     def server_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The service gets only connections with these TLS server names, such as "example.com" and "*.example.com"."""
 
+    @_builtins.property
+    def exempt_clients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The limits for clients do not apply to these networks."""
+
     def __init__(
         self,
         *,
@@ -1123,10 +1139,15 @@ class Service(_message.Message):
         syn_cookies: _builtins.str = ...,
         bypass: _builtins.bool = ...,
         withdraw_when_down: _builtins.bool = ...,
+        max_connections: _builtins.int = ...,
+        client_max_connections: _builtins.int = ...,
+        client_max_rate: _builtins.str = ...,
+        exempt_clients: _abc.Iterable[_builtins.str] | None = ...,
+        on_limit: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "bypass", b"bypass", "check", b"check", "deny", b"deny", "drained_nodes", b"drained_nodes", "except_nodes", b"except_nodes", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "more_nodes", b"more_nodes", "name", b"name", "nodes", b"nodes", "on_failure", b"on_failure", "on_recovery", b"on_recovery", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "server_names", b"server_names", "slow_start_ms", b"slow_start_ms", "syn_cookies", b"syn_cookies", "target_port", b"target_port", "tunnel", b"tunnel", "withdraw_when_down", b"withdraw_when_down"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "bypass", b"bypass", "check", b"check", "client_max_connections", b"client_max_connections", "client_max_rate", b"client_max_rate", "deny", b"deny", "drained_nodes", b"drained_nodes", "except_nodes", b"except_nodes", "exempt_clients", b"exempt_clients", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "max_connections", b"max_connections", "mode", b"mode", "more_nodes", b"more_nodes", "name", b"name", "nodes", b"nodes", "on_failure", b"on_failure", "on_limit", b"on_limit", "on_recovery", b"on_recovery", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "server_names", b"server_names", "slow_start_ms", b"slow_start_ms", "syn_cookies", b"syn_cookies", "target_port", b"target_port", "tunnel", b"tunnel", "withdraw_when_down", b"withdraw_when_down"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1145,6 +1166,7 @@ class Member(_message.Message):
     CHECK_FIELD_NUMBER: _builtins.int
     DRAIN_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
+    MAX_CONNECTIONS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """This is a name, an IPv4 address, or "dns+" and a host name."""
     port: _builtins.int
@@ -1153,6 +1175,8 @@ class Member(_message.Message):
     drain: _builtins.bool
     priority: _builtins.int
     """The healthy members with the lowest number get all new flows."""
+    max_connections: _builtins.int
+    """It has at most this many open connections. 0 stands for the service's maximum."""
     @_builtins.property
     def check(self) -> Global___HealthCheck: ...
     def __init__(
@@ -1165,10 +1189,11 @@ class Member(_message.Message):
         check: Global___HealthCheck | None = ...,
         drain: _builtins.bool = ...,
         priority: _builtins.int = ...,
+        max_connections: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "drain", b"drain", "node", b"node", "port", b"port", "priority", b"priority", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "check", b"check", "drain", b"drain", "max_connections", b"max_connections", "node", b"node", "port", b"port", "priority", b"priority", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
