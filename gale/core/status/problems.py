@@ -267,6 +267,11 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         _FAULT_REMEDY,
         is_local=True,
     ),
+    "refused clients": ProblemKind(
+        "A limit of a service has been refusing many different clients for a minute.",
+        "gale-ctl service show names the clients. Unless they are attackers, apply the remedy in the message.",
+        is_local=True,
+    ),
     "removed": ProblemKind(
         "This load balancer was removed from the cluster.",
         "Stop its gale-lb, and run gale-ctl cluster reset there.",
