@@ -6,10 +6,11 @@ from functools import cached_property
 from itertools import groupby
 from typing import NamedTuple
 
-from gale.importers.haproxy_access import AccessReader, NotByAddressError, Situation
+from gale.importers.haproxy_access import AccessReader, NotByAddressError, Situation, is_tracking
 from gale.importers.haproxy_addresses import BEHIND, bind_options, endpoints, listened
 from gale.importers.haproxy_advice import difference, global_advice, has_counterpart, is_for_http, needs_haproxy
 from gale.importers.haproxy_files import JoinedFiles
+from gale.importers.haproxy_limits import ClientLimits, LimitReader
 from gale.importers.haproxy_lines import Line, Section, note_unset, sections
 from gale.importers.haproxy_name_routes import (
     OTHER_NAME,
@@ -51,6 +52,7 @@ class _Route(NamedTuple):
     allow: tuple[str, ...]
     deny: tuple[str, ...]
     proxied: bool  # The `bind` line has `accept-proxy`.
+    limits: ClientLimits
     servers: tuple[str, ...] = ()  # `use-server` rules choose the first healthy one of these.
     names: tuple[str, ...] = ()  # The route is only for these server names. Without any, it is for all others.
 
@@ -64,6 +66,7 @@ class _Proxies:
         self._access = access
         self._files = files
         self._ledger = ledger
+        self._limits = LimitReader(ledger, access, all_sections)
         self._sections = {section.head.number: section for section in all_sections}
         self._defaults = defaults_of(ledger, all_sections)
         self._settings = {
@@ -128,6 +131,8 @@ class _Proxies:
                     self._ledger.note(line.number, line.words[0], advice, effect)
             elif section.kind == "defaults":
                 self._keep(section)
+            elif section.kind == "backend" and section.name not in used and self._limits.converted & {*section.numbers}:
+                self._skip(section, "gale needs no table for its limits", Effect.NOTHING)
             elif section.kind == "backend" and has_frontends and section.name not in used and not indirect:
                 self._skip(section, "no frontend uses it", Effect.NOTHING)
             elif section.kind == "backend":
@@ -296,12 +301,18 @@ class _Proxies:
         rules = {number: rules_of(number) for number in (section.head.number, *_numbers(chain.values()))}
         for backend in list(chain.values())[1:]:
             for line in rules[backend.head.number] if backend is not section else ():
-                raise NotByAddressError("gale has the same access list for a service and its backups", line)
+                if not is_tracking(line.words):
+                    raise NotByAddressError("gale has the same access list for a service and its backups", line)
         allow, deny = self._access.lists(rules.values(), situation)
         backends = _numbers(chain.values())
         servers = self._access.servers(rules[backends[0]], situation) if backends else ()
         _require_known(situation, chain if len(chain) == 1 else ())
-        return _Route(backends, allow, deny, situation.proxied, servers)
+        numbers = dict.fromkeys((section.head.number, *backends[:1]))
+        is_http = any(self._settings[number].http for number in numbers)
+        limits = self._limits.limits(
+            [(self._sections[number], rules[number]) for number in numbers], situation, is_http
+        )
+        return _Route(backends, allow, deny, situation.proxied, limits, servers)
 
     def _backend(self, frontend: Section, name: str) -> Section | None:
         """Return the backend of that name, preferably from the frontend's file. A `listen` is its own default."""
@@ -336,8 +347,12 @@ class _Proxies:
             pool = pool.with_fallback(fallback)
         settings = self._settings[section.head.number]
         backend_settings = self._settings[backends[0].head.number]
+        has_ipv6 = any(":" in endpoint.address for endpoint in bound)
         keys = replace(
             pool.keys,
+            client_max_connections=route.limits.connections,
+            client_max_rate=route.limits.rate,
+            exempt_clients=tuple(network for network in route.limits.exempt if has_ipv6 or ":" not in network),
             allow=route.allow,
             deny=route.deny,
             server_names=route.names,
@@ -416,9 +431,10 @@ class _Proxies:
         for line in section.lines:
             # An inherited rule that decides about requests counts in any mode, as in Settings.with_lines.
             decides = not settings and (needs_haproxy(line.words) or has_counterpart(line.words))
+            is_name_delay = by_name and line.words[:2] == ("tcp-request", "inspect-delay")
             if is_for_http(line.words) and not is_http and not decides:
                 self._ledger.note(line.number, line.text, "HAProxy ignores it in mode tcp", Effect.NOTHING)
-            elif has_counterpart(line.words) or (by_name and line.words[:2] == ("tcp-request", "inspect-delay")):
+            elif has_counterpart(line.words) or is_name_delay or line.number in self._limits.converted:
                 self._ledger.keep(line.number)
             elif advice := difference(line.words):
                 self._ledger.note(line.number, line.text, advice[1], advice[0])

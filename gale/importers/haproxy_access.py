@@ -2,7 +2,7 @@
 
 Rules that accept or reject become a service's `allow` or `deny`, and `use_backend` and `use-server` choose its servers.
 A condition may test the client's address, the address and port that it connected to, its TLS server name, and whether a
-backend has a healthy server.
+backend has a healthy server. A rule that rejects may also test the counters that haproxy_limits.py converts.
 
 The rules are evaluated on sets of client addresses. Such a set is a sorted tuple of numbers, which are alternately the
 start of a range and its end (exclusive). IPv6 addresses are numbered after all IPv4 addresses.
@@ -13,8 +13,9 @@ import re
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address, IPv6Address, ip_network, summarize_address_range
+from typing import NamedTuple
 
 from gale.core.config.networks import network
 from gale.errors import ConfigError
@@ -39,6 +40,21 @@ _PREDEFINED: dict[str, list[Words]] = {
 
 
 _COUNTS = range(1, 1_001)  # A backend that is up has one of these numbers of healthy servers.
+_COUNTER_TEST = re.compile(
+    r"(?:src_|sc(?P<counter>[0-9])_|sc_(?=\w+\((?P<argument>[0-9])))conn_(?P<kind>cur|rate)"
+    r"(?:\((?(argument)[0-9],?)(?P<table>[^(),]*)\))? (?:-m int )?(?P<operator>gt|ge) (?P<value>[0-9]{1,9})"
+)
+
+
+class CounterTest(NamedTuple):
+    """A CounterTest is a test such as `sc0_conn_rate gt 10`, in a rule that rejects."""
+
+    rule: Line
+    words: Words
+    counter: str  # This is the number of the sticky counter. It is empty if the test looks up the client's address.
+    table: str
+    is_rate: bool
+    lowest: int  # The test holds from this value on.
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +66,7 @@ class Situation:
     proxied: bool  # Connections begin with a PROXY header, which replaces the addresses.
     hello: Hello | None = None  # This is None if the frontend has no rule that tells server names apart.
     down: frozenset[str] = frozenset()  # These backends have no healthy server.
+    exceeded: frozenset[CounterTest] = frozenset()  # These tests of counters hold, and no others.
     asked: dict[str, Line] = field(default_factory=dict)  # Evaluation adds each backend whose health a line tests.
 
 
@@ -68,6 +85,28 @@ def is_access_rule(words: Words) -> bool:
         case ("http-request", "allow" | "deny" | "reject" | "silent-drop", *_):
             return True
     return False
+
+
+def is_tracking(words: Words) -> bool:
+    return words[0] == "tcp-request" and len(words) > 3 and words[2].startswith("track-sc")
+
+
+def _counter_test(rule: Line, words: Words) -> CounterTest | None:
+    """Parse a test, if it is an upper limit on a client's connections and its rule rejects them."""
+    rejects = rule.words[0] == "tcp-request" and rule.words[2:4] in (("reject", "if"), ("silent-drop", "if"))
+    if not (match := rejects and _COUNTER_TEST.fullmatch(" ".join(words))):
+        return None
+    counter, lowest = match["counter"] or match["argument"] or "", int(match["value"]) + (match["operator"] == "gt")
+    return CounterTest(rule, words, counter, match["table"] or "", match["kind"] == "rate", lowest)
+
+
+def counter_tests(lines: Sequence[Line]) -> Iterator[CounterTest]:
+    """Yield the tests of counters in a section's rules, including those in the ACLs that they use."""
+    acls = _acls(lines)
+    for line in lines:
+        for operand in operands(condition_of(line)[1:]) if line.words[0] == "tcp-request" else ():
+            tests = [operand] if isinstance(operand, tuple) else acls.get(operand, [])
+            yield from filter(None, (_counter_test(line, words) for words in tests))
 
 
 def is_switch(words: Words) -> bool:
@@ -149,18 +188,38 @@ class AccessReader:
 
         `proxies` has the ACLs and rules of a frontend, and those of its backend. Raises NotByAddressError.
         """
-        denied: Clients = ()
-        for lines in proxies:
-            self._spend(len(lines))
-            acls = _acls(lines)
-            for start in (*(("tcp-request", stage) for stage in STAGES), ("http-request",)):
-                rules = [line for line in lines if line.words[: len(start)] == start]
-                denied = self._union(denied, self._rejected(rules, acls, situation))
+        denied = self._denied(proxies, situation)
         allowed = _complement(denied)
         # If the very last address is rejected, the rules are an allow list.
         if allowed and denied[-1:] == EVERYBODY[1:]:
             return self._networks(allowed), ()
         return (), self._networks(denied)
+
+    def exempt(
+        self, proxies: Sequence[Sequence[Line]], track: Line, lines: Sequence[Line], situation: Situation, ipv6: bool
+    ) -> Words | None:
+        """Return the clients that are served despite `situation.exceeded`, or None if that changes nothing.
+
+        `track` is the rule that counts connections, and `lines` are those of its section. Only with `ipv6` does its
+        table hold IPv6 clients. Raises NotByAddressError.
+        """
+        within = replace(situation, exceeded=frozenset())
+        earlier = [line for line in lines[: lines.index(track)] if line.words[:3] == (*track.words[:2], "accept")]
+        tracked = self._rejected([*earlier, track], _acls(lines), within)
+        tracked = tracked if ipv6 else self._intersection(tracked, (0, _IPV6))
+        denied = self._denied(proxies, within)
+        refused = self._union(denied, self._intersection(tracked, self._denied(proxies, situation)))
+        return None if refused == denied else self._networks(_complement(refused))
+
+    def _denied(self, proxies: Iterable[Sequence[Line]], situation: Situation) -> Clients:
+        denied: Clients = ()
+        for lines in proxies:
+            self._spend(len(lines))
+            acls = _acls(lines)
+            for start in (*(("tcp-request", stage) for stage in STAGES), ("http-request",)):
+                rules = [line for line in lines if line.words[: len(start)] == start and not is_tracking(line.words)]
+                denied = self._union(denied, self._rejected(rules, acls, situation))
+        return denied
 
     def _rejected(self, rules: Sequence[Line], acls: dict[str, list[Words]], situation: Situation) -> Clients:
         """Return the clients that a list of rules rejects.
@@ -196,13 +255,13 @@ class AccessReader:
                     if isinstance(operand, tuple)
                     else acls.get(operand) or _PREDEFINED.get(operand) or [(operand,)]
                 )
-                matching = self._union(*(self._test(test, line, situation) for test in tests))
+                matching = self._union(*(self._test(test, line, situation, negated) for test in tests))
                 term = self._intersection(term, _complement(matching) if negated else matching)
                 negated = False
         result = self._union(result, term)
         return _complement(result) if keyword == "unless" else result
 
-    def _test(self, words: Words, line: Line, situation: Situation) -> Clients:
+    def _test(self, words: Words, line: Line, situation: Situation, negated: bool) -> Clients:
         """Return the clients that one line of an ACL matches. `line` is the rule that uses it."""
         sample = words[0] if words else ""
         if sample in ("src", "dst", "dst_port") and situation.proxied and line.words[1] != "connection":
@@ -223,10 +282,14 @@ class AccessReader:
         elif counted := re.fullmatch(r"nbsrv\(([^()]+)\)", sample):
             situation.asked.setdefault(counted[1], line)
             holds = self._has_count(_numbers(words[1:], line), counted[1] not in situation.down, line)
+        elif not negated and (test := _counter_test(line, words)):
+            holds = test in situation.exceeded
         else:
-            raise NotByAddressError(
-                "gale can test only addresses, ports and TLS server names, and whether a backend is up", line
+            advice = (
+                "gale can test only addresses, ports and TLS server names, whether a backend is up, and in tcp-request"
+                " reject whether conn_rate or conn_cur is above a number"
             )
+            raise NotByAddressError(advice, line)
         return EVERYBODY if holds else ()
 
     def _has_count(self, wanted: Sequence[range], is_up: bool, line: Line) -> bool:

@@ -14,6 +14,11 @@ from gale.importers.model import Effect, ForeignServer, Ledger, in_order
 
 SERVER_KEYWORDS = ("server", "server-template", "dispatch")
 _STAYS = 'it becomes on_recovery = "stay": clients return to this server if you drain the backup, or if that fails'
+_NO_QUEUE = (
+    "gale has no ordered queue and no timeout queue: while all servers are full, clients repeat their SYN, first after"
+    " a second; max_connections holds for the whole cluster, but for each service separately"
+)
+_COUNTS_REQUESTS = "in mode http it limits requests, and gale would count idle connections too: it sets no limit"
 
 _Entry = tuple[ForeignServer, Mapping[str, str]]  # This is a server with its options.
 
@@ -76,12 +81,17 @@ def read_pool(ledger: Ledger, backend: Section, settings: Settings, defaults: Se
             advice = "all nodes of a service get the same PROXY header, or none: set it up like the first server"
             ledger.note(line.number, line.text, advice, Effect.LOST)
         else:
-            entries += ((server, options) for server in servers(ledger, line, settings, options))
+            for server in servers(ledger, line, settings, options):
+                if maximum := _maximum(line, options):
+                    ledger.note(
+                        line.number, "maxconn", _COUNTS_REQUESTS if settings.http else _NO_QUEUE, Effect.DIFFERS
+                    )
+                entries.append((replace(server, max_connections=0 if settings.http else maximum), options))
     has_template = any(line.words[0] == "server-template" for line in backend.lines)
     if (len(entries) > 1 or has_template) and (cause := _lost_test(settings, entries)):
         ledger.note(backend.head.number, f"{cause} of {backend.title}", MAY_FIND_PRIMARY, Effect.LOST)
         entries = []
-    is_limited = any("maxconn" in options for _, options in entries)
+    is_limited = any(_maximum(line, options) for line, options in lines)
     one_server = settings.one_server or (settings.balance == "first" and not is_limited)
     active = tuple(server for server, _ in entries if not server.priority)
     backups = tuple(server for server, _ in entries if server.priority)
@@ -120,6 +130,15 @@ def _server_lines(
         elif line.words[0] in SERVER_KEYWORDS:
             first_option = 4 if line.words[0] == "server-template" else 3
             yield line, server_options(ledger, line, line.words[first_option:], inherited)
+
+
+def _maximum(line: Line, options: Mapping[str, str]) -> int:
+    """Return the most connections that HAProxy opens to one address of a server's line, or 0 if it has no limit."""
+    maximum = max(number(options.get(option, ""), 0) for option in ("minconn", "maxconn"))
+    if line.words[0] == "server-template" and "resolvers" not in options:  # All its servers have the same address.
+        first, _, last = "".join(line.words[2:3]).rpartition("-")
+        maximum *= max(1, number(last, 1) - number(first, 1) + 1)
+    return maximum
 
 
 def _server_ids(lines: Sequence[tuple[Line, Mapping[str, str]]]) -> dict[int, int]:

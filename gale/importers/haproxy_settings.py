@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 
 from gale.core.config.service import IDLE_TIMEOUT_MAX_MS
 from gale.importers.addresses import milliseconds
-from gale.importers.haproxy_access import is_access_rule, is_switch
+from gale.importers.haproxy_access import is_access_rule, is_switch, is_tracking
 from gale.importers.haproxy_advice import CONSTANTS, SERVER, SERVER_VALUES, has_counterpart, is_for_http, needs_haproxy
 from gale.importers.haproxy_checks import CheckRules
 from gale.importers.haproxy_lines import Line, Section, note_unset
@@ -35,7 +35,7 @@ class Settings:
     timeouts_ms: Mapping[str, int] = field(default_factory=dict)  # The keys are "client", "server" and "tunnel".
     logs: tuple[Line, ...] = ()  # These are the `log` lines.
     server_options: Mapping[str, str] = field(default_factory=dict)
-    access: tuple[Line, ...] = ()  # These are the ACLs, and the rules that accept, reject or choose a backend.
+    access: tuple[Line, ...] = ()  # These are the ACLs, and the rules that accept, reject, track or choose a backend.
     inspect_delay: Line | None = None
     inherited: tuple[int, ...] = ()  # These are the first lines of the `defaults` sections that it builds on.
     obstacle: Line | None = None  # This is the first line that keeps the proxy from being imported.
@@ -48,7 +48,8 @@ class Settings:
     @property
     def waits_for_content(self) -> bool:
         """Return whether the proxy waits for a client's first bytes before it chooses a backend or a server."""
-        return bool(self.inspect_delay) and any(line.words[:2] == ("tcp-request", "content") for line in self.access)
+        rules = (line.words for line in self.access if not is_tracking(line.words))
+        return bool(self.inspect_delay) and any(words[:2] == ("tcp-request", "content") for words in rules)
 
     @property
     def algorithm(self) -> str:
@@ -79,7 +80,8 @@ class Settings:
             if is_for_http(line.words) and not changed.http and not is_defaults:
                 continue
             changed._apply(ledger, line)
-            if is_access_rule(line.words) or is_switch(line.words) or (line.words[0] == "acl" and line.words[2:]):
+            is_acl = line.words[0] == "acl" and line.words[2:]
+            if is_acl or is_access_rule(line.words) or is_switch(line.words) or is_tracking(line.words):
                 access.append(line)
         changed.access += tuple(access)
         return changed

@@ -13,6 +13,7 @@ from gale.importers.scheduling import (
     DEFAULT_SCHEDULER,
     FIREWALL_MARKS,
     IP_IN_IP,
+    LOWER_THRESHOLD,
     NO_SCTP,
     ONE_MODE,
     ONE_PACKET,
@@ -28,9 +29,10 @@ _MARKS = ("-f", "--fwmark-service")
 FWMARK = "fwmark"
 _MODES = {"-g": "l2", "--gatewaying": "l2", "-i": "l3", "--ipip": "l3", "-m": "l4", "--masquerading": "l4"}
 _OPTIONS = {"-s": "--scheduler", "-r": "--real-server", "-w": "--weight", "-b": "--sched-flags", "-p": "--persistent"}
+_OPTIONS["-x"] = "--u-threshold"
 _DIFFERENT = {
     **dict.fromkeys(("-M", "--netmask"), "gale's affinity works on single addresses, not on networks"),
-    **dict.fromkeys(("-x", "--u-threshold", "-y", "--l-threshold"), "gale does not limit a node's connections"),
+    **dict.fromkeys(("-y", "--l-threshold"), LOWER_THRESHOLD),
     **dict.fromkeys(("-o", "--ops"), ONE_PACKET),
     **dict.fromkeys(("--tun-type", "--tun-port", "--tun-nocsum", "--tun-csum", "--tun-remcsum"), IP_IN_IP),
     "--pe": "gale does not read SIP",
@@ -160,7 +162,10 @@ def _add_server(ledger: Ledger, number: int, options: dict[str, str], virtual: _
         ledger.note(number, host, UNCHECKED, Effect.DIFFERS)
     weight = addresses.number(options.get("--weight", ""), 1)
     virtual.modes.append(next((mode for flag, mode in _MODES.items() if flag in options), "l2"))
-    virtual.servers.append(ForeignServer(ledger.file, number, "", host, span[0] if span else None, weight))
+    maximum = addresses.number(options.get("--u-threshold", ""), 0)
+    virtual.servers.append(
+        ForeignServer(ledger.file, number, "", host, span[0] if span else None, weight, max_connections=maximum)
+    )
 
 
 def _services(ledger: Ledger, virtual: dict[str, _Virtual]) -> Iterator[ForeignService]:

@@ -230,6 +230,7 @@ def _server(block: Block, settings: Mapping[str, str], inhibits: bool, weight: i
         int(block.keyword == "sorry_server"),
         check_of(block, settings),
         on_failure if _is_checked(block) else "",
+        max_connections=number(block.word("uthreshold"), 0),
     )
 
 

@@ -2,7 +2,7 @@
 
 from gale.importers.checks import WEAKER_CHECK
 from gale.importers.model import Advice, Effect, by_keyword
-from gale.importers.scheduling import ONE_PACKET
+from gale.importers.scheduling import LOWER_THRESHOLD, ONE_PACKET
 
 KEEP_KEEPALIVED = "gale does not do this: keep keepalived for it"
 _AGREED = (Effect.NOTHING, "gale decides through Raft which load balancer holds an address")
@@ -38,7 +38,7 @@ _ADVICE = by_keyword(
         (Effect.DIFFERS, "programs on the holder can always be reached at a floating address"): "no_accept",
         (Effect.DIFFERS, "gale serves as long as one node is healthy"): "quorum, hysteresis",
         (Effect.DIFFERS, "gale's affinity works on single addresses, not on networks"): "persistence_granularity",
-        (Effect.DIFFERS, "gale does not limit a node's connections: give it a weight"): "uthreshold, lthreshold",
+        (Effect.DIFFERS, LOWER_THRESHOLD): "lthreshold",
         (Effect.DIFFERS, WEAKER_CHECK): """digest, regex, regex_no_match, regex_options, regex_stack, regex_min_offset,
             regex_max_offset, min_reply_length, max_reply_length, BFD_CHECK, FILE_CHECK""",
         (Effect.DIFFERS, "gale checks from the address that nodes see"): "bindto, bind_port, bind_if, fwmark",

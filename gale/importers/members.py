@@ -14,6 +14,7 @@ from gale.core.admin.admin_commands import WEIGHT_MAX
 from gale.core.config.check import OWN_PORT, PING, TCP
 from gale.core.config.hostnames import DNS_PREFIX, host_name
 from gale.core.config.keys import node_address6
+from gale.core.config.limits import CONNECTIONS_MAX
 from gale.core.config.service import KEEP, NODES_MAX, RESET, Member, Service, ip_version, is_address
 from gale.core.text.names import is_name
 from gale.importers.addresses import is_ip
@@ -82,8 +83,11 @@ class MemberPlanner:
         same: dict[object, ForeignServer] = {}
         for server in self._reachable(service):
             key = server.host, server.port, server.port_offset, server.priority, server.check
-            if first := same.get(key):  # A server that is listed twice gets both shares.
-                same[key] = replace(first, weight=first.weight + server.weight)
+            if first := same.get(key):  # A server that is listed twice gets both shares, and both maxima.
+                maxima = first.max_connections, server.max_connections
+                same[key] = replace(
+                    first, weight=first.weight + server.weight, max_connections=sum(maxima) if all(maxima) else 0
+                )
             elif len(same) == NODES_MAX:
                 self._note(server, f"a service lists {NODES_MAX} nodes at most")
             else:
@@ -93,7 +97,7 @@ class MemberPlanner:
         return [replace(server, priority=ranks[server.priority]) for server in same.values()]
 
     def fill(self, service: Service, servers: Sequence[ForeignServer]) -> Service:
-        """Return the service with the servers as its members. If all have the same check, it becomes the service's."""
+        """Return the service with the servers as its members. A check or maximum that all share goes to the service."""
         weights: dict[int, list[int]] = defaultdict(list)  # Weights count only among the servers of one priority.
         for server in servers:
             weights[server.priority].append(server.weight)
@@ -115,6 +119,10 @@ class MemberPlanner:
             weight = max(1, server.weight // divisors[server.priority] * WEIGHT_MAX // heaviest)
             own_port = port if service.mode == "l4" and port != service.target_port else 0
             member = Member(self._name(server), own_port, weight if weight > 1 else 0, check=check)
+            if server.max_connections <= CONNECTIONS_MAX:
+                member = replace(member, max_connections=server.max_connections)
+            else:
+                self._note(server, f"it gets no maximum, because gale's highest is {CONNECTIONS_MAX}", Effect.DIFFERS)
             if server.priority:
                 member = replace(member, priority=server.priority) if is_ordered else replace(member, backup=True)
             if members.setdefault(member.name, member) is not member:
@@ -123,6 +131,9 @@ class MemberPlanner:
         if service.mode == "l3" and any(":" in server.host for server in servers):
             service = replace(service, tunnel="ipv6")  # Nodes without IPv6 still get an IPv4 tunnel.
         service = replace(service, on_failure=self._on_failure(service, servers))
+        if len({member.max_connections for member in nodes}) == 1:
+            service = replace(service, max_connections=nodes[0].max_connections)
+            nodes = tuple(replace(member, max_connections=0) for member in nodes)
         if nodes[0].check and all(member.check == nodes[0].check for member in nodes):
             return replace(service, check=nodes[0].check, nodes=tuple(replace(member, check=None) for member in nodes))
         return replace(service, nodes=nodes)

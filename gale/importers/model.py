@@ -57,6 +57,7 @@ class ForeignServer:
     check: Check | None = None  # This is None if the file has no check that gale can run.
     on_failure: str = ""  # What its failed check does to open connections. It is empty if the server is not checked.
     port_offset: int = 0  # Without a port, this is added to the port that the client connected to.
+    max_connections: int = 0  # 0 stands for no limit.
 
 
 def in_order(servers: Iterable[ForeignServer], first: int = 0) -> tuple[ForeignServer, ...]:

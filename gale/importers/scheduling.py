@@ -17,6 +17,7 @@ UNCHECKED = (
     " listen there, give it another check"
 )
 PERSISTENCE = "gale picks a client's server by a hash of its address, without a time limit, and remembers no choice"
+LOWER_THRESHOLD = "gale has no lower threshold: a full server gets a new connection as soon as one has ended"
 DEFAULT_SCHEDULER = "wlc"
 SCHEDULERS = ("rr", "wrr", "lc", "wlc", "lblc", "lblcr", "sh", "mh", "dh", FAILOVER, "ovf", "sed", "nq", "twos")
 _UNWEIGHTED = ("rr", "lc")  # These only tell a weight of 0 from all others.
@@ -43,6 +44,20 @@ def scheduler(name: str, flags: Collection[str]) -> tuple[bool, str]:
     return False, _EVEN
 
 
+def _with_thresholds(ledger: Ledger, service: ForeignService, name: str) -> ForeignService:
+    """Note how the servers' upper thresholds differ in gale. Remove them where they would refuse more than in IPVS."""
+    lines = [server.line for server in service.servers if server.max_connections and server.file == ledger.file]
+    unlimited = replace(service, servers=tuple(replace(server, max_connections=0) for server in service.servers))
+    if service.keys.mode != "l4":
+        service, advice = unlimited, "it is left out, because max_connections needs mode l4"
+    elif service.keys.affinity != "none" or name == FAILOVER:
+        service, advice = unlimited, "it is left out, because in gale clients would wait for their server"
+    else:
+        advice = "max_connections counts only open connections, and a server is full only until one of them ends"
+    ledger.note(lines or service.line, "upper threshold", advice, Effect.DIFFERS)
+    return service
+
+
 def scheduled(ledger: Ledger, service: ForeignService, name: str, line: int = 0) -> ForeignService:
     """Apply the scheduler `name` to a service, and add a note if its mode hides the client's address.
 
@@ -56,6 +71,8 @@ def scheduled(ledger: Ledger, service: ForeignService, name: str, line: int = 0)
                 "IPVS forgets idle TCP after 15 minutes and UDP after 5, and gale has other defaults: set idle_timeout"
             )
             ledger.note(service.line, "NAT", advice, Effect.DIFFERS)
+    if any(server.max_connections for server in service.servers):
+        service = _with_thresholds(ledger, service, name)
     if name in _UNWEIGHTED:
         servers = tuple(replace(server, weight=min(server.weight, 1)) for server in service.servers)
         service = replace(service, servers=servers)

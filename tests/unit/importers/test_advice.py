@@ -17,7 +17,7 @@ HOLDER = Machine({}.get, {"eth0": ["192.0.2.11", "192.0.2.100"]})
 def test_a_global_limit_that_protects_the_servers_is_a_difference(line: str, what: str) -> None:
     (note,) = planned("haproxy", f"global\n {line} 50\n{QUEUE}").notes
     assert note.effect is Effect.DIFFERS
-    assert f"does not limit the {what}" in note.advice
+    assert f"does not limit the total {what}" in note.advice
 
 
 HTTP_LINES = ["option forwardfor", "option forwarded", "errorfile 503 /e", "timeout http-request 5s", "cookie a insert"]

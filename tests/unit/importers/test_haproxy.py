@@ -193,7 +193,7 @@ def test_http_that_is_only_forwarded_becomes_a_service() -> None:
         "use_backend static if { path_beg /img }",
         "use_backend %[req.hdr(host)]",
         "redirect scheme https",
-        "tcp-request connection reject if { src_conn_cur gt 9 }",
+        "tcp-request connection reject if { src_http_err_rate gt 9 }",
         "tcp-request content reject if HTTP",
     ],
 )
@@ -238,7 +238,8 @@ ORDERED = ["a", "b priority 1", "c priority 2"]
         ("stick on dst", "", ORDERED),
         ("stick on int(1)", "", ORDERED),
         ("balance first", "", ORDERED),
-        ("balance first", "maxconn 9", ["a", "b", "c"]),
+        ("balance first", "maxconn 9", ["a", "b max_connections 9", "c max_connections 9"]),
+        ("balance first", "maxconn 0", ORDERED),
     ],
 )
 def test_a_database_keeps_one_writer(line: str, options: str, kept: list[str]) -> None:
