@@ -60,9 +60,10 @@ def validate_config(
         ("node", len(shared.listed), MAX_NODES),
     ):
         require(count <= maximum, kind, count, f"there are {count}, and the limit is {maximum}")
-    count = sum(service.network_count for service in shared.services)
+    exempt = sum(len(service.exempt_clients) for service in shared.services)
+    count = exempt + sum(service.network_count for service in shared.services)
     rule = f"all services together list {count} networks, and the limit is {NETWORKS_MAX}"
-    require(count <= NETWORKS_MAX, "allow and deny", None, rule)
+    require(count <= NETWORKS_MAX, "allow, deny and exempt_clients" if exempt else "allow and deny", None, rule)
     count = sum(len(service.server_names) for service in shared.services)
     rule = f"all services together list {count} names, and the limit is {SERVER_NAMES_MAX}: use wildcards"
     require(count <= SERVER_NAMES_MAX, "server_names", None, rule)

@@ -19,7 +19,7 @@ from gale.core.text.spelling import unknown_key
 FILE, OPERATOR = "lb.toml", "operator"  # These are the two built-in owners.
 SERVICES_MAX = 4_096
 TABLES = ("service", "node", "floating_address", "node_health")
-LONG_LISTS = {"allow": network_batches, "deny": network_batches, "server_names": name_batches}
+LONG_LISTS = {**dict.fromkeys(("allow", "deny", "exempt_clients"), network_batches), "server_names": name_batches}
 """These keys of a service may have thousands of values. Each comes with the function that cuts it into batches."""
 
 
@@ -50,7 +50,7 @@ class Change:
     def size(self) -> int:
         """Estimate the size of the change: 1 for each entry and member, and a tenth for each network and name."""
         inner = sum(
-            len(service.nodes) + len(service.more_nodes) + (service.network_count + len(service.server_names)) // 10
+            len(service.nodes) + len(service.more_nodes) + sum(len(getattr(service, name)) for name in LONG_LISTS) // 10
             for service in self.services
         )
         return sum(len(getattr(self, name)) for name in LISTS) + inner
@@ -72,7 +72,8 @@ def split_services(services: Iterable[Service]) -> Iterator[Service]:
     A batch has the form of a service without a name.
     """
     for service in services:
-        yield replace(service, allow=(), deny=(), server_names=()) if has_long_lists(service) else service
+        emptied: dict[str, Any] = dict.fromkeys(LONG_LISTS, ())
+        yield replace(service, **emptied) if has_long_lists(service) else service
         for name, batches in LONG_LISTS.items():
             for batch in batches(getattr(service, name)):
                 values: dict[str, Any] = {name: batch}
@@ -80,7 +81,7 @@ def split_services(services: Iterable[Service]) -> Iterator[Service]:
 
 
 def has_long_lists(service: Service) -> bool:
-    return bool(service.network_count or service.server_names)
+    return any(getattr(service, name) for name in LONG_LISTS)
 
 
 def _join_services(pieces: Iterable[Service]) -> Iterator[Service]:

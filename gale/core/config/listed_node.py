@@ -46,7 +46,10 @@ def _address(value: object) -> str:
 class ListedNode:
     """A ListedNode is a [[node]] entry, or a server that a service lists only by its address."""
 
-    ADVICE: ClassVar[Mapping[str, str]] = dict.fromkeys(("port", "ports", "target_port"), PORT_ELSEWHERE)
+    ADVICE: ClassVar[Mapping[str, str]] = {
+        **dict.fromkeys(("port", "ports", "target_port"), PORT_ELSEWHERE),
+        **dict.fromkeys(("max_connections", "maxconn"), "set max_connections in a [[service]], or in one of its nodes"),
+    }
 
     name: str = key(node_name, "")
     """The name must be unique in the cluster.

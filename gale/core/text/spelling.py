@@ -16,6 +16,9 @@ _SYNONYMS = {
     "nodes": ("server", "servers", "backend", "backends", "members"),
     "floating_address": ("vip", "virtual_ip"),
     "balance": ("algorithm", "scheduler"),
+    "max_connections": ("maxconn", "maxconns", "max_conn", "max_conns", "uthreshold"),
+    "client_max_connections": ("conn_cur", "limit_conn"),
+    "client_max_rate": ("conn_rate", "rate_limit"),
 }
 
 
