@@ -222,6 +222,18 @@ class LimitUsage:
     # if there are hundreds. A client is an IPv4 address, or an IPv6 network such as "2001:db8::/64".
     clients: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
+    def is_full(self, number: int) -> bool:
+        """Return whether the member with this number is at its limit."""
+        opened, maximum = self.members.get(number, (0, 0))
+        return 0 < maximum <= opened
+
+    @property
+    def full_members(self) -> int:
+        return sum(map(self.is_full, self.members))
+
+
+NO_USAGE = LimitUsage()
+
 
 @dataclass(frozen=True, slots=True)
 class OpenConnections:

@@ -58,7 +58,7 @@ def overview(
             for lb in cluster["load_balancers"]
         ],
         "services": [
-            {**row._asdict(), **{key: service[key] for key in ("port", "ports", "protocols")}}
+            {**row._asdict(), **{key: service[key] for key in ("port", "ports", "protocols", "at_limit")}}
             for row, service in zip(rows, services, strict=True)
         ],
     }

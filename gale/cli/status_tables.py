@@ -75,18 +75,22 @@ def _section(table: Table, total: int, what: str) -> Iterator[RenderableType]:
 
 
 def _service_table(services: list[Plain], most: int | None) -> Table:
-    """Lay out the services. Those without a healthy member come first, and then those with failed members."""
+    """Lay out the services. Those without a healthy member come first, and then those with failed or full ones."""
     table = Table("service", "address", "members", box=None)
 
-    def rank(row: Plain) -> tuple[bool, bool]:
-        return bool(row["states"]["healthy"]), not (row["failures"] or row["states"].get("failing"))
+    def rank(row: Plain) -> tuple[bool, bool, bool]:
+        return (
+            bool(row["states"]["healthy"]),
+            not (row["failures"] or row["states"].get("failing")),
+            not row["at_limit"],
+        )
 
     for service in sorted(services, key=rank)[:most]:
         endpoints = [with_port(address, service["port"]) for address in service["addresses"] or ["*"]]
         ports = "".join(f",{port}" for port in service["ports"])
         protocols = "" if service["protocols"] == ["tcp"] else f"/{'+'.join(service['protocols'])}"
         shown = join_some([f"{endpoint}{ports}{protocols}" for endpoint in endpoints], 1)
-        table.add_row(escape(service["name"]), escape(shown), members_cell(service["states"]))
+        table.add_row(escape(service["name"]), escape(shown), members_cell(service["states"], service["at_limit"]))
     return table
 
 

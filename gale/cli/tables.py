@@ -47,10 +47,11 @@ def state_of(node: Mapping[str, Any]) -> str:
     return str(node["state"] or node_state(node["phase"], node["failed_in"], node["drained"]))
 
 
-def members_cell(states: Mapping[str, int]) -> str:
-    """Count a service's members in words and in colour."""
+def members_cell(states: Mapping[str, int], at_limit: int = 0) -> str:
+    """Count a service's members in words and in colour. Those at their limit are counted in their states too."""
+    full = f" [yellow]({at_limit:,} at {'its' if at_limit == 1 else 'their'} limit)[/]" if at_limit else ""
     style = "yellow" if any(map(states.get, (FAILED, EJECTED, FAILING))) else "green"
-    return f"[{style if states[HEALTHY] else 'bold red'}]{members_text(states)}[/]"
+    return f"[{style if states[HEALTHY] else 'bold red'}]{members_text(states)}[/]{full}"
 
 
 def weight_text(entry: Mapping[str, Any]) -> str:

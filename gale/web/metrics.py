@@ -3,14 +3,15 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from itertools import tee
+from itertools import compress, tee
 
+from gale.core.config.limits import LIMIT_KEYS
 from gale.core.flows.flow_rules import Reason
 from gale.core.health.checks.failed_members import failed_members
 from gale.core.machine.interface_checks import REDIRECTED
 from gale.core.state.cluster_state import ClusterState, Phase
 from gale.core.state.listed_nodes import nodes_to_show
-from gale.types import Counters, LocalStatus, OpenConnections, Traffic
+from gale.types import NO_USAGE, Counters, LocalStatus, OpenConnections, Traffic
 from gale.web.exposition import Family, FamilyRows, Row, one
 
 BUILD = Family("gale_build_info", "Always 1: the version of gale.", ("version",))
@@ -138,6 +139,11 @@ SCARCE = Family(
 FLOODED = Family(
     "gale_service_syn_flood", "1 while gale answers a SYN flood with cookies, and otherwise absent.", ("service",)
 )
+LIMITED = Family(
+    "gale_service_limited_total",
+    "Attempts to connect that exceeded a limit, by its key and by outcome: refused or reported. Repeated SYNs count.",
+    ("service", "limit", "outcome"),
+)
 PACKETS = Family(
     "gale_packets_total",
     "Packets by verdict and by action: redirect, pass, drop, reply or keep.",
@@ -167,6 +173,9 @@ MEMBER_OPEN = Family(
     "gale_member_open_connections",
     "Open TCP connections and UDP flows through this load balancer to a member, in l4.",
     ("service", "member"),
+)
+MEMBER_MAXIMUM = Family(
+    "gale_member_max_connections", "The member's maximum of open connections, if it has one.", ("service", "member")
 )
 NODE_PHASE = Family("gale_node_phase", "Always 1: the phase that the node is in.", ("node", "phase"))
 NODE_FAILS = Family("gale_node_fails", "How often the node has failed since its last ban.", ("node",))
@@ -219,8 +228,8 @@ class MetricsInput:
 
 
 def collect_metrics(snapshot: MetricsInput, nodes: bool) -> Iterator[FamilyRows]:
-    """Yield every metric with its rows. With `nodes`, this includes seven series for each node, and one for each
-    member."""
+    """Yield every metric with its rows. With `nodes`, this includes seven series for each node, and up to two
+    for each member."""
     yield from _own_metrics(snapshot)
     yield from _raft_metrics(snapshot)
     yield from _traffic_metrics(snapshot)
@@ -242,6 +251,7 @@ def _own_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
     yield REUSED, [((service.name,), local.reused.get(service.name, 0)) for service in state.shared.services]
     yield SCARCE, [(labels, 1) for labels in local.scarce]
     yield FLOODED, [((service,), 1) for service in local.flooded]
+    yield LIMITED, _limited_rows(snapshot)
     yield GENERATION, one(local.generation)
     yield COMMITTED, one(state.generation)
     yield ATTACHED, [((interface, how), 1) for interface, how in sorted(local.attachments.items())]
@@ -271,6 +281,22 @@ def _own_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
     yield AWAITING_RESET, one(snapshot.awaiting_reset)
     if snapshot.certificate_ends_s is not None:
         yield CERTIFICATE, one(snapshot.certificate_ends_s)
+
+
+def _limited_rows(snapshot: MetricsInput) -> Iterator[Row]:
+    """Yield both counters of each configured limit. They begin at 0, so that Prometheus sees the first increase."""
+    for service in snapshot.state.shared.services:
+        if limits := service.limits:
+            usage = snapshot.local.limits.get(service.name, NO_USAGE)
+            for limit in compress(LIMIT_KEYS, (limits.has_maxima, limits.client_connections, limits.burst)):
+                yield (service.name, limit, "refused"), usage.refused.get(limit, 0)
+                yield (service.name, limit, "reported"), usage.reported.get(limit, 0)
+
+
+def _maximum_rows(state: ClusterState) -> Iterator[Row]:
+    for service in state.shared.services:
+        members = state.members_of(service) if service.limits and service.limits.has_maxima else ()
+        yield from (((service.name, entry.name), entry.max_connections) for entry in members if entry.max_connections)
 
 
 def _raft_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
@@ -323,6 +349,7 @@ def _node_metrics(snapshot: MetricsInput) -> Iterator[FamilyRows]:
     yield NODE_PHASE, (((name, node.phase.value), 1) for name, node in nodes.items())
     yield NODE_FAILS, (((name,), node.fails) for name, node in nodes.items())
     yield from _traffic_rows((NODE_PACKETS, NODE_BYTES, NODE_FLOWS), traffic)
+    yield MEMBER_MAXIMUM, _maximum_rows(snapshot.state)
     yield (
         MEMBER_OPEN,
         (

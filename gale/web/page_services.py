@@ -15,7 +15,7 @@ from gale.core.status.services import MemberRow, ServiceRows
 from gale.core.status.terms import STANDBY, ServiceRow, urgency
 from gale.core.text.host_port import with_port
 from gale.runner import in_slices
-from gale.types import Counters, LocalStatus, OpenConnections, Traffic
+from gale.types import NO_USAGE, Counters, LocalStatus, OpenConnections, Traffic
 from gale.web.page_traffic import ClusterTraffic
 
 OUT_MAX = 5
@@ -24,7 +24,7 @@ TOTALS_SINCE = (0, 9)  # An older load balancer reports no totals of members, wh
 ROW_NAMES_MAX, NAMES_MAX = 3, 100  # A service's row has this many server names, and its details this many.
 HIDDEN_KEYS = frozenset(
     ("addresses", "port", "ports", "protocols", "server_names", "nodes", "more_nodes", "allow", "deny", "check")
-)
+) | {"exempt_clients"}
 """These keys are not among the settings. The page shows them elsewhere, or they are not for every visitor."""
 
 
@@ -65,6 +65,7 @@ class PageServices:
             "nodes": health.in_use,
             "standby": health.states.get(STANDBY, 0),
             "states": list(health.states.items()),
+            "at_limit": self._local.limits.get(service.name, NO_USAGE).full_members,
             "port": service.port,
             "ports": service.ports,
             "protocols": service.protocols,
@@ -110,6 +111,8 @@ class PageServices:
             "hostnames": self._state.shared.hostnames_by_address.get(address, ()),
             "state": row.state,
             "reason": row.reason,
+            "max_connections": member.max_connections,
+            "at_limit": self._local.limits.get(service.name, NO_USAGE).is_full(member.number),
             "weight": member.weight,
             "priority": member.priority,
             "open": None if opened is None else opened.get(member.name, 0),

@@ -84,6 +84,8 @@ async def test_a_packet_is_explained_as_part_of_its_flow_or_else_as_a_first_pack
     mine, gone = explanations_to_dicts(answer.load_balancers)
     assert mine == {
         "warning": "",
+        "limit": "",
+        "owner_is_full": False,
         "name_match": "",
         "address": ADDRESS,
         "error": "",

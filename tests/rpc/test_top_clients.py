@@ -54,7 +54,8 @@ async def test_clients_are_ranked_by_weighted_samples(by: str, order: list[str])
     assert (result["estimated"], result["samples"]) == (True, 4)
     if by == "bytes":
         per_s = {"in_bytes": 160, "out_bytes": 30_000, "in_packets": 4, "out_packets": 20, "flows": 0}
-        assert result["clients"][0] == {"address": LOADER, "share": round(15_080 / 20_320, 4), "per_s": per_s}
+        share = round(15_080 / 20_320, 4)
+        assert result["clients"][0] == {"address": LOADER, "share": share, "per_s": per_s, "limited_by": []}
 
 
 async def test_a_response_has_the_leaders_of_each_measure_and_the_total_of_all() -> None:

@@ -15,15 +15,16 @@ from gale.cli.overview import service_row
 from gale.cli.tables import in_colour, members_cell, state_of, weight_text
 from gale.cli.wording import Wording
 from gale.core.config.keys import duration_text
+from gale.core.config.limits import LIMIT_KEYS, REPORT
 from gale.core.config.service import KEEP, split_port
 from gale.core.text.host_port import with_port
-from gale.core.text.listing import join_some
+from gale.core.text.listing import counted, join_some
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
 Plain = Mapping[str, Any]
 ALL = 100  # This is the percentage of its weight that a member has after its slow start.
-NAMES_LISTED = 3
+NAMES_LISTED = CLIENTS_LISTED = 3
 CHANGES = {
     "set": LazyCommand("config_changes:service_set", "Add a service, or replace its whole definition."),
     "change": LazyCommand("member:service_change", "Change some keys of a service, and keep the others."),
@@ -61,7 +62,7 @@ async def service_show(session: Session, name: str) -> CommandResult:
     """Show a service in detail.
 
     This adds to `service list` the addresses at which each load balancer serves it, and each member's health and share
-    of the traffic.
+    of the traffic. A limit's refusals count from the start of each load balancer.
 
     Exit code 1 means that no node receives the service's new flows, or that there is no such service.
     """
@@ -86,6 +87,7 @@ async def service_show(session: Session, name: str) -> CommandResult:
         if service["check_summary"]:
             yield escape(f" check: {service['check_summary']}")
         yield share_table("node", service["shares"], {name: service["slots"]})
+        yield from limit_lines(service)
 
     return CommandResult(service, shown, failed=not service["routing"])
 
@@ -126,7 +128,7 @@ def service_table(services: Iterable[Plain]) -> Table:
             escape(status["name"]),
             _mode(status),
             escape(_endpoints(status) + _server_names(status) + _access_lists(status)),
-            members_cell(service_row(status).states),
+            members_cell(service_row(status).states, status["at_limit"]),
             str(status["target_port"]),
             escape(status["owner"]),
         )
@@ -176,6 +178,27 @@ def _access_lists(service: Plain) -> str:
     return text
 
 
+def limit_lines(service: Plain) -> Iterable[RenderableType]:
+    """Lay out a service's limits with what they have done. Nothing is shown for a service without limits."""
+    values = {key: service[key] for key in LIMIT_KEYS}
+    if any(share["max_connections"] not in (0, service["max_connections"]) for share in service["shares"]):
+        values["max_connections"] = "by member"
+    only_reports = service["on_limit"] == REPORT
+    count, heading = ("reported", "would have refused") if only_reports else ("refused", "refused")
+    clients = Column("clients in the last 10 s", overflow="fold")
+    table = Table(Column("limit", no_wrap=True), "value", Column(heading, justify="right"), clients, box=None)
+    for key in filter(values.get, values):
+        done = service["refusals"].get(key, {count: 0, "clients": []})
+        named = join_some(done["clients"], CLIENTS_LISTED) if done["clients"] else "none"
+        table.add_row(key, str(values[key]), counted(done[count], "attempt"), named)
+    if table.row_count:
+        yield table
+        if service["exempt_clients"]:
+            yield f" exempt_clients: {join_some(service['exempt_clients'], CLIENTS_LISTED)}"
+        if only_reports:
+            yield f' on_limit is "{REPORT}": these clients would have been refused, but are served.'
+
+
 def endpoint_table(parts: Iterable[Plain]) -> Table:
     table = Table("load balancer", "serves it at", box=None)
     for part in parts:
@@ -191,6 +214,8 @@ def share_table(subject: str, shares: Iterable[Plain], slots: Mapping[str, int])
     right = [Column(name, justify="right") for name in ("weight", "slots", "share")]
     shares = list(shares)
     has_reasons = any(share["reason"] for share in shares)
+    has_maxima = any(share["max_connections"] for share in shares)
+    right += [Column("open/max", justify="right", no_wrap=True)] * has_maxima
     table = Table(subject, "state", *right, "check", box=None)
     if has_reasons:
         table.add_column("reason", overflow="fold")
@@ -201,12 +226,14 @@ def share_table(subject: str, shares: Iterable[Plain], slots: Mapping[str, int])
             weight += f" ({share['counts']} % so far)"
         size = slots.get(share["service"])
         percent = f"{100 * share['slots'] / size:.2f} %" if size else ""
+        opened = "-" if share["open_connections"] is None else share["open_connections"]
         cells = [
             escape(name),
-            in_colour(share["state"] or share["phase"]),
+            in_colour(share["state"] or share["phase"]) + ", [yellow]at its limit[/]" * share["at_limit"],
             weight,
             str(share["slots"]),
             percent,
+            *[f"{opened}/{share['max_connections']}" if share["max_connections"] else ""] * has_maxima,
             escape(share["check"]),
         ]
         if has_reasons:

@@ -144,7 +144,7 @@ def screen(reading: Reading, width: int, height: int) -> RenderableType:
     """Build the whole screen. Every problem and row takes one line, so that the lines can be shared out exactly."""
     status, parts = reading.status, with_rates(reading.previous, reading.counted)
     answered = [part for part in parts if not part["error"]]
-    members = {service["name"]: members_cell(service["states"]) for service in status["services"]}
+    members = {row["name"]: members_cell(row["states"], row["at_limit"]) for row in status["services"]}
     services = {**{name: {} for name in members}, **summed(answered, "services")}
     verdicts = {name: row for name, row in summed(answered, "verdicts").items() if row[PACKETS]}
     states = {node["id"]: in_colour(state_of(node)) for node in status["nodes"]}

@@ -8,6 +8,7 @@ from gale.core.config.keys import duration, duration_text, list_of, number
 from gale.core.config.networks import AccessList, network
 
 REFUSE, REPORT = "refuse", "report"  # values of `on_limit`
+LIMIT_KEYS = ("max_connections", "client_max_connections", "client_max_rate")  # These name the limits in all output.
 CONNECTIONS_MAX = 1_000_000
 PERIOD_MAX_MS = 3_600_000
 EXEMPT_MAX = 1_000

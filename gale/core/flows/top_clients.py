@@ -5,6 +5,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
+from gale.core.config.limits import client_network
 from gale.core.steps import Steps
 
 MEASURES = {"bytes": ("in_bytes", "out_bytes"), "packets": ("in_packets", "out_packets"), "connections": ("flows",)}
@@ -64,14 +65,30 @@ def ranking(parts: Sequence[Mapping[str, Any]], by: str, limit: int) -> list[dic
             for counter in COUNTERS:
                 rates[client][counter] += counts[counter] / seconds
     amounts = {client: _amount(per_s, by) for client, per_s in rates.items()}
+    limited = limits_by_client(parts)
     return [
         {
             "address": client,
             "share": round(amounts[client] / total, 4),
             "per_s": {counter: round(rate, 1) for counter, rate in rates[client].items()},
+            "limited_by": limited.get(client_network(client), []),
         }
         for client in _largest(amounts, limit)
     ]
+
+
+def limits_by_client(parts: Sequence[Mapping[str, Any]]) -> dict[str, list[dict[str, Any]]]:
+    """Return the limits that have recently refused or reported each client, at any load balancer.
+
+    The clients that have exceeded a limit of their own come before those that only found all members full.
+    """
+    found = {
+        (row["limit"], row["client"], row["service"]): row["enforced"] for part in parts for row in part["limited"]
+    }
+    limits: dict[str, list[dict[str, Any]]] = {}
+    for (limit, client, service), enforced in sorted(found.items()):
+        limits.setdefault(client, []).append({"service": service, "limit": limit, "enforced": enforced})
+    return limits
 
 
 def _amount(counts: Mapping[str, float], by: str) -> float:

@@ -1,7 +1,7 @@
 """Builds the status messages of services, including each member's share of the service's slots."""
 
 from collections import Counter
-from collections.abc import Callable, Set
+from collections.abc import Callable, Mapping, Set
 from dataclasses import fields
 
 from gale.core.changes.owners import owner_of
@@ -12,31 +12,45 @@ from gale.core.health.checks.failed_members import ABSENT, Reasons, failed_on
 from gale.core.state.cluster_state import SLOW_START_STEPS, ClusterState, MemberState, Node
 from gale.core.status.services import MemberRow, ServiceRows
 from gale.core.status.terms import FAILED, HEALTHY
+from gale.rpc.management.limits import LISTED_MAX, refusal_messages
 from gale.rpc.v1 import api_pb2 as pb
 from gale.runner import in_slices, run_steps
+from gale.types import NO_USAGE, LimitUsage
 
 REPLACED = "it was replaced, and serves until a new member has a result"
 
 AwaitsCheck = Callable[[MemberState], bool]
+Usages = Mapping[str, LimitUsage]
+NO_LIMITS: Usages = {}
 
 _STATUS_KEYS = {field.name for field in fields(Service)} & set(pb.ServiceStatus.DESCRIPTOR.fields_by_name) - {"nodes"}
 """A status shows each field of Service for which its message has a field of the same name. `nodes` is a count there."""
 
 
 async def service_statuses(
-    state: ClusterState, name: str, reasons: Reasons, awaits_check: AwaitsCheck = lambda _: False
+    state: ClusterState,
+    name: str,
+    reasons: Reasons,
+    awaits_check: AwaitsCheck = lambda _: False,
+    limits: Usages = NO_LIMITS,
 ) -> list[pb.ServiceStatus]:
     """Return the status of all services, or only of the one called `name`. Only that one includes its members."""
     rows = ServiceRows(state, reasons)
     await run_steps(rows.find_failures())
     chosen = (service for service in state.shared.services if name in ("", service.name))
     return [
-        await _service(state, service, rows, awaits_check, with_nodes=bool(name)) async for service in in_slices(chosen)
+        await _service(state, service, rows, awaits_check, limits.get(service.name, NO_USAGE), with_nodes=bool(name))
+        async for service in in_slices(chosen)
     ]
 
 
 async def _service(
-    state: ClusterState, service: Service, rows: ServiceRows, awaits_check: AwaitsCheck, with_nodes: bool
+    state: ClusterState,
+    service: Service,
+    rows: ServiceRows,
+    awaits_check: AwaitsCheck,
+    usage: LimitUsage,
+    with_nodes: bool,
 ) -> pb.ServiceStatus:
     """Build the status of one service."""
     summary, _ = rows.summary(service)
@@ -54,6 +68,8 @@ async def _service(
         waits_for=summary.waits_for,
         check_summary=service.check.text() if service.check else "",
         owner=owner_of(state, f"service {service.name}"),
+        at_limit=usage.full_members,
+        refusals=refusal_messages(usage, LISTED_MAX if with_nodes else 0),
     )
     if service.mode != "l3":
         message.tunnel = ""
@@ -62,10 +78,10 @@ async def _service(
     message.nodes = len(members) + len(replaced)
     if with_nodes:
         async for row in in_slices(sorted(members, key=lambda row: row.member.name)):
-            message.shares.append(_share(row, service, held))
+            message.shares.append(_share(row, service, held, usage))
             message.shares[-1].awaits_check = awaits_check(row.member)
             message.shares[-1].unchecked = _is_unchecked(row.member)
-        message.shares.extend(_share(MemberRow(member, HEALTHY, REPLACED), service, held) for member in replaced)
+        message.shares.extend(_share(MemberRow(member, HEALTHY, REPLACED), service, held, usage) for member in replaced)
     return message
 
 
@@ -79,7 +95,7 @@ def _replaced(state: ClusterState, service: Service, numbers: Set[int]) -> list[
     ]
 
 
-async def node_shares(state: ClusterState, node: Node, reasons: Reasons) -> list[pb.Share]:
+async def node_shares(state: ClusterState, node: Node, reasons: Reasons, limits: Usages = NO_LIMITS) -> list[pb.Share]:
     """Return a node's share of each service that it is a member of."""
     shares = list[pb.Share]()
     rows = ServiceRows(state, reasons)
@@ -88,7 +104,7 @@ async def node_shares(state: ClusterState, node: Node, reasons: Reasons) -> list
         for member in state.members_of(service, node):
             held = _slot_counts(state, service)
             row = rows.member(service, member, failed.get((service.name, member.name)), member.number in held)
-            shares.append(_share(row, service, held))
+            shares.append(_share(row, service, held, limits.get(service.name, NO_USAGE)))
     return shares
 
 
@@ -104,7 +120,7 @@ def _is_unchecked(member: MemberState) -> bool:
     return not member.check and member.node is not None and not member.node.info.agentless
 
 
-def _share(row: MemberRow, service: Service, held: Counter[int]) -> pb.Share:
+def _share(row: MemberRow, service: Service, held: Counter[int], usage: LimitUsage) -> pb.Share:
     """Describe one member. A member that has never passed a check is "joining", or "failed" if a check failed."""
     member = row.member
     phase = "joining" if member.state == "unknown" else member.state
@@ -123,4 +139,7 @@ def _share(row: MemberRow, service: Service, held: Counter[int]) -> pb.Share:
         backup=member.priority > 0,
         priority=member.priority,
         check=str(member.check or ""),
+        max_connections=member.max_connections,
+        open_connections=usage.members[member.number][0] if member.number in usage.members else None,
+        at_limit=usage.is_full(member.number),
     )

@@ -17,6 +17,7 @@ from gale.core.status.nodes import NodeRows
 from gale.core.status.routing import BGP_SESSION, NO_CLIENTS, without_clients
 from gale.core.status.terms import IGNORED, UNREACHABLE
 from gale.errors import RemoteError
+from gale.rpc.management.limits import merged_usage, usage_messages
 from gale.rpc.to_dict import message_from
 from gale.rpc.v1 import api_pb2 as pb
 from gale.runner import in_slices
@@ -46,6 +47,7 @@ def local_status(local: LocalStatus) -> pb.LocalStatus:
         not_serving={name: local.not_serving[name][:REASON_MAX] for name in sorted(local.not_serving)[:REASONS_MAX]},
         member_faults={" ".join(key): why for key, why in sorted(local.member_faults.items())[:REASONS_MAX]},
         ejected={f"{number} {port}": why[:REASON_MAX] for (number, port), why in local.refusing[:REASONS_MAX]},
+        limits=usage_messages(local.limits),
         behind=local.sharing.behind,
         replication=replication_messages(local),
     )
@@ -54,7 +56,8 @@ def local_status(local: LocalStatus) -> pb.LocalStatus:
 def with_findings_of_all(own: LocalStatus, others: Answers) -> LocalStatus:
     """Add what the others have learned from clients, so that a standby describes members as the holder does."""
     faults, ejected, unanswered = dict[tuple[str, str], str](), dict[tuple[int, int], str](), dict[str, str]()
-    for answer in _answered(local_status(own), others):
+    answers = _answered(local_status(own), others)
+    for answer in answers:
         unanswered.update(answer.unanswered)
         for key, why in answer.member_faults.items():
             service, _, member = key.partition(" ")
@@ -62,7 +65,8 @@ def with_findings_of_all(own: LocalStatus, others: Answers) -> LocalStatus:
         for key, why in answer.ejected.items():
             number, port = map(int, key.split())
             ejected[number, port] = why
-    return replace(own, member_faults=faults, refusing=tuple(ejected.items()), unanswered=unanswered)
+    limits = merged_usage(answers)
+    return replace(own, member_faults=faults, refusing=tuple(ejected.items()), unanswered=unanswered, limits=limits)
 
 
 async def cluster_status(state: ClusterState, asked: pb.LocalStatus, others: Answers) -> pb.ClusterStatus:

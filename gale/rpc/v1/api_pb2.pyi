@@ -1198,6 +1198,27 @@ class LocalStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class LimitsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___LimitUsage: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___LimitUsage | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
@@ -1240,6 +1261,7 @@ class LocalStatus(_message.Message):
     ROUTED_CLIENTS_FIELD_NUMBER: _builtins.int
     MEMBER_FAULTS_FIELD_NUMBER: _builtins.int
     EJECTED_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     leader: _builtins.str
     term: _builtins.int
@@ -1362,6 +1384,10 @@ class LocalStatus(_message.Message):
     def ejected(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """This says why ports of nodes are ejected. A key is "NUMBER PORT", with the node's number in the replicated state."""
 
+    @_builtins.property
+    def limits(self) -> _containers.MessageMap[_builtins.str, Global___LimitUsage]:
+        """This has each service with limits. It is empty before version 0.9."""
+
     def __init__(
         self,
         *,
@@ -1407,10 +1433,11 @@ class LocalStatus(_message.Message):
         routed_clients: _builtins.int | None = ...,
         member_faults: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         ejected: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        limits: _abc.Mapping[_builtins.str, Global___LimitUsage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "leader", b"leader", "routed_clients", b"routed_clients", "unannounced", b"unannounced"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "address", b"address", "answered_elsewhere", b"answered_elsewhere", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "birth", b"birth", "candidacy", b"candidacy", "config_hash", b"config_hash", "conflicts", b"conflicts", "connected", b"connected", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "ejected", b"ejected", "evidence", b"evidence", "generation", b"generation", "hook_reason", b"hook_reason", "host_names", b"host_names", "ignored", b"ignored", "ineligible", b"ineligible", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learner", b"learner", "leases", b"leases", "member_faults", b"member_faults", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "replication", b"replication", "routed_clients", b"routed_clients", "servers_lost", b"servers_lost", "term", b"term", "unannounced", b"unannounced", "unanswered", b"unanswered", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings", "withdrawn", b"withdrawn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "address", b"address", "answered_elsewhere", b"answered_elsewhere", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "birth", b"birth", "candidacy", b"candidacy", "config_hash", b"config_hash", "conflicts", b"conflicts", "connected", b"connected", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "ejected", b"ejected", "evidence", b"evidence", "generation", b"generation", "hook_reason", b"hook_reason", "host_names", b"host_names", "ignored", b"ignored", "ineligible", b"ineligible", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learner", b"learner", "leases", b"leases", "limits", b"limits", "member_faults", b"member_faults", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "replication", b"replication", "routed_clients", b"routed_clients", "servers_lost", b"servers_lost", "term", b"term", "unannounced", b"unannounced", "unanswered", b"unanswered", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings", "withdrawn", b"withdrawn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader: _TypeAlias = _typing.Literal["leader"]  # noqa: Y015
     _WhichOneofArgType__leader: _TypeAlias = _typing.Literal["_leader", b"_leader"]  # noqa: Y015
@@ -1426,6 +1453,148 @@ class LocalStatus(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__unannounced) -> _WhichOneofReturnType__unannounced | None: ...
 
 Global___LocalStatus: _TypeAlias = LocalStatus  # noqa: Y015
+
+@_typing.final
+class LimitUsage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class RefusalsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Refusals: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Refusals | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    REFUSALS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___LimitedMember]:
+        """These are the members with a maximum. Of thousands, only the fullest are listed."""
+
+    @_builtins.property
+    def refusals(self) -> _containers.MessageMap[_builtins.str, Global___Refusals]:
+        """A key is "max_connections", "client_max_connections" or "client_max_rate"."""
+
+    def __init__(
+        self,
+        *,
+        members: _abc.Iterable[Global___LimitedMember] | None = ...,
+        refusals: _abc.Mapping[_builtins.str, Global___Refusals] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["members", b"members", "refusals", b"refusals"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LimitUsage: _TypeAlias = LimitUsage  # noqa: Y015
+
+@_typing.final
+class LimitedMember(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    OPEN_FIELD_NUMBER: _builtins.int
+    MAXIMUM_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """This is the member's number in the replicated state."""
+    open: _builtins.int
+    """This includes the connections that other load balancers have replicated."""
+    maximum: _builtins.int
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        open: _builtins.int = ...,
+        maximum: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["maximum", b"maximum", "number", b"number", "open", b"open"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LimitedMember: _TypeAlias = LimitedMember  # noqa: Y015
+
+@_typing.final
+class Refusals(_message.Message):
+    """Refusals says what one limit of a service has done."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REFUSED_FIELD_NUMBER: _builtins.int
+    REPORTED_FIELD_NUMBER: _builtins.int
+    CLIENTS_FIELD_NUMBER: _builtins.int
+    refused: _builtins.int
+    """These count the attempts that it has refused since gale-lb started, and those that it has only reported. Each
+    retransmitted SYN is an attempt.
+    """
+    reported: _builtins.int
+    @_builtins.property
+    def clients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These are the clients of the last ten seconds, or a sample if there are hundreds. Nodes get an empty list."""
+
+    def __init__(
+        self,
+        *,
+        refused: _builtins.int = ...,
+        reported: _builtins.int = ...,
+        clients: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "refused", b"refused", "reported", b"reported"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Refusals: _TypeAlias = Refusals  # noqa: Y015
+
+@_typing.final
+class LimitedClient(_message.Message):
+    """A limit has refused or reported this client in the last ten seconds."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLIENT_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    ENFORCED_FIELD_NUMBER: _builtins.int
+    client: _builtins.str
+    """This is an IPv4 address, or an IPv6 network such as "2001:db8::/64"."""
+    service: _builtins.str
+    limit: _builtins.str
+    """This is the limit's key."""
+    enforced: _builtins.bool
+    """This is false if the service only reports whom it would have refused."""
+    def __init__(
+        self,
+        *,
+        client: _builtins.str = ...,
+        service: _builtins.str = ...,
+        limit: _builtins.str = ...,
+        enforced: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "enforced", b"enforced", "limit", b"limit", "service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LimitedClient: _TypeAlias = LimitedClient  # noqa: Y015
 
 @_typing.final
 class GetTopClientsRequest(_message.Message):
@@ -1509,6 +1678,7 @@ class TopClients(_message.Message):
     SAMPLES_FIELD_NUMBER: _builtins.int
     CLIENTS_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
+    LIMITED_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     error: _builtins.str
     duration_ms: _builtins.int
@@ -1522,6 +1692,10 @@ class TopClients(_message.Message):
     def total(self) -> Global___Traffic:
         """This is the same estimate for all clients together."""
 
+    @_builtins.property
+    def limited(self) -> _containers.RepeatedCompositeFieldContainer[Global___LimitedClient]:
+        """These need not be among `clients`, because refused packets are not sampled."""
+
     def __init__(
         self,
         *,
@@ -1531,10 +1705,11 @@ class TopClients(_message.Message):
         samples: _builtins.int = ...,
         clients: _abc.Mapping[_builtins.str, Global___Traffic] | None = ...,
         total: Global___Traffic | None = ...,
+        limited: _abc.Iterable[Global___LimitedClient] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "clients", b"clients", "duration_ms", b"duration_ms", "error", b"error", "samples", b"samples", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "clients", b"clients", "duration_ms", b"duration_ms", "error", b"error", "limited", b"limited", "samples", b"samples", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2068,6 +2243,8 @@ class Explanation(_message.Message):
     HEADERS_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
     NAME_MATCH_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    OWNER_IS_FULL_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     error: _builtins.str
     opening: _builtins.bool
@@ -2090,6 +2267,10 @@ class Explanation(_message.Message):
     """This says why such a packet may never reach a load balancer. It is empty if no reason is known."""
     name_match: _builtins.str
     """At a port with server names, this says which service a new connection's name selects, and why."""
+    limit: _builtins.str
+    """This is the key of the limit that refuses the packet, or that would if the service did not only report."""
+    owner_is_full: _builtins.bool
+    """The member that would have got the new flow is at its limit."""
     @_builtins.property
     def flow(self) -> Global___FlowEntry: ...
     @_builtins.property
@@ -2116,10 +2297,12 @@ class Explanation(_message.Message):
         headers: _abc.Iterable[Global___Header] | None = ...,
         warning: _builtins.str = ...,
         name_match: _builtins.str = ...,
+        limit: _builtins.str = ...,
+        owner_is_full: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_flow", b"_flow", "_slot", b"_slot", "flow", b"flow", "slot", b"slot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_flow", b"_flow", "_slot", b"_slot", "action", b"action", "address", b"address", "error", b"error", "flow", b"flow", "headers", b"headers", "interface", b"interface", "meaning", b"meaning", "mode", b"mode", "name_match", b"name_match", "node", b"node", "node_address", b"node_address", "opening", b"opening", "service", b"service", "side", b"side", "slot", b"slot", "verdict", b"verdict", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_flow", b"_flow", "_slot", b"_slot", "action", b"action", "address", b"address", "error", b"error", "flow", b"flow", "headers", b"headers", "interface", b"interface", "limit", b"limit", "meaning", b"meaning", "mode", b"mode", "name_match", b"name_match", "node", b"node", "node_address", b"node_address", "opening", b"opening", "owner_is_full", b"owner_is_full", "service", b"service", "side", b"side", "slot", b"slot", "verdict", b"verdict", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__flow: _TypeAlias = _typing.Literal["flow"]  # noqa: Y015
     _WhichOneofArgType__flow: _TypeAlias = _typing.Literal["_flow", b"_flow"]  # noqa: Y015
@@ -2375,6 +2558,27 @@ class ServiceStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class RefusalsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Refusals: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Refusals | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NAME_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
     PORT_FIELD_NUMBER: _builtins.int
@@ -2406,6 +2610,13 @@ class ServiceStatus(_message.Message):
     SERVER_NAMES_FIELD_NUMBER: _builtins.int
     SYN_COOKIES_FIELD_NUMBER: _builtins.int
     BYPASS_FIELD_NUMBER: _builtins.int
+    MAX_CONNECTIONS_FIELD_NUMBER: _builtins.int
+    CLIENT_MAX_CONNECTIONS_FIELD_NUMBER: _builtins.int
+    CLIENT_MAX_RATE_FIELD_NUMBER: _builtins.int
+    EXEMPT_CLIENTS_FIELD_NUMBER: _builtins.int
+    ON_LIMIT_FIELD_NUMBER: _builtins.int
+    AT_LIMIT_FIELD_NUMBER: _builtins.int
+    REFUSALS_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     mode: _builtins.str
@@ -2442,6 +2653,14 @@ class ServiceStatus(_message.Message):
     """This says when gale answers TCP handshakes itself: "auto" during a SYN flood, "always" or "off"."""
     bypass: _builtins.bool
     """New connections go to the load balancers' own programs."""
+    max_connections: _builtins.int
+    """These are the keys of its limits. 0 and the empty text stand for no limit."""
+    client_max_connections: _builtins.int
+    client_max_rate: _builtins.str
+    on_limit: _builtins.str
+    """This is "refuse" or "report"."""
+    at_limit: _builtins.int
+    """This counts the members that are at their limit. They keep their state in `states`."""
     owner: _builtins.str
     """This is "lb.toml", "operator", or the owner name that the service was applied with."""
     @_builtins.property
@@ -2482,6 +2701,14 @@ class ServiceStatus(_message.Message):
     def server_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """It gets only connections with these TLS server names. Without any, it gets those that no other service has."""
 
+    @_builtins.property
+    def exempt_clients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def refusals(self) -> _containers.MessageMap[_builtins.str, Global___Refusals]:
+        """This has the limits by their keys, and covers all load balancers with `ask_others`. Clients are listed only if the
+        request names the service.
+        """
+
     def __init__(
         self,
         *,
@@ -2516,11 +2743,18 @@ class ServiceStatus(_message.Message):
         server_names: _abc.Iterable[_builtins.str] | None = ...,
         syn_cookies: _builtins.str = ...,
         bypass: _builtins.bool = ...,
+        max_connections: _builtins.int = ...,
+        client_max_connections: _builtins.int = ...,
+        client_max_rate: _builtins.str = ...,
+        exempt_clients: _abc.Iterable[_builtins.str] | None = ...,
+        on_limit: _builtins.str = ...,
+        at_limit: _builtins.int = ...,
+        refusals: _abc.Mapping[_builtins.str, Global___Refusals] | None = ...,
         owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "balance", b"balance", "bypass", b"bypass", "check_summary", b"check_summary", "deny", b"deny", "failed", b"failed", "failures", b"failures", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "routing", b"routing", "server_names", b"server_names", "shares", b"shares", "slots", b"slots", "states", b"states", "stays_on", b"stays_on", "syn_cookies", b"syn_cookies", "target_port", b"target_port", "tunnel", b"tunnel", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "affinity", b"affinity", "allow", b"allow", "at_limit", b"at_limit", "balance", b"balance", "bypass", b"bypass", "check_summary", b"check_summary", "client_max_connections", b"client_max_connections", "client_max_rate", b"client_max_rate", "deny", b"deny", "exempt_clients", b"exempt_clients", "failed", b"failed", "failures", b"failures", "idle_timeout_ms", b"idle_timeout_ms", "log", b"log", "max_connections", b"max_connections", "mode", b"mode", "name", b"name", "nodes", b"nodes", "on_limit", b"on_limit", "on_recovery", b"on_recovery", "orphans", b"orphans", "owner", b"owner", "port", b"port", "ports", b"ports", "protocols", b"protocols", "proxy_protocol", b"proxy_protocol", "proxy_version", b"proxy_version", "refusals", b"refusals", "routing", b"routing", "server_names", b"server_names", "shares", b"shares", "slots", b"slots", "states", b"states", "stays_on", b"stays_on", "syn_cookies", b"syn_cookies", "target_port", b"target_port", "tunnel", b"tunnel", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2547,6 +2781,9 @@ class Share(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     AWAITS_CHECK_FIELD_NUMBER: _builtins.int
     UNCHECKED_FIELD_NUMBER: _builtins.int
+    MAX_CONNECTIONS_FIELD_NUMBER: _builtins.int
+    OPEN_CONNECTIONS_FIELD_NUMBER: _builtins.int
+    AT_LIMIT_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     service: _builtins.str
     phase: _builtins.str
@@ -2574,6 +2811,12 @@ class Share(_message.Message):
     """
     unchecked: _builtins.bool
     """This is true if it has no health check, so that only its gale-node says whether it is healthy."""
+    max_connections: _builtins.int
+    """This is its own maximum of open connections or else the service's, or 0 if it has none."""
+    open_connections: _builtins.int
+    """This counts the connections towards that maximum. It is absent without one, and while there is no count."""
+    at_limit: _builtins.bool
+    """Its open connections have reached the maximum. That does not change its state."""
     def __init__(
         self,
         *,
@@ -2592,12 +2835,17 @@ class Share(_message.Message):
         state: _builtins.str = ...,
         awaits_check: _builtins.bool = ...,
         unchecked: _builtins.bool = ...,
+        max_connections: _builtins.int = ...,
+        open_connections: _builtins.int | None = ...,
+        at_limit: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_open_connections", b"_open_connections", "open_connections", b"open_connections"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_check", b"awaits_check", "backup", b"backup", "check", b"check", "counts", b"counts", "member", b"member", "node", b"node", "phase", b"phase", "port", b"port", "priority", b"priority", "reason", b"reason", "service", b"service", "slots", b"slots", "state", b"state", "unchecked", b"unchecked", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_open_connections", b"_open_connections", "at_limit", b"at_limit", "awaits_check", b"awaits_check", "backup", b"backup", "check", b"check", "counts", b"counts", "max_connections", b"max_connections", "member", b"member", "node", b"node", "open_connections", b"open_connections", "phase", b"phase", "port", b"port", "priority", b"priority", "reason", b"reason", "service", b"service", "slots", b"slots", "state", b"state", "unchecked", b"unchecked", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__open_connections: _TypeAlias = _typing.Literal["open_connections"]  # noqa: Y015
+    _WhichOneofArgType__open_connections: _TypeAlias = _typing.Literal["_open_connections", b"_open_connections"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__open_connections) -> _WhichOneofReturnType__open_connections | None: ...
 
 Global___Share: _TypeAlias = Share  # noqa: Y015
 

@@ -292,6 +292,7 @@ function fillName(cell, service) {
 function memberCounts(service) {
   return [
     ...service.states.map(([state, count]) => [`${formatCount(count)} ${stateText(state)}`, !count ? "bad" : state === "healthy" ? "" : TONE[state] ?? "warn"]),
+    [service.at_limit ? `${formatCount(service.at_limit)} at ${service.at_limit === 1 ? "its" : "their"} limit` : "", "warn"],
     [service.unanswered && `no answers: ${service.unanswered}`, "bad"],
     ...service.remarks.slice(0, NAMES_SHOWN).map((remark) => [remark, "faint"]),
   ];
@@ -323,7 +324,7 @@ function showDetails(shown) {
   setContent($("members-found"), details.found === null ? "" : counted(details.found, "member") + (details.found > details.members.length ? `; ${details.members.length} are shown, failed ones first` : ""));
   rows($("member-rows"), details.members, (member) => member.name, [
     (member) => [[member.name], [member.address === member.name ? "" : member.address, "faint"], [member.hostnames.join(", "), "faint"]],
-    (member) => [[stateText(member.state), TONE[member.state] ?? "warn"], [member.priority ? `backup with priority ${member.priority}` : "", "faint"], [member.reason, "faint"]],
+    (member) => [[stateText(member.state), TONE[member.state] ?? "warn"], [member.at_limit ? "at its limit" : "", "warn"], [member.priority ? `backup with priority ${member.priority}` : "", "faint"], [member.reason, "faint"]],
     (member) => lastCheckParts(member),
     (member) => formatCount(member.last_check?.failures ?? null) || "–",
     (member) => formatCount(member.outages),
@@ -331,7 +332,7 @@ function showDetails(shown) {
     ({ cluster_totals: totals }) => (!totals ? "–" : [[formatCount(totals.flows)], [counted(totals.errors, "error"), totals.errors ? "warn" : "faint"],
       [service.mode === "l4" ? `${formatCount(totals.retries)} ${totals.retries === 1 ? "retry" : "retries"}` : "", totals.retries ? "warn" : "faint"]]),
     ({ cluster_totals: totals }) => (!totals ? "–" : [[`${formatNumber(totals.in_bytes, "B")} in`, "in"], [service.mode === "l4" ? `${formatNumber(totals.out_bytes, "B")} out` : "", "out"]]),
-    (member) => formatCount(member.cluster_open) || "–",
+    (member) => [[formatCount(member.cluster_open) || "–"], [member.max_connections ? `at most ${formatCount(member.max_connections)}` : "", "faint"]],
     (member) => String(member.weight),
   ]);
 }
@@ -377,7 +378,7 @@ function showClients() {
   const clients = sampled?.rankings[$("clients-by").value] ?? [];
   $("client-rows").parentNode.hidden = !clients.length;
   rows($("client-rows"), clients, (client) => client.address, [
-    (client) => client.address,
+    (client) => [[client.address], ...client.limited_by.map((by) => [`${by.enforced ? "limited" : "reported"} by ${by.limit} of ${by.service}`, "warn"])],
     (client) => `${(100 * client.share).toFixed(1)} %`,
     (client) => formatBits(client.per_s.in_bytes),
     (client) => formatBits(client.per_s.out_bytes),
