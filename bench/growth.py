@@ -3,7 +3,7 @@
 The default revision is the one whose figures are committed. `--open-flows` compares only the packets of open flows,
 which may cost at most 3 % more. It is precise enough for that, and gives each figure with its uncertainty.
 `--many-flows` does the same for busy, quiet and new flows in tables that do not fit the CPU's caches, and for the SYNs
-of a flood that has taken every port.
+of a flood that has taken every port. `--limits` compares a new flow without limits with one in this tree that has them.
 """
 
 import argparse
@@ -23,7 +23,7 @@ from statistics import fmean, median, stdev
 from typing import Any
 
 from bench import path_runner
-from bench.path_runner import FLOODED, MOVED, TAPS, USED, Run
+from bench.path_runner import FLOODED, LIMITS, MOVED, TAPS, USED, Run
 from bench.turns import Turns
 from tests.support.released import make_loadable
 
@@ -171,17 +171,18 @@ def growth(mode: str, then: Path, rounds: int = ROUNDS, loads: int = LOADS) -> l
     return [compare_pairs(case, *both) for case, both in runs.items()]
 
 
-def by_turns(turns: Turns, sides: Sequence[PathProcess], case: str) -> tuple[float, float]:
-    """Return both sides' nanoseconds above the floor for one case, and check the packets' verdicts."""
+def by_turns(turns: Turns, sides: Sequence[PathProcess], case: str, own_case: str = "") -> tuple[float, float]:
+    """Return both sides' nanoseconds above the floor for a case, and check the verdicts. This tree may have its own."""
+    cases = list(zip(sides, (case, own_case or case), strict=True))
 
     def timed(floor: bool) -> tuple[float, float]:
-        (hook, first, frame), (_, second, _) = (side.call("aim", case, floor) for side in sides)
+        (hook, first, frame), (_, second, _) = (side.call("aim", name, floor) for side, name in cases)
         return turns.run(hook, (first, second), bytes.fromhex(frame))
 
     floor_ns = fmean(timed(floor=True))  # It is the same program on both sides.
     then_ns, ns = timed(floor=False)
-    for side in sides:
-        side.call("check_verdicts", case, turns.side_packets)
+    for side, name in cases:
+        side.call("check_verdicts", name, turns.side_packets)
     return then_ns - floor_ns, ns - floor_ns
 
 
@@ -257,6 +258,30 @@ def many_flows(mode: str, then: Path, loads: int = MANY_FLOWS_LOADS, flows: int 
     return [compare_loads(case, times) for case, times in results.items()]
 
 
+def with_limits(mode: str, then: Path, loads: int = MANY_FLOWS_LOADS, flows: int = MANY_FLOWS) -> list[Ratio]:
+    """Compare the new IPv4 TCP flows of the tree `then` with the cases of LIMITS in this one, in used tables."""
+    turns = Turns(flows // 2)
+    results: dict[str, list[tuple[float, float]]] = {}
+    names = [name for name, (keys, _) in LIMITS.items() if mode in NAT_MODES or keys.keys() <= {"client_max_rate"}]
+    with ExitStack() as stack:
+        sides = [
+            stack.enter_context(closing(PathProcess(tree, mode, 2 * flows, MANY_FLOWS_NODES))) for tree in (then, ROOT)
+        ]
+        for _ in range(loads):
+            for side, features in zip(sides, ((), ("limits",)), strict=True):
+                side.call("load", *features)
+                side.call("prepare", 4, "tcp", 1)
+                for _ in range(MANY_FLOWS_BATCHES):
+                    side.call("flood", flows)
+                    side.call("end_flows")
+            for name in names * MANY_FLOWS_ROUNDS:
+                for side in sides:
+                    side.call("end_flows")
+                times = by_turns(turns, sides, "new", sides[1].call("limit", name))
+                results.setdefault(f"{mode} {name}", []).append(times)
+    return [compare_loads(case, times) for case, times in results.items()]
+
+
 def main() -> int:
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     parser = argparse.ArgumentParser(description=__doc__)
@@ -264,6 +289,7 @@ def main() -> int:
     kinds = parser.add_mutually_exclusive_group()
     kinds.add_argument("--open-flows", action="store_true")
     kinds.add_argument("--many-flows", action="store_true")
+    kinds.add_argument("--limits", action="store_true")
     kinds.add_argument("--tap", choices=TAPS, help="compare open flows while a tap is on in this tree")
     parser.add_argument("--mode", choices=MODES, action="append", help="only this one")
     parser.add_argument("--loads", type=int, help="how often each revision is loaded; more is slower and more precise")
@@ -271,15 +297,17 @@ def main() -> int:
     compare, loads = (open_flows, OPEN_FLOWS_LOADS) if options.open_flows else (growth, LOADS)
     if options.tap:
         compare, loads = partial(open_flows, tap=options.tap), OPEN_FLOWS_LOADS
-    modes = options.mode or MODES
+    if options.limits:
+        compare, loads = with_limits, MANY_FLOWS_LOADS
+    modes, only_informs = options.mode or MODES, options.tap or options.limits
     if options.many_flows:
         compare, loads, modes = many_flows, MANY_FLOWS_LOADS, [mode for mode in modes if mode in NAT_MODES]
     revision = options.revision or revision_of_figures()
     with tree_of(revision) as then:
         grown = [result for mode in modes for result in compare(mode, then, loads=options.loads or loads)]
-    lines = [str(result).removesuffix(", TOO MUCH" if options.tap else "") for result in grown]
+    lines = [str(result).removesuffix(", TOO MUCH" if only_informs else "") for result in grown]
     print(f"over the floor, from {revision[:12]} to this tree:", *lines, sep="\n")
-    return not options.tap and any(result.too_much for result in grown)
+    return not only_informs and any(result.too_much for result in grown)
 
 
 if __name__ == "__main__":

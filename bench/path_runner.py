@@ -20,6 +20,16 @@ FLOODED = "new, among half-open flows"
 MOVED = "slot has moved"
 TAPS = "unmatched", "missed", "copied", "sampled"
 """A packet does not match a capture's filter, is beyond its budget, is copied, or has a small chance to be sampled."""
+_AMPLE = {"max_connections": 1_000_000, "client_max_connections": 100, "client_max_rate": "100/1s"}
+LIMITS: dict[str, tuple[dict[str, Any], str]] = {
+    "another service has limits": ({}, ""),
+    **{f"with {key}": ({key: value}, "") for key, value in _AMPLE.items()},
+    "with all three": (_AMPLE, ""),
+    "refused by max_connections": ({"max_connections": 1}, "members_full"),
+    "refused by client_max_connections": ({"client_max_connections": 1}, "client_full"),
+    "refused by client_max_rate": ({"client_max_rate": "1/1h"}, "client_too_fast"),
+}
+"""Each case has the keys of its service, and the verdict of its SYNs if they are refused."""
 USED_BATCH_FLOWS, USED_BATCHES = 400_000, 10
 """This many batches of this many flows leave only one entry in fifty of the return table unused."""
 _STRIDES = {"flows": 32, "returns": 64}
@@ -89,9 +99,9 @@ class PathRunner:
         self._used: UsedTables | None = None
         self._moved = False
 
-    def load(self) -> None:
+    def load(self, *features: str) -> None:
         """Load the programs and create their maps again, which puts them elsewhere in memory."""
-        self._rig = self._new_rig()
+        self._rig = self._new_rig(features=frozenset(features)) if features else self._new_rig()
         uplink = self._rig.map["uplink"][0]
         if hasattr(uplink, "machine_ports"):  # gale-lb always writes these, but the rigs of some revisions do not.
             uplink.machine_ports.first, uplink.machine_ports.count = KERNEL_PORTS.start, len(KERNEL_PORTS)
@@ -136,6 +146,27 @@ class PathRunner:
         wanted = PacketFilter(ip_network("240.0.0.0/4") if kind == "unmatched" else None)
         number = (taps.SAMPLING if kind == "sampled" else taps.CAPTURING)[0]
         taps.KernelTap(taps.Tapped(self._rig.program, lambda: Directory({})), number, wanted).renew()
+
+    def limit(self, name: str) -> str:
+        """Give the service the limits of a case in LIMITS, and count its flows. Return the case that has its SYNs."""
+        from gale.core.config.service import read_service
+        from gale.dataplane.listeners import assign_numbers
+
+        rig, (keys, verdict), new = self._rig, LIMITS[name], self._cases["new"]
+        service = read_service({"name": "bench", "port": 1, **keys})
+        listeners = tuple(replace(listener, limits=service.limits) for listener in rig.settings.listeners)
+        settings = replace(rig.settings, listeners=listeners)
+        rig.maps.write_directory(assign_numbers(listeners, settings.services, floating=settings.floating_numbers))
+        rig.maps.limits.set_services(settings.limits, rig.maps.directory.numbers)
+        nodes = rig.maps.slots.tables["bench"].owners if service.max_connections else b""
+        rig.maps.limits.set_maxima("bench", dict.fromkeys(memoryview(nodes).cast("H"), service.max_connections))
+        list(rig.maps.limits.settle())
+        if not verdict:
+            return "new"
+        # A limit for clients refuses one address, and full members refuse all.
+        self._cases[name] = case = replace(new, flows=int(verdict != "members_full"), verdicts=frozenset({verdict}))
+        rig.run(case.program, case.target, case.frame, case.first, case.flows, 1_000)
+        return name
 
     def forget_flows(self) -> None:
         self._rig.forget_flows()

@@ -75,6 +75,16 @@ static __always_inline void explain_flow(__u32 node, __be16 source_port, __u64 w
     result->flags = word >> WORD_FLAGS;
 }
 
+/* Record that a limit asks for a verdict, or that the chosen member is full. The first verdict stays. */
+static __always_inline void explain_limit(__u8 verdict, bool is_full) {
+    struct explanation *result = current_explanation();
+
+    if (!result)
+        return;
+    result->limit = result->limit ?: verdict;
+    result->is_full |= is_full;
+}
+
 /* Record the final verdict. */
 static __always_inline void explain_verdict(enum verdict verdict) {
     struct explanation *result = current_explanation();

@@ -30,6 +30,8 @@ struct explanation {
     __u8 mode;
     __u8 flags;        /* These are the flow's state flags (flow.h). */
     __u16 passed_over; /* This is the slot's owner, if a new flow goes to another node. */
-    __u8 zero[4];      /* This fills the struct, so that it has no implicit padding. */
+    __u8 limit;        /* A connection limit asks for this verdict, even if it only reports. Otherwise it is 0. */
+    __u8 is_full;      /* This is 1 if the member that was chosen first has its maximum of open flows. */
+    __u8 zero[2];      /* This fills the struct, so that it has no implicit padding. */
 };
 _Static_assert(sizeof(struct explanation) == 32, "it must have no padding");

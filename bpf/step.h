@@ -17,6 +17,8 @@ enum step {
     /* The fast path asks for these, and run_fast_step() in public.c runs them. */
     EXAMINE_FLOW, /* The flow is missing from its first entry or does not exist, or it needs more than a translation. */
     TRACK_FLOW,
+    CHECK_LIMITS,     /* The packet begins a connection of a service with limits. */
+    FORWARD_ADMITTED, /* It has passed them, in l2 or l3. */
     OPEN_FLOW,
     OPEN_UNLESS_HOST_REPLY, /* First check that the datagram is not a reply to this machine. */
     OPEN_AFTER_COLLISION,   /* The new flow cannot simply take its first choices in the tables. */

@@ -78,6 +78,16 @@ static __always_inline enum verdict forward_l3(struct xdp_md *ctx, struct packet
     return encapsulate(ctx, packet, node, hash, 4, version);
 }
 
+/* Return true for a SYN of a service with limits. */
+static __always_inline bool is_limited_syn(const struct packet_meta *meta) {
+    return unlikely((meta->tcp_flags & (TCP_SYN | TCP_ACK)) == TCP_SYN) && is_limited(meta->listener);
+}
+
+/* Return true for such a SYN if its client's rate does not allow it. */
+static __always_inline bool is_too_fast(struct packet_meta *meta) {
+    return is_limited_syn(meta) && CALL(admit_dsr_syn, meta) != UNDECIDED;
+}
+
 /* If the packet is a SYN, sample it and return its service's handshake counters. Otherwise return NULL. */
 static __always_inline struct handshake_counts *sample_dsr_syn(const struct packet *packet,
                                                                const struct listener *listener, const int version) {
@@ -176,6 +186,31 @@ static __always_inline enum step dsr_fast(struct xdp_md *ctx, struct packet *pac
     return likely(node) ? decided(dsr_forward(ctx, packet, listener, node, slot.hash, version)) : GO_ON;
 }
 
+/* Call dsr_fast() for a SYN that is within its client's rate. It is charged here, unless the full path gets it. */
+static __always_inline enum verdict dsr_admitted(struct xdp_md *ctx, struct plain_args *args, const int version) {
+    struct packet packet;
+
+    if (!load_plain_packet(&packet, ctx, args, version))
+        return UNDECIDED;
+
+    enum step step = dsr_fast(ctx, &packet, listener_at(packet.listener), version);
+
+    if (step != decided(BRIDGED) && step != decided(TUNNELLED))
+        return UNDECIDED;
+    CALL(charge_client, (&(struct applicant){client_key(&packet.source, version), packet.listener}));
+    return finish_plain_send(verdict_of(step), &packet, args);
+}
+
+/* This is dsr_admitted() as a global function for IPv4. */
+enum verdict dsr_admitted4(struct call call) {
+    return LIMITING ? dsr_admitted(call.ctx, call.values, 4) : UNDECIDED;
+}
+
+/* This is dsr_admitted() as a global function for IPv6. */
+enum verdict dsr_admitted6(struct call call) {
+    return LIMITING && SERVES_IPV6 ? dsr_admitted(call.ctx, call.values, 6) : UNDECIDED;
+}
+
 /*
  * Choose the node on the full path, and store it in the metadata together with the flow's hash. The node's number has
  * the flag MOVED if it is not the slot's owner.
@@ -227,7 +262,7 @@ enum verdict dsr_send(struct call call) {
 
 /* Forward an l2 or l3 packet on the full path. */
 static __always_inline enum verdict dsr_full(struct xdp_md *ctx, struct packet_meta *meta) {
-    enum verdict verdict = CALL_ON(dsr_choose, ctx, meta);
+    enum verdict verdict = is_too_fast(meta) ? CLIENT_TOO_FAST : CALL_ON(dsr_choose, ctx, meta);
 
     if (verdict == UNDECIDED)
         verdict = CALL_ON(dsr_send, ctx, meta);

@@ -33,7 +33,9 @@ static __always_inline enum step forward_plain(struct xdp_md *ctx, struct packet
         return GO_ON;
     if (listener->mode == L4) /* If this listener has the flow, the previous listener does not matter. */
         return nat_fast(ctx, packet, listener, version);
-    return likely(!listener->earlier) ? dsr_fast(ctx, packet, listener, version) : GO_ON;
+    if (unlikely(listener->earlier))
+        return GO_ON;
+    return is_limited_syn(&packet->meta) ? CHECK_LIMITS : dsr_fast(ctx, packet, listener, version);
 }
 
 /* This is parse_packet() as a global function for XDP. */
@@ -209,9 +211,14 @@ _Static_assert(STAYED < __builtin_ctzll(~REDIRECTED) && FORWARDED < STAYED && TU
 
 /* Return the XDP action for a verdict of the fast path or of its next step, or NO_ACTION. */
 static __always_inline long finish_fast(struct xdp_md *ctx, enum verdict verdict, __u64 egress) {
-    if (unlikely(verdict > STAYED))
+    if (unlikely(verdict > STAYED)) {
+        if (verdict >= MEMBERS_FULL && verdict <= CLIENT_TOO_FAST) {
+            count_only(verdict);
+            return XDP_DROP;
+        }
         return verdict == NO_SERVICE || verdict == NO_PORT || verdict == NO_ROOM ? finish_xdp(ctx, verdict, 0)
                                                                                  : NO_ACTION;
+    }
     count_only(verdict);
     return XDP_REDIRECT - egress;
 }
@@ -297,12 +304,16 @@ static __always_inline long run_fast_step(struct xdp_md *ctx, struct plain_args 
     args->egress = 0;
     if (step == EXAMINE_FLOW)
         step = is4 ? CALL_ON(examine_flow4, ctx, args) : CALL_ON(examine_flow6, ctx, args);
+    if (LIMITING && step == CHECK_LIMITS)
+        step = CALL_ON(check_plain_limits, ctx, args);
     if (is_last_step(step))
         verdict = verdict_of(step);
     else if (step == TRACK_FLOW)
         verdict = is4 ? CALL_ON(track_plain4, ctx, args) : CALL_ON(track_plain6, ctx, args);
     else if (step == FORWARD_IN_MOVED_SLOT)
         verdict = is4 ? CALL_ON(dsr_moved4, ctx, args) : CALL_ON(dsr_moved6, ctx, args);
+    else if (LIMITING && step == FORWARD_ADMITTED)
+        verdict = is4 ? CALL_ON(dsr_admitted4, ctx, args) : CALL_ON(dsr_admitted6, ctx, args);
     else if (SPLICING && step == FORWARD_SPLICED)
         verdict = is4 ? CALL_ON(forward_spliced4, ctx, args) : CALL_ON(forward_spliced6, ctx, args);
     else if (step == OPEN_UNLESS_HOST_REPLY && CALL_ON(is_host_plain, ctx, args))
@@ -311,6 +322,8 @@ static __always_inline long run_fast_step(struct xdp_md *ctx, struct plain_args 
         verdict = CALL_ON(open_after_collision, ctx, args);
     else
         verdict = verdict_of(step);
+    if (LIMITING && verdict == OPENED && is_limited(args->listener))
+        verdict = take_places();
     if (tapped && (verdict <= STAYED || verdict == NO_PORT))
         note_verdict(verdict);
     return finish_fast(ctx, unknown_to_verifier(verdict), args->egress);

@@ -298,6 +298,16 @@ long insert_copy(struct import *import) {
     return true;
 }
 
+/* Count an imported flow for its service's limits, and return true. A new connection also uses its client's rate. */
+static __always_inline bool settle_copy(struct import *import, const bool is_new) {
+    if (!is_limited(import->flow.listener))
+        return true;
+    CALL(settle_place, &(__u32){return_index_of(&import->copy)});
+    if (is_new)
+        charge_flow(&import->copy.path);
+    return true;
+}
+
 /* Insert a flow that describe_import() has described. Return false if it cannot be inserted. */
 static __always_inline bool import_flow(struct import *import, const bool mirrored) {
     __u8 state = import->flow.splice.state;
@@ -306,13 +316,13 @@ static __always_inline bool import_flow(struct import *import, const bool mirror
         return false;
     import->mirrored = mirrored;
     if (!mirrored && CALL(refresh_if_known, import))
-        return true;
+        return settle_copy(import, false);
     import->rival_listener = CALL(listener_of_client, &import->copy.path);
     if (!CALL(may_import, import) || !CALL(make_way_for_client, import))
         return false;
     if (!mirrored)
         CALL(evict_stale_flow, &import->copy.path);
-    return CALL(insert_copy, import);
+    return CALL(insert_copy, import) && settle_copy(import, mirrored);
 }
 
 /* Take note of a client's packet that another load balancer has forwarded. */
@@ -350,6 +360,7 @@ long end_copy(struct return_path *path) {
 
     update_word(&path->word, read_word(&path->word), ENDED, now, 0);
     update_flow(path, ENDED | now, WORD_TIMESTAMP, false);
+    settle(path);
     return 0;
 }
 #endif

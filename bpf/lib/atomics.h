@@ -23,12 +23,11 @@ static __always_inline void write_word(__u64 *word, __u64 value) {
 }
 
 /*
- * Add 1 to a counter atomically, and return its previous value. BCC compiles for the oldest BPF instruction set, for
+ * Add to a counter atomically, and return its previous value. BCC compiles for the oldest BPF instruction set, for
  * which LLVM 20 and newer refuse any use of the result of __sync_fetch_and_add().
  */
-static __always_inline __u64 fetch_and_increment(__u64 *counter) {
-    __u64 value = 1;
-
+static __always_inline __u64 fetch_and_add(__u64 *counter, __u64 value) {
     asm volatile(ATOMIC_MARK "lock *(u64 *)%1 += %0" : "+r"(value) : "m"(*counter) : "memory");
     return value;
 }
+#define fetch_and_increment(counter) fetch_and_add(counter, 1)

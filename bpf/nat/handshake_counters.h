@@ -14,7 +14,6 @@
 struct handshake_counts {
     __u32 begun;    /* This counts SYNs sent to a node and, in l4, first datagrams too. */
     __u32 answered; /* In l4, this counts those to which the node has replied. */
-    __u32 refused;  /* In l4, this counts those to which the node has replied with a RST. */
     __u32 watched;  /* In l2 and l3, this counts the SYNs that were sampled. */
     __u32 repeated; /* This counts the sampled SYNs that were retransmitted. */
     __u32 dropped;  /* This is the sum of the following counters, which are named after verdicts. */
@@ -23,7 +22,10 @@ struct handshake_counts {
     /* The ratio of these two estimates how much of `returns` is unavailable (count_port_search). */
     __u32 entries_probed, entries_taken;
     __u32 reused; /* This counts the unexpired UDP flows, outside DNS, whose port went to another client. */
+    /* A service's first set counts all its attempts for which a limit has asked for these verdicts (limits.h). */
+    __u32 members_full, client_full, client_too_fast;
 };
+_Static_assert(sizeof(struct handshake_counts) % 8 == 0, "the kernel would pad each CPU's copy");
 
 /* This is the key of a member's counters. `kind` is the index of its service's counters. */
 struct counted_member {

@@ -57,6 +57,8 @@ long consider_member(struct selection *selection) {
     if (listener->protocol == IPPROTO_TCP && is_suspect(number) &&
         is_ejected(member_of(number, node, listener, selection->version), selection->now))
         return 0;
+    if (LIMITING && selection->needs_room && CALL(is_candidate_full, selection))
+        return 0;
 
     const struct connection_count *connections = connection_count_of(listener, number);
     __u64 open = connections ? connections->open : 0, slots = connections ? connections->slots : 0;
@@ -190,6 +192,15 @@ long follow_anchors(struct packet_meta *meta) {
     return selection->best;
 }
 
+/* Count a new flow of a member for least_connections, and return the member's number. */
+static __always_inline __u16 count_selected(const struct listener *listener, __u16 number) {
+    struct connection_count *connections = DRY_RUN ? NULL : connection_count_of(listener, number);
+
+    if (connections)
+        __sync_fetch_and_add(&connections->open, 1);
+    return number;
+}
+
 /* Select the node for a packet that opens a flow. Return NO_OWNER if the slot's owner should get it. */
 long select_member(struct packet_meta *meta) {
     if (!meta)
@@ -214,13 +225,7 @@ long select_member(struct packet_meta *meta) {
         return NO_OWNER;
     if (listener->options & ROUND_ROBIN)
         follow_round(selection);
-
-    __u16 best = CALL(best_member, selection);
-    struct connection_count *connections = DRY_RUN ? NULL : connection_count_of(listener, best);
-
-    if (connections)
-        __sync_fetch_and_add(&connections->open, 1);
-    return best;
+    return count_selected(listener, CALL(best_member, selection));
 }
 
 #ifndef WITH_EXPLAIN

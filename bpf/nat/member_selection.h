@@ -72,6 +72,7 @@ struct selection {
     __u32 open, slots; /* These are the connection count and the weight of `best`. */
     __u16 listener, version;
     __u16 drawn, best;        /* These are the current candidate and the best one so far. */
-    __u32 turns_taken;        /* A dry run counts its turns here, because it must not advance the service's. */
+    __u16 turns_taken;        /* A dry run counts its turns here, because it must not advance the service's. */
+    __u16 needs_room;         /* If this is 1, members that have their maximum of open flows are passed over. */
     __u16 seen[SEEN_MEMBERS]; /* The low bits of a number are its index. Few members come up repeatedly. */
 };

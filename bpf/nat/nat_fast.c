@@ -190,6 +190,8 @@ static __always_inline enum step open_plain(struct xdp_md *ctx, struct plain_arg
             new_flow->is_hurried = true; /* find_port_at_once() reads the set, together with several ports. */
             return OPEN_AFTER_COLLISION;
         }
+        if (is_limited(packet.listener))
+            prefetch_place(index);
         prefetch_tables(path, index, args->index, WITH_FLOATING && listener->floating);
         if (may_be_in_set(args->index, &packet.source, packet.source_port))
             return GO_ON;
@@ -316,16 +318,27 @@ long is_host_plain(struct call call) {
     return CALL_ON(is_host_datagram, ctx, &meta);
 }
 
+/* Return true if a packet without a flow may be a reply to this machine's own socket. */
+static __always_inline bool may_be_host_reply(const struct listener *listener, __u8 protocol) {
+    return protocol == IPPROTO_UDP && (!listener->floating || is_own_source(listener));
+}
+
+/* Return the step for a packet that opens a flow, once it has passed the limits. */
+static __always_inline enum step step_to_open(const struct listener *listener, __u8 protocol) {
+    if (listener->options & FULL_PATH_OPENS)
+        return GO_ON;
+    return may_be_host_reply(listener, protocol) ? OPEN_UNLESS_HOST_REPLY : OPEN_FLOW;
+}
+
 /* Return the step for a packet that opens or updates a flow. If `known` is true, the flow is at `index`. */
 static __always_inline enum step open_or_track(struct packet *packet, const struct listener *listener, __u32 index,
                                                const bool known) {
-    if (listener->options & (known ? FULL_PATH_TRACKS : FULL_PATH_OPENS))
+    if (known && listener->options & FULL_PATH_TRACKS)
         return GO_ON;
     packet->index = index;
     if (known)
         return TRACK_FLOW;
-    return packet->protocol == IPPROTO_UDP && (!listener->floating || is_own_source(listener)) ? OPEN_UNLESS_HOST_REPLY
-                                                                                               : OPEN_FLOW;
+    return is_limited(packet->listener) ? CHECK_LIMITS : step_to_open(listener, packet->protocol);
 }
 
 /* These are the arguments of search_other_ways(). */
@@ -467,7 +480,9 @@ static __always_inline enum step nat_fast(struct xdp_md *ctx, struct packet *pac
     __u32 first = packet->index = flow_index_fast(&packet->source, packet->source_port, packet->listener, version);
 
     if (unlikely(packet->tcp_flags & TCP_SYN)) /* It reads no table here, because open_plain() reads all at once. */
-        return opens_flow(packet) && !(listener->options & FULL_PATH_OPENS) ? OPEN_FLOW : GO_ON;
+        return !opens_flow(packet)            ? GO_ON
+               : is_limited(packet->listener) ? CHECK_LIMITS
+                                              : step_to_open(listener, IPPROTO_TCP);
     if (unlikely(listener->options & LOGGED))
         return EXAMINE_FLOW;
 

@@ -86,6 +86,7 @@ static __always_inline void abandon(struct return_path *path, __u64 word) {
     if (!DRY_RUN && lock_entry(&path->word, word)) {
         CALL(delete_flow, path);
         unlock_entry(&path->word, 0);
+        settle(path);
     }
 }
 

@@ -360,6 +360,8 @@ static __always_inline enum verdict dsr_skb(struct __sk_buff *skb, struct packet
 
     if (!segments_fit(skb, &packet, hop, header) || (bridged && !hop->on_link) || meta->length + header > 0xffff)
         return UNDECIDED;
+    if (is_too_fast(meta))
+        return CLIENT_TOO_FAST;
     if (!bridged) {
         __u64 kind = choice.version == 4 ? BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 : BPF_F_ADJ_ROOM_ENCAP_L3_IPV6;
 

@@ -7,7 +7,7 @@ import structlog
 
 from gale.core.forwarding.view import StickyMembers
 from gale.core.steps import Steps
-from gale.dataplane.counters import scan_flows
+from gale.dataplane.counters import run_on_flows
 from gale.dataplane.listeners import service_tag
 from gale.dataplane.programs.program import Program
 from gale.errors import DataplaneError
@@ -44,7 +44,7 @@ class ClientAffinity:
     def scan(self, now_s: float) -> Steps[None]:
         """Offer all established flows as anchors, and then stop that for members that have drained for a while."""
         self._first_scan_s = dict.fromkeys(self._draining, now_s) | self._first_scan_s
-        yield from scan_flows(self._program, for_affinity=True)
+        yield from run_on_flows(self._program, for_affinity=True)
         for key, first_s in self._first_scan_s.items():
             if now_s - first_s >= CLOSING_AFTER_S and not (member := self._map[key]).is_closing:
                 self._map[key] = self._map.Leaf(is_closing=1, followers=member.followers)

@@ -171,11 +171,11 @@ class FloodCounters:
         return {name for name, decayed in decayed_at.items() if age(decayed, now) < jiffies.ticks(self._CURRENT_FOR_S)}
 
 
-def scan_flows(program: Program, for_affinity: bool = False) -> Steps[None]:
-    """Let the kernel go through the open flows, to count them or to offer them as anchors (affinity.py)."""
+def run_on_flows(program: Program, name: str = COUNT_FLOWS_PROGRAM, for_affinity: bool = False) -> Steps[None]:
+    """Let a program go through the flows: to count them, to offer them as anchors (affinity.py), or for limits.py."""
     for first in range(0, program.maps["returns"].max_entries, ENTRIES_PER_RUN * RUNS_PER_STEP):
         request = _ETHERNET_HEADER + struct.pack("=2I", first, for_affinity)
-        run_program(program.fds[COUNT_FLOWS_PROGRAM], request, RUNS_PER_STEP)
+        run_program(program.fds[name], request, RUNS_PER_STEP)
         yield
 
 
@@ -209,7 +209,7 @@ class ConnectionCounts:
             open_before[key] = counts[key].open if counts.lookup(key) else 0
             counts[key] = counts.Leaf(open=open_before[key], slots=slots)
             yield
-        yield from scan_flows(self._program)
+        yield from run_on_flows(self._program)
         for key, slots in members.items():
             # A flow that opened during the recount may be counted twice, until the next recount.
             count = counts[key]

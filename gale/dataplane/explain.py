@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from gale.core.config.ports import ranges
 from gale.core.text.listing import join_some
 from gale.dataplane.flows.entry_state import flags
+from gale.dataplane.limits import LIMIT_OF_VERDICT
 from gale.dataplane.listeners import NO_LISTENER
 from gale.dataplane.next_hops.resolver import NextHop
 from gale.dataplane.own_ports import conflicts
@@ -94,6 +95,8 @@ def explain(
         slot=result.slot if result.found & _FOUND_SLOT else None,
         node=result.node if result.found & _FOUND_NODE else None,
         passed_over=result.passed_over,
+        limit=LIMIT_OF_VERDICT[verdicts()[result.limit].name] if result.limit else "",
+        owner_is_full=bool(result.is_full),
         flow=_flow(result.source_port, result.flags, result.age) if result.found & _FOUND_FLOW else None,
         headers=_headers(program, packet) if leaves else (),
     )

@@ -639,7 +639,7 @@ def _entry(listener: Listener, services: Mapping[str, int], floating: Mapping[st
         source=source if listener.mode == "l4" else "",
         floating=number,
         affinity=listener.affinity,
-        options=listener.options,
+        options=listener.options | ListenerOption.LIMITED if listener.limits else listener.options,
         access=listener.access.digest if listener.access else 0,
         idle_timeout_s=listener.idle_timeout_s,
         splicing=Splicing.NAMED if listener.server_names else listener.cookies,

@@ -17,6 +17,7 @@ from gale.core.forwarding.view import NO_NODE
 from gale.dataplane import directory_map, listeners
 from gale.dataplane.access import AccessRules
 from gale.dataplane.address import node_key, packed
+from gale.dataplane.limits import LimitTables
 from gale.dataplane.links import PUBLIC_LINK, VIA_TC, Hop
 from gale.dataplane.listeners import Directory
 from gale.dataplane.mirrored_array import MirroredArray, describe_value
@@ -101,6 +102,8 @@ class Maps:
         self.slots = SlotTables(self._maps, self._arrays["active"], settings, self.directory, tables)
         self.access = AccessRules(self._maps)
         self.load_lists(settings)
+        self.limits = LimitTables(program)
+        self.limits.set_services(settings.limits, self.directory.numbers)
         self.access.tightened = bool(self.directory.access_digests)
         leaf = self._maps["directory"].Leaf()
         directory_map.write(self.directory, leaf, self._own)
@@ -123,6 +126,9 @@ class Maps:
             listener.access.digest: listener.access for listener in settings.listeners if listener.access
         }.values():
             self.access.load(access)
+        for limits in settings.limits.values():
+            if limits.exempt:
+                self.access.load(limits.exempt)
 
     def date_changes_to_now(self, numbered_at: int) -> None:
         """Restart the learning time of the listeners that have changed since `numbered_at`, when loading began."""

@@ -195,6 +195,7 @@ def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], in
             cookies=_cookies(service, protocol),
             server_names=service.server_names,
             bypass=service.bypass,
+            limits=service.limits,
         )
         for service in services
         for address in service.addresses or public_addresses

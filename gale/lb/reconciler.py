@@ -15,6 +15,7 @@ import structlog
 from gale.conditions import ConditionTracker
 from gale.contracts import Clock, DataplaneControl
 from gale.core.balancing.affinity import with_sticky_members
+from gale.core.balancing.maxima import with_maxima
 from gale.core.balancing.member_replacement import view_during_replacement
 from gale.core.balancing.round_robin import with_weights
 from gale.core.conditions import Condition, Severity
@@ -225,7 +226,7 @@ class Reconciler:
         if not self._writes and (view := self._next_view(state, is_new=inputs != self._planned)):
             view = replace(view, services=services, floating=shared.floating)
             view = with_weights(state, view_during_replacement(state, view), self._dataplane.view)
-            self._wanted = view = with_sticky_members(state, view)
+            self._wanted = view = with_maxima(state, with_sticky_members(state, view))
             self._writes = deque(plan(self._dataplane.view, view))
             self._planned = inputs
             if self.floating is None and not any(isinstance(write, SetServices) for write in self._writes):

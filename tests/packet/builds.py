@@ -25,7 +25,9 @@ FORWARDING_LIMIT, OTHERS_LIMIT = 300_000, 250_000
 
 LOAD_SWITCHES = re.findall(r"#define (\w+) LOAD_SWITCH\(", (BPF_DIRECTORY / "load_constants.h").read_text())
 
-_ATTACHED_NOWHERE = re.compile(r"gale_(explain_\w+|export|import|expire|count_flows|kill|log|\w+_indexes|fingerprints)")
+_ATTACHED_NOWHERE = re.compile(
+    r"gale_(explain_\w+|export|import|expire|count_flows|settle|kill|log|\w+_indexes|fingerprints)"
+)
 _PUBLIC, _SOURCES = ("192.0.2.80", "2001:db8::80"), ("10.0.0.2", "fd00::2")
 _PREFIXES = "10.9.0.0/24", "fd09::/120"
 _LISTENERS = tuple(

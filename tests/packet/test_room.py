@@ -1,4 +1,4 @@
-"""Test that the packet path has room: eight verdicts, eight options and three maps are added to a copy of its sources.
+"""Test that the packet path has room: eight verdicts, eight options and two maps are added to a copy of its sources.
 
 The room is meant to be used. A change that needs some of it lowers the figures below, and says so in its commit.
 """
@@ -25,7 +25,7 @@ from tests.packet.packets import VIP, FrameBuilder
 
 pytestmark = [pytest.mark.thorough("it has its own build"), pytest.mark.usefixtures("bpf"), pytest.mark.timeout(400)]
 
-FEATURES, MAPS, STACK, FRAMES = 8, 3, 32, 1
+FEATURES, MAPS, STACK, FRAMES = 8, 2, 32, 1
 """Each feature has a verdict and an option. The other figures are what gale_public leaves free of `margins`."""
 
 BUILD = "routed"  # This one has the most maps.

@@ -12,6 +12,7 @@ and clients retransmit them.
 gale-lb may die between any two writes, and every slot then still refers to a node that exists.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from gale.core.config.networks import NETWORK_BATCH_SIZE, AccessList
@@ -85,7 +86,15 @@ class SetSticky:
     members: StickyMembers
 
 
-Write = LoadList | SetBans | SetSticky | SetNode | SetSlots | SetServices | ClearSlots | ClearNode
+@dataclass(frozen=True, slots=True)
+class SetMaxima:
+    """Replace the maximum of open connections for each member of a service (View.maxima)."""
+
+    service: str
+    maxima: Mapping[int, int]
+
+
+Write = LoadList | SetBans | SetSticky | SetMaxima | SetNode | SetSlots | SetServices | ClearSlots | ClearNode
 
 
 def plan(old: View, new: View) -> list[Write]:
@@ -113,8 +122,10 @@ def plan(old: View, new: View) -> list[Write]:
         slots = [write for write in slots if write.service not in paused]
     bans = [SetBans(number, shard) for number, shard in new.bans.since(old.bans)]
     sticky = (SetSticky(name, new.sticky.get(name, {})) for name in sorted({*old.sticky, *new.sticky}))
+    maxima = (SetMaxima(name, new.maxima.get(name, {})) for name in sorted({*old.maxima, *new.maxima}))
     return [
         *nodes,
+        *(write for write in maxima if write.maxima != old.maxima.get(write.service, {})),
         *(write for write in sticky if write.members != old.sticky.get(write.service, {})),
         *slots,
         *bans,
@@ -173,6 +184,9 @@ class WrittenView:
             case SetSticky(service, members):
                 sticky = {**self.view.sticky, service: members}
                 self.view = replace(self.view, sticky={name: kept for name, kept in sticky.items() if kept})
+            case SetMaxima(service, own):
+                maxima = {**self.view.maxima, service: own}
+                self.view = replace(self.view, maxima={name: kept for name, kept in maxima.items() if kept})
             case SetBans(number, shard):
                 self.view = replace(self.view, bans=self.view.bans.with_shards({number: shard}))
             case ClearSlots(service):

@@ -63,6 +63,7 @@ class View:
     bans        the clients that are banned from all services
     weights     by table with round robin, the weights of its members as slots.py packs them
     sticky      by l4 service with affinity, the members that keep clients with open connections (balancing/affinity.py)
+    maxima      by service with `max_connections`, the maximum of each member by its number (balancing/maxima.py)
     """
 
     generation: int = 0
@@ -74,6 +75,7 @@ class View:
     bans: BanTable = field(default_factory=BanTable)
     weights: Mapping[str, bytes] = field(default_factory=lambda: MappingProxyType({}))
     sticky: Mapping[str, StickyMembers] = field(default_factory=lambda: MappingProxyType({}))
+    maxima: Mapping[str, Mapping[int, int]] = field(default_factory=lambda: MappingProxyType({}))
 
     def has_flows(self, service: str, number: int) -> bool:
         """Return whether a service's open connections to the member with this number continue."""

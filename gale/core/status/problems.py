@@ -214,6 +214,11 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "Give some services another balance.",
         is_harmless=True,
     ),
+    "limits": ProblemKind(
+        "gale cannot count the open connections of some members, so their max_connections does not apply.",
+        "Set max_connections for fewer members.",
+        is_harmless=True,
+    ),
     "link check": ProblemKind(
         "gale-lb cannot send the probes that show whether its links and its floating addresses work.",
         "Give gale-lb the capability CAP_NET_RAW, or raise its limit of open files.",

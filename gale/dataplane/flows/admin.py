@@ -20,11 +20,12 @@ from gale.dataplane.flows.inherited import InheritedFlows
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pinned_connections import PinnedConnections, Row
 from gale.dataplane.flows.records import KernelRecords
+from gale.dataplane.flows.silent import probe_silent_flows
 from gale.dataplane.flows.table import TableSlice, describe_flow, flow_filter, matching_flows, table_slices
 from gale.dataplane.maps import NodeIncarnation
 from gale.errors import DataplaneError, ErrorKind
 from gale.linux.bpf import jiffies
-from gale.runner import PAUSE_S, in_slices
+from gale.runner import PAUSE_S, Job, in_slices
 from gale.types import Flow, FlowChoice, FlowCounts
 
 T = TypeVar("T")
@@ -45,6 +46,7 @@ class FlowAdmin:
         self.records = KernelRecords(tables.program, lambda: self.ender.classifier)
         self.inherited = InheritedFlows(tables, lambda: self.ender.clients)
         self.affinity = ClientAffinity(tables.program)
+        self.silent_probes = Job(lambda: probe_silent_flows(tables))
         self._rules = FlowRules()
         self._reading = asyncio.Lock()
         self._has_successor = False
@@ -61,11 +63,13 @@ class FlowAdmin:
             replaced._has_successor = True
         self.ender.start(self.tables, left_behind)
         self.affinity.scans.start()
+        self.silent_probes.start()
 
     def close(self) -> None:
         """Stop ending flows, unless newer programs have taken that over."""
         self.inherited.rounds.stop()
         self.affinity.scans.stop()
+        self.silent_probes.stop()
         if not self._has_successor:
             self.ender.close()
 

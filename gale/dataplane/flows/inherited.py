@@ -35,7 +35,7 @@ from contextlib import ExitStack, closing
 from functools import cache
 from typing import Any, NamedTuple
 
-from gale.dataplane.address import packed, unpacked
+from gale.dataplane.address import packed
 from gale.dataplane.flows.client_resets import ClientResets, Destination, stale_acks
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, VERSION_SHIFT, WORD, flags, flags_of
 from gale.dataplane.flows.live_tables import GRACE_NS, FlowTables
@@ -58,8 +58,6 @@ FIRST_ROUNDS_S = 1.5 * PAUSE_MAX_S
 CLOSED_WITHIN_S = FIRST_ROUNDS_S + TIME_WAIT_S + PAUSE_MAX_S
 """A flow whose ends both answer from TIME-WAIT has had its last probe this long after its address has arrived."""
 _PROBED_AT_ONCE = 32  # The numbers of this many flows are read together, and their probes then go out without a pause.
-_MAYBE_IN_FLIGHT = 65_000
-"""A keepalive for a node leaves this many bytes unacknowledged. Connection tracking and RESET_WINDOW allow no more."""
 
 
 class Patience(NamedTuple):
@@ -261,7 +259,7 @@ class _Round:
                 numbers = of_node.guess()
             elif bits & (flag["client_fin"] | flag["node_fin"]) or (self._is_routed and bits & flag["established"]):
                 # The client's reset may pass another load balancer, or its firewall may have forgotten the connection.
-                numbers = of_node.receives - 1, of_node.sends - _MAYBE_IN_FLIGHT
+                numbers = of_node.cautious_keepalive()
             else:
                 continue
             ports = socket.ntohs(path.source_port), socket.ntohs(path.node_port)
@@ -270,10 +268,7 @@ class _Round:
 
     def _find_ends(self, listener: int, number: int, source: int) -> tuple[Destination, Server, float] | None:
         """Return a flow's addresses and the time at which it has come here, unless its listener or its node is gone."""
-        tables = self._tables
-        entry, node = tables.maps.directory.entries.get(listener), tables.maps.node(number)
-        if entry is None or node is None:
+        if not (server := self._tables.server(listener, number, source)):
             return None
-        address = unpacked(node.address6 if ":" in entry.address else node.address)
-        server = Server(address, tables.source(entry, source))
+        entry = self._tables.maps.directory.entries[listener]
         return Destination(packed(entry.address), entry.port), server, self._held_since_s(listener, source)

@@ -19,6 +19,7 @@ from gale.linux.bpf.bpf_map import BpfMap
 _SEQUENCES = struct.Struct("=2I")  # This is `struct sequences` of bpf/abi.h.
 _HALF = 1 << 31
 _GUESS_STEP, _GUESS_MARK = 1 << 28, 0x6A1E  # bpf/flows/tcp_sequences.c has the same two.
+_MAYBE_IN_FLIGHT = 65_000  # Connection tracking and RESET_WINDOW allow no more.
 
 
 class Numbers(NamedTuple):
@@ -30,6 +31,10 @@ class Numbers(NamedTuple):
     def keepalive(self) -> tuple[int, int]:
         """Return the sequence and acknowledgement numbers of a keepalive for this end."""
         return self.receives - 1, self.sends
+
+    def cautious_keepalive(self) -> tuple[int, int]:
+        """Return those of a keepalive that does not acknowledge the bytes which may still be in flight."""
+        return self.receives - 1, self.sends - _MAYBE_IN_FLIGHT
 
     def guess(self) -> tuple[int, int]:
         """Return two marked numbers that lie in the past, unless the connection has moved on by more than 1.5 GiB."""

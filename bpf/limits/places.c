@@ -1,0 +1,211 @@
+// SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
+/*
+ * This file counts the open l4 flows of each member and each client, in services that limit them.
+ *
+ * Each entry of `returns` has a place, which names the counters that include its flow. settle_place() works out from
+ * the flow's state what the place should be, and moves the counts if it differs. A counter therefore always equals the
+ * number of places that name it, and a call too many does no harm. The packet path settles a flow when it opens, is
+ * imported or closes. gale-lb has all flows settled about once a second, which covers timeouts, evictions, changes of
+ * the configuration and any call that was missed.
+ *
+ * A handshake holds its places briefly, so that a burst cannot exceed a limit. But a few forged SYNs could then fill
+ * every member. So while many handshakes are abandoned, only established flows count at the members.
+ */
+
+#define HANDSHAKE_HOLD TICKS(1.5) /* This covers one retransmission. It also applies to short UDP flows. */
+#define ABANDONED_FOR TICKS(10)
+#define COPY_AGE_MAX TICKS(900) /* A flow's holder sends it again within this time, so an older copy is outdated. */
+
+/* Return the number of a member's entry, or 0 if it has no maximum. gale/dataplane/limits.py has the same hash. */
+static __always_inline __u32 find_member_limit(__u16 listener, __u16 node) {
+    __u32 key = CONNECTION_COUNT_KEY(listener_at(listener)->service, node);
+    __u32 index = FIRST_MEMBER + (key * 0x9e3779b1 >> (32 - MEMBER_BITS));
+    const struct member_limit *line = limit_line(index);
+
+#pragma unroll
+    for (int way = 0; way < LINE_ENTRIES; way++)
+        if (line && line[way].key == key)
+            return unknown_to_verifier(index * LINE_ENTRIES + way);
+    return 0;
+}
+
+/* Return the place for an index of `returns`, or NULL. */
+static __always_inline __u64 *place_at(__u32 index) {
+    __u64 *line = limit_line(FIRST_PLACE + index / 8);
+
+    return line ? line + (unknown_to_verifier(index) & 7) : NULL;
+}
+
+/* Start to load a place, so that its cache miss overlaps with others. */
+static __always_inline void prefetch_place(__u32 index) {
+    const volatile __u64 *line = limit_line(FIRST_PLACE + index / 8);
+
+    if (line)
+        (void)*line;
+}
+
+/* Return true if a flow's server still has to serve it, as far as its state word tells. */
+static __always_inline bool occupies_server(const struct return_path *path, __u64 word) {
+    if ((word & (USED | ENDED)) != USED || (path->protocol == IPPROTO_TCP && word & NODE_FIN))
+        return false;
+
+    const struct node *node = node_at(path->number);
+    __u32 now = bpf_jiffies64();
+
+    if (!node || node->birth != word_generation(word))
+        return false;
+    if (word_age(word, now) < HANDSHAKE_HOLD)
+        return true;
+#if WITH_FLOATING
+    if (path->protocol == IPPROTO_TCP && word_age(word, now) >= COPY_AGE_MAX &&
+        !is_served_here(path->listener, FLOW_SOURCE(path)))
+        return false;
+#endif
+    return word & ESTABLISHED && !is_expired(word, path->protocol, path->listener, now);
+}
+
+static __always_inline struct applicant applicant_of(const struct return_path *path) {
+    return (struct applicant){path->client.halves[0] ?: path->client.halves[1], path->listener};
+}
+
+/* Return the union place that a flow should have. A client's FIN frees its own count, as it may reconnect at once. */
+static __always_inline __u64 wanted_place(const struct return_path *path, __u64 word, const bool creates) {
+    const struct service_limits *rules = occupies_server(path, word) ? limits_of(path->listener) : NULL;
+    union place place = {};
+
+    if (!rules)
+        return 0;
+    if (rules->has_maxima && (word & ESTABLISHED || !rules->is_flooded))
+        place.member = find_member_limit(path->listener, path->number);
+    if (!rules->client_connections || (path->protocol == IPPROTO_TCP && word & CLIENT_FIN))
+        return place.whole;
+
+    struct applicant applicant = applicant_of(path);
+    __u32 number = usage_of(&applicant, creates);
+    const struct client_usage *usage = number ? limit_entry(number) : NULL;
+
+    if (usage) {
+        place.client = number;
+        place.generation = generation_of(usage->word);
+    }
+    return place.whole;
+}
+
+/* Add 1 or -1 to the count of a place's client, unless its entry has gone to another client since. */
+static __always_inline void count_at_client(union place place, const __s64 change) {
+    struct client_usage *usage = place.client ? limit_entry(place.client) : NULL;
+
+    if (!usage || generation_of(usage->word) != place.generation)
+        return;
+
+    __u64 before = fetch_and_add(&usage->word, (__u64)change << USAGE_OPEN);
+
+    if (generation_of(before) != place.generation || open_flows_of(before) + change < 0)
+        __sync_fetch_and_add(&usage->word, (__u64)-change << USAGE_OPEN);
+}
+
+/* Bring a flow's place and the counters up to date. Return true if that takes its member beyond its maximum. */
+static __always_inline bool move_place(struct return_path *path, const __u32 *index, const bool creates) {
+    __u64 word = read_word(&path->word);
+    union place new = {unknown_to_verifier(wanted_place(path, word, creates))};
+    __u64 *stored = place_at(index ? *index : index_of_path(path));
+
+    if (!stored)
+        return false;
+
+    union place old = {read_word(stored)};
+
+    /* A CPU that has changed the flow's state in the meantime settles it too. */
+    if (old.whole == new.whole || (word ^ read_word(&path->word)) & ~WORD_TIMESTAMP ||
+        __sync_val_compare_and_swap(stored, old.whole, new.whole) != old.whole)
+        return false;
+    if (old.client != new.client || old.generation != new.generation) {
+        count_at_client(old, -1);
+        count_at_client(new, 1);
+    }
+    if (old.member == new.member)
+        return false;
+
+    struct member_limit *member = old.member ? limit_entry(old.member) : NULL;
+
+    if (member && fetch_and_add(&member->open, -1) >= member->maximum) {
+        struct service_limits *rules = limit_line(member->key >> 16 & (SERVICES - 1));
+
+        if (rules)
+            rules->full_at[0] = rules->full_at[1] = 0;
+    }
+    member = new.member ? limit_entry(new.member) : NULL;
+    return member && (__s64)fetch_and_add(&member->open, 1) >= member->maximum;
+}
+
+/* This is move_place() as a global function, for an index of `returns`. */
+long settle_place(__u32 *index) {
+    __u32 key = index ? *index : NO_INDEX;
+    struct return_path *path = returns.lookup(&key);
+
+    return path && move_place(path, &key, true);
+}
+
+/* This does the same for a flow that has been counted before. It gives no client an entry, and needs less stack. */
+long update_place(struct return_path *path) {
+    return path && move_place(path, NULL, false);
+}
+
+/* Charge a new flow to its client's rate. */
+static __always_inline void charge_flow(const struct return_path *path) {
+    struct applicant applicant = applicant_of(path);
+
+    CALL(charge_client, &applicant);
+}
+
+#ifndef WITH_EXPLAIN
+/*
+ * Count a flow that is not established if its client has fallen silent. A copy counts less, because its end may only be
+ * late. During a flood, flows may lose their port before they are as old as HANDSHAKE_HOLD.
+ */
+long count_abandoned(struct return_path *path) {
+    struct service_limits *rules = path ? limits_of(path->listener) : NULL;
+
+    if (!rules || !rules->has_maxima)
+        return 0;
+
+    __u64 word = read_word(&path->word);
+    __u32 age = word_age(word, bpf_jiffies64());
+
+    if (age < (rules->is_flooded ? EVICT_HANDSHAKE_AFTER / 2 : HANDSHAKE_HOLD) || age >= ABANDONED_FOR)
+        return 0;
+    if (path->protocol == IPPROTO_UDP || word & ANSWERED)
+        rules->abandoned += path->protocol == IPPROTO_TCP && is_copied(word) ? 1 : 4;
+    return 0;
+}
+
+/* Settle the entry at an index of `returns`, if it has a flow or a place. */
+long settle_entry(__u32 *index) {
+    __u32 key = index ? *index : NO_INDEX;
+    struct return_path *path = returns.lookup(&key);
+    const __u64 *place = place_at(key);
+
+    if (!path || !place)
+        return 0;
+    if (*place || (path->word & (USED | ENDED)) == USED)
+        CALL(settle_place, &key);
+    if ((path->word & (USED | ENDED | ESTABLISHED)) == USED)
+        CALL(count_abandoned, path);
+    return 0;
+}
+
+/* Settle the next part of `returns`. gale-lb runs this program as it runs gale_count_flows (member_selection.c). */
+int gale_settle(struct __sk_buff *skb) {
+    __u32 *next = FRAME(skb) + ETH_HLEN;
+
+    if ((void *)(next + 1) > FRAME_END(skb))
+        return TC_ACT_SHOT;
+
+    __u32 first = *next;
+
+    *next = first + COUNTED_PER_RUN;
+    for (__u32 step = 0; step < COUNTED_PER_RUN; step++)
+        CALL(settle_entry, &(__u32){first + step});
+    return TC_ACT_OK;
+}
+#endif

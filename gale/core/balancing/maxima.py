@@ -1,0 +1,16 @@
+"""Works out the maximum of open connections for each member that has one."""
+
+from dataclasses import replace
+
+from gale.core.forwarding.view import View
+from gale.core.state.cluster_state import ClusterState
+
+
+def with_maxima(state: ClusterState, view: View) -> View:
+    """Add the maxima to a view that has its final services. Members without slots are included, as they may return."""
+    maxima = {
+        service.name: {own.number: own.max_connections for own in members if own.number and own.max_connections}
+        for service in view.services
+        if service.limits and service.limits.has_maxima and (members := state.members_of(service))
+    }
+    return replace(view, maxima={name: own for name, own in maxima.items() if own})
