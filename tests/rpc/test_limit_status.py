@@ -173,7 +173,7 @@ async def test_top_marks_limited_clients_and_lists_those_without_traffic() -> No
     ("keys", "verdict", "fields", "remark"),
     [
         ({}, "client_too_fast", {"limit": RATE}, "client_max_rate 30/3s refuses the flow"),
-        ({}, "members_full", {"limit": MAXIMUM}, "max_connections refuses the flow"),
+        ({}, "members_full", {"limit": MAXIMUM, "owner_is_full": True}, "max_connections refuses the flow"),
         (
             {"on_limit": "report"},
             "opened",
