@@ -274,7 +274,7 @@ def with_limits(mode: str, then: Path, loads: int = MANY_FLOWS_LOADS, flows: int
                 for _ in range(MANY_FLOWS_BATCHES):
                     side.call("flood", flows)
                     side.call("end_flows")
-            for name in names * MANY_FLOWS_ROUNDS:
+            for name in (name for name in names for _ in range(MANY_FLOWS_ROUNDS)):
                 for side in sides:
                     side.call("end_flows")
                 times = by_turns(turns, sides, "new", sides[1].call("limit", name))

@@ -29,7 +29,8 @@ LIMITS: dict[str, tuple[dict[str, Any], str]] = {
     "refused by client_max_connections": ({"client_max_connections": 1}, "client_full"),
     "refused by client_max_rate": ({"client_max_rate": "1/1h"}, "client_too_fast"),
 }
-"""Each case has the keys of its service, and the verdict of its SYNs if they are refused."""
+"""Each case has the keys of its service, and the verdict of its SYNs if they are refused. The refusals come last,
+because they restart the numbering of new flows."""
 USED_BATCH_FLOWS, USED_BATCHES = 400_000, 10
 """This many batches of this many flows leave only one entry in fifty of the return table unused."""
 _STRIDES = {"flows": 32, "returns": 64}

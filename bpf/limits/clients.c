@@ -8,6 +8,9 @@
  *
  * The rate is a token bucket, stored as the time at which the bucket will be full again. A refused connection costs
  * nothing. Two CPUs may overwrite each other's update, which lets one more connection through.
+ *
+ * The table does not fit the CPU's caches. So a client that reaches a limit gets a mark in a small one, and only marked
+ * clients are looked up before their connection is admitted. The others' entries load while their flow is opened.
  */
 
 #define REFUSAL_KEPT TICKS(2) /* gale-lb reads a refusal within this time. */
@@ -41,6 +44,22 @@ static __always_inline __u64 applicant_hash(const struct applicant *applicant) {
     union address key = {.halves = {0, applicant->client}};
 
     return finish_flow_hash(MIXED_SECRET_0, &key, 0, listener_at(applicant->listener)->service) | 1ULL << 32;
+}
+
+/* Return the marks of the clients in a line, which may be NULL. */
+static __always_inline __u8 *marks_of(__u32 index) {
+    __u8 *line = limit_line(FIRST_MARK + (index - FIRST_CLIENT) / 64);
+
+    return line ? line + (unknown_to_verifier(index) & 63) : NULL;
+}
+_Static_assert(FIRST_CLIENT % 64 == 0, "marks_of() relies on this");
+
+/* Set or clear the mark of the client's entry with this number. */
+static __always_inline void set_mark(__u32 number, const bool is_set) {
+    __u8 *marks = marks_of(number / LINE_ENTRIES), bit = 1 << number % LINE_ENTRIES;
+
+    if (marks && !(*marks & bit) == is_set)
+        *marks ^= bit;
 }
 
 /* Return the position of a client's entry in its line, or LINE_ENTRIES. */
@@ -102,6 +121,7 @@ static __always_inline __u32 usage_of(const struct applicant *applicant, const b
     if (__sync_val_compare_and_swap(&line[way].word, before, fresh | hash >> 32) != before)
         return 0;
     line[way].debt = 0;
+    set_mark(index * LINE_ENTRIES + way, false);
     return index * LINE_ENTRIES + way;
 }
 
@@ -118,6 +138,8 @@ long charge_client(struct applicant *applicant) {
 
     if (debt + rules->interval <= rules->period)
         usage->debt = (now + debt + rules->interval) << 8 | (count + is_less(count, 0xff));
+    if (debt + 2 * rules->interval > rules->period)
+        set_mark(number, true);
     return 0;
 }
 
@@ -157,7 +179,8 @@ static __always_inline bool exceeds_limit(struct applicant *applicant, const str
         return false;
 
     __u64 hash = applicant_hash(applicant);
-    const struct client_usage *line = limit_line(FIRST_CLIENT + hash % CLIENT_LINES);
+    const __u8 *marks = marks_of(FIRST_CLIENT + hash % CLIENT_LINES);
+    const struct client_usage *line = marks && *marks ? limit_line(FIRST_CLIENT + hash % CLIENT_LINES) : NULL;
     __u64 way = line ? find_usage(line, hash) : LINE_ENTRIES;
 
     if (!line || way >= LINE_ENTRIES)

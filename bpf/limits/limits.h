@@ -79,7 +79,8 @@ struct limit_line {
 #define FIRST_REFUSAL SERVICES
 #define FIRST_MEMBER (FIRST_REFUSAL + REFUSAL_LINES)
 #define FIRST_CLIENT (FIRST_MEMBER + (1 << MEMBER_BITS))
-#define FIRST_PLACE (FIRST_CLIENT + CLIENT_LINES)
+#define FIRST_MARK (FIRST_CLIENT + CLIENT_LINES) /* Each line of clients has a byte, with a bit for each of them. */
+#define FIRST_PLACE (FIRST_MARK + CLIENT_LINES / 64)
 
 /* Return what identifies a client: the upper half of an IPv6 address, or the lower half of an IPv4-mapped one. */
 static __always_inline __u64 client_key(const union address *address, const int version) {

@@ -36,14 +36,6 @@ static __always_inline __u64 *place_at(__u32 index) {
     return line ? line + (unknown_to_verifier(index) & 7) : NULL;
 }
 
-/* Start to load a place, so that its cache miss overlaps with others. */
-static __always_inline void prefetch_place(__u32 index) {
-    const volatile __u64 *line = limit_line(FIRST_PLACE + index / 8);
-
-    if (line)
-        (void)*line;
-}
-
 /* Return true if a flow's server still has to serve it, as far as its state word tells. */
 static __always_inline bool occupies_server(const struct return_path *path, __u64 word) {
     if ((word & (USED | ENDED)) != USED || (path->protocol == IPPROTO_TCP && word & NODE_FIN))
@@ -68,6 +60,24 @@ static __always_inline struct applicant applicant_of(const struct return_path *p
     return (struct applicant){path->client.halves[0] ?: path->client.halves[1], path->listener};
 }
 
+/* Start to load a new flow's place and its client's entry, so that their cache misses overlap with others. */
+long prefetch_limits(struct new_flow *new_flow) {
+    const struct service_limits *rules = new_flow ? limits_of(new_flow->path.listener) : NULL;
+
+    if (!rules)
+        return 0;
+
+    struct applicant applicant = applicant_of(&new_flow->path);
+    const volatile __u64 *client = limit_line(FIRST_CLIENT + applicant_hash(&applicant) % CLIENT_LINES);
+    const volatile __u64 *place = limit_line(FIRST_PLACE + return_index_of(new_flow) / 8);
+
+    if (client && rules->interval | rules->client_connections)
+        (void)*client;
+    if (place && rules->has_maxima | rules->client_connections)
+        (void)*place;
+    return 0;
+}
+
 /* Return the union place that a flow should have. A client's FIN frees its own count, as it may reconnect at once. */
 static __always_inline __u64 wanted_place(const struct return_path *path, __u64 word, const bool creates) {
     const struct service_limits *rules = occupies_server(path, word) ? limits_of(path->listener) : NULL;
@@ -87,6 +97,8 @@ static __always_inline __u64 wanted_place(const struct return_path *path, __u64 
     if (usage) {
         place.client = number;
         place.generation = generation_of(usage->word);
+        if (creates && open_flows_of(usage->word) + 1 >= rules->client_connections)
+            set_mark(number, true);
     }
     return place.whole;
 }

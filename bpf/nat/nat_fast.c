@@ -183,6 +183,8 @@ static __always_inline enum step open_plain(struct xdp_md *ctx, struct plain_arg
     if (!path)
         return GO_ON;
     new_flow->is_hurried = false;
+    if (is_limited(packet.listener))
+        CALL(prefetch_limits, new_flow);
     /* For a datagram, search_other_ways() has searched the set already. */
     if (packet.protocol == IPPROTO_TCP) {
         new_flow->skips_sockets = may_skip_sockets(new_flow, hop_to(node, version));
@@ -190,8 +192,6 @@ static __always_inline enum step open_plain(struct xdp_md *ctx, struct plain_arg
             new_flow->is_hurried = true; /* find_port_at_once() reads the set, together with several ports. */
             return OPEN_AFTER_COLLISION;
         }
-        if (is_limited(packet.listener))
-            prefetch_place(index);
         prefetch_tables(path, index, args->index, WITH_FLOATING && listener->floating);
         if (may_be_in_set(args->index, &packet.source, packet.source_port))
             return GO_ON;
