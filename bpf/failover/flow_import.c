@@ -304,7 +304,7 @@ static __always_inline bool settle_copy(struct import *import, const bool is_new
         return true;
     CALL(settle_place, &(__u32){return_index_of(&import->copy)});
     if (is_new)
-        charge_flow(&import->copy.path);
+        CALL(charge_client, (&(struct applicant){applicant_of(&import->copy.path).client, import->flow.listener}));
     return true;
 }
 

@@ -9,8 +9,7 @@
  */
 
 /* Return true if a member has its maximum of open flows. */
-static __always_inline bool is_member_full(__u16 listener, __u16 node) {
-    const struct service_limits *rules = limits_of(listener);
+static __always_inline bool is_member_full(const struct service_limits *rules, __u16 listener, __u16 node) {
     __u32 number = rules && rules->has_maxima ? find_member_limit(listener, node) : 0;
     const struct member_limit *member = number ? limit_entry(number) : NULL;
 
@@ -19,29 +18,12 @@ static __always_inline bool is_member_full(__u16 listener, __u16 node) {
 
 /* Return true if a selection's candidate is full. */
 long is_candidate_full(struct selection *selection) {
-    return selection && is_member_full(selection->listener, selection->drawn);
+    return selection && is_member_full(limits_of(selection->listener), selection->listener, selection->drawn);
 }
 
 /* Return true if a search for a member with room has failed in this jiffy, and no place has become free since. */
 static __always_inline bool are_all_full(const struct service_limits *rules, int version) {
     return (version == 6 ? rules->full_at[1] : rules->full_at[0]) == (__u32)bpf_jiffies64();
-}
-
-/* Return true if the owner of a plain packet's slot is full. */
-static __always_inline bool is_owner_full(struct xdp_md *ctx, const struct plain_args *args, const int version) {
-    struct packet packet;
-    __u32 number;
-
-    return load_plain_packet(&packet, ctx, args, version) &&
-           choose_node(listener_at(packet.listener), &packet.source, packet.source_port, version, &number, false) &&
-           is_member_full(packet.listener, number);
-}
-
-/* This is is_owner_full() as a global function. */
-long has_full_owner(struct call call) {
-    const struct plain_args *args = call.values;
-
-    return args && (args->version == 4 ? is_owner_full(call.ctx, args, 4) : is_owner_full(call.ctx, args, 6));
 }
 
 #define APPLICANT_OF(meta, verdict)                                                                                    \
@@ -50,7 +32,7 @@ long has_full_owner(struct call call) {
 /* Refuse a plain packet that begins a connection, or return its next step. */
 enum step check_plain_limits(struct call call) {
     struct xdp_md *ctx = call.ctx;
-    struct plain_args *args = call.values;
+    const struct plain_args *args = call.values;
 
     if (!args)
         return GO_ON;
@@ -70,7 +52,7 @@ enum step check_plain_limits(struct call call) {
         __builtin_memcpy(&applicant.client, ip + __builtin_offsetof(struct ipv6hdr, saddr), sizeof(applicant.client));
     if (!exceeds_limit(&applicant, rules)) {
         if (!are_all_full(rules, args->version))
-            return next != GO_ON && rules->has_maxima && CALL_ON(has_full_owner, ctx, args) ? GO_ON : next;
+            return next;
         applicant.verdict = MEMBERS_FULL;
     }
     /* The full path reports, and knows the packets that are for another load balancer or for this machine. */
@@ -80,24 +62,58 @@ enum step check_plain_limits(struct call call) {
     return decided(CALL(refuse, &applicant));
 }
 
-/* This is the work of take_places(). */
-enum verdict count_new_flow(struct new_flow *new_flow) {
+/*
+ * Return false if a new flow's member is full. Otherwise start to load the flow's place and its client's entry, so that
+ * their cache misses overlap with those in the flow tables.
+ */
+long prepare_places(struct new_flow *new_flow) {
+    const struct service_limits *rules = new_flow ? limits_of(new_flow->path.listener) : NULL;
+
+    if (!rules)
+        return true;
+    if (is_member_full(rules, new_flow->path.listener, new_flow->path.number))
+        return false;
+
+    struct applicant applicant = applicant_of(&new_flow->path);
+    const volatile __u64 *client = limit_line(FIRST_CLIENT + applicant_hash(&applicant) % CLIENT_LINES);
+    const volatile __u64 *place = limit_line(FIRST_PLACE + return_index_of(new_flow) / 8);
+
+    if (client && rules->interval | rules->client_connections)
+        (void)*client;
+    if (place && rules->has_maxima | rules->client_connections)
+        (void)*place;
+    return true;
+}
+
+/* Remove a new flow again, because another CPU has taken its member's last place. */
+enum verdict withdraw_flow(struct new_flow *new_flow) {
     struct return_path *path = new_flow ? return_entry_of(new_flow) : NULL;
-    const struct service_limits *rules = path ? limits_of(path->listener) : NULL;
+
+    if (path) {
+        abandon(path, read_word(&path->word));
+        CALL(refuse,
+             (&(struct applicant){applicant_of(&new_flow->path).client, new_flow->path.listener, 0, MEMBERS_FULL}));
+    }
+    return MEMBERS_FULL;
+}
+
+/* This is the work of take_places(). It is settle_place() and charge_client() in one, for a flow of known state. */
+enum verdict count_new_flow(struct new_flow *new_flow) {
+    const struct service_limits *rules = new_flow ? limits_of(new_flow->path.listener) : NULL;
 
     if (!rules)
         return OPENED;
-    if ((rules->has_maxima | rules->client_connections) && CALL(settle_place, &(__u32){return_index_of(new_flow)}) &&
-        rules->is_enforced && is_counted(rules)) {
-        struct applicant applicant = applicant_of(path);
 
-        applicant.verdict = MEMBERS_FULL;
-        abandon(path, read_word(&path->word));
-        CALL(refuse, &applicant);
-        return MEMBERS_FULL;
-    }
-    if (rules->interval)
-        charge_flow(path);
+    struct applicant applicant = applicant_of(&new_flow->path);
+    __u32 client = rules->interval | rules->client_connections ? usage_of(&applicant, true) : 0;
+
+    charge(client, rules);
+
+    __u64 *stored = rules->has_maxima | rules->client_connections ? place_at(return_index_of(new_flow)) : NULL;
+
+    if (stored && replace_place(stored, (union place){*stored}, place_for(&new_flow->path, rules, 0, client)) &&
+        rules->is_enforced && is_counted(rules))
+        return CALL(withdraw_flow, new_flow);
     return OPENED;
 }
 

@@ -125,14 +125,12 @@ static __always_inline __u32 usage_of(const struct applicant *applicant, const b
     return index * LINE_ENTRIES + way;
 }
 
-/* Add a connection to a client's debt, unless that would exceed its limit. */
-long charge_client(struct applicant *applicant) {
-    const struct service_limits *rules = applicant ? limits_of(applicant->listener) : NULL;
-    __u32 number = rules && rules->interval ? usage_of(applicant, true) : 0;
-    struct client_usage *usage = number ? limit_entry(number) : NULL;
+/* Add a connection to the debt in a client's entry, unless that would exceed its limit. */
+static __always_inline void charge(__u32 number, const struct service_limits *rules) {
+    struct client_usage *usage = number && rules->interval ? limit_entry(number) : NULL;
 
-    if (!rules || !usage)
-        return 0;
+    if (!usage)
+        return;
 
     __u64 now = bpf_jiffies64() * RATE_UNITS, debt = debt_of(usage, rules, now), count = debt ? (__u8)usage->debt : 0;
 
@@ -140,6 +138,14 @@ long charge_client(struct applicant *applicant) {
         usage->debt = (now + debt + rules->interval) << 8 | (count + is_less(count, 0xff));
     if (debt + 2 * rules->interval > rules->period)
         set_mark(number, true);
+}
+
+/* Call charge() for a client, which gets an entry if it has none. */
+long charge_client(struct applicant *applicant) {
+    const struct service_limits *rules = applicant ? limits_of(applicant->listener) : NULL;
+
+    if (rules && rules->interval)
+        charge(usage_of(applicant, true), rules);
     return 0;
 }
 

@@ -60,47 +60,34 @@ static __always_inline struct applicant applicant_of(const struct return_path *p
     return (struct applicant){path->client.halves[0] ?: path->client.halves[1], path->listener};
 }
 
-/* Start to load a new flow's place and its client's entry, so that their cache misses overlap with others. */
-long prefetch_limits(struct new_flow *new_flow) {
-    const struct service_limits *rules = new_flow ? limits_of(new_flow->path.listener) : NULL;
-
-    if (!rules)
-        return 0;
-
-    struct applicant applicant = applicant_of(&new_flow->path);
-    const volatile __u64 *client = limit_line(FIRST_CLIENT + applicant_hash(&applicant) % CLIENT_LINES);
-    const volatile __u64 *place = limit_line(FIRST_PLACE + return_index_of(new_flow) / 8);
-
-    if (client && rules->interval | rules->client_connections)
-        (void)*client;
-    if (place && rules->has_maxima | rules->client_connections)
-        (void)*place;
-    return 0;
-}
-
-/* Return the union place that a flow should have. A client's FIN frees its own count, as it may reconnect at once. */
-static __always_inline __u64 wanted_place(const struct return_path *path, __u64 word, const bool creates) {
-    const struct service_limits *rules = occupies_server(path, word) ? limits_of(path->listener) : NULL;
+/* Return the place of an open flow. `client` is the number of its client's entry, or 0 if it does not count there. */
+static __always_inline union place place_for(const struct return_path *path, const struct service_limits *rules,
+                                             __u64 word, __u32 client) {
+    const struct client_usage *usage = client && rules->client_connections ? limit_entry(client) : NULL;
     union place place = {};
 
-    if (!rules)
-        return 0;
+    if (usage) {
+        place.client = client;
+        place.generation = generation_of(usage->word);
+        if (open_flows_of(usage->word) + 1 >= rules->client_connections)
+            set_mark(client, true);
+    }
     if (rules->has_maxima && (word & ESTABLISHED || !rules->is_flooded))
         place.member = find_member_limit(path->listener, path->number);
-    if (!rules->client_connections || (path->protocol == IPPROTO_TCP && word & CLIENT_FIN))
-        return place.whole;
+    return (union place){unknown_to_verifier(place.whole)};
+}
+
+/* Return the place that a flow should have. A client's FIN frees its own count, because it may reconnect at once. */
+static __always_inline union place wanted_place(const struct return_path *path, __u64 word, const bool creates) {
+    const struct service_limits *rules = occupies_server(path, word) ? limits_of(path->listener) : NULL;
+
+    if (!rules)
+        return (union place){};
 
     struct applicant applicant = applicant_of(path);
-    __u32 number = usage_of(&applicant, creates);
-    const struct client_usage *usage = number ? limit_entry(number) : NULL;
+    bool counts = rules->client_connections && !(path->protocol == IPPROTO_TCP && word & CLIENT_FIN);
 
-    if (usage) {
-        place.client = number;
-        place.generation = generation_of(usage->word);
-        if (creates && open_flows_of(usage->word) + 1 >= rules->client_connections)
-            set_mark(number, true);
-    }
-    return place.whole;
+    return place_for(path, rules, word, counts ? usage_of(&applicant, creates) : 0);
 }
 
 /* Add 1 or -1 to the count of a place's client, unless its entry has gone to another client since. */
@@ -116,20 +103,9 @@ static __always_inline void count_at_client(union place place, const __s64 chang
         __sync_fetch_and_add(&usage->word, (__u64)-change << USAGE_OPEN);
 }
 
-/* Bring a flow's place and the counters up to date. Return true if that takes its member beyond its maximum. */
-static __always_inline bool move_place(struct return_path *path, const __u32 *index, const bool creates) {
-    __u64 word = read_word(&path->word);
-    union place new = {unknown_to_verifier(wanted_place(path, word, creates))};
-    __u64 *stored = place_at(index ? *index : index_of_path(path));
-
-    if (!stored)
-        return false;
-
-    union place old = {read_word(stored)};
-
-    /* A CPU that has changed the flow's state in the meantime settles it too. */
-    if (old.whole == new.whole || (word ^ read_word(&path->word)) & ~WORD_TIMESTAMP ||
-        __sync_val_compare_and_swap(stored, old.whole, new.whole) != old.whole)
+/* Replace a place, and move its counts. Return true if that takes a member beyond its maximum. */
+static __always_inline bool replace_place(__u64 *stored, union place old, union place new) {
+    if (old.whole == new.whole || __sync_val_compare_and_swap(stored, old.whole, new.whole) != old.whole)
         return false;
     if (old.client != new.client || old.generation != new.generation) {
         count_at_client(old, -1);
@@ -150,24 +126,37 @@ static __always_inline bool move_place(struct return_path *path, const __u32 *in
     return member && (__s64)fetch_and_add(&member->open, 1) >= member->maximum;
 }
 
+/* Bring a flow's place up to date. With `creates`, its client gets an entry if it has none. */
+static __always_inline void move_place(struct return_path *path, const __u32 *index, const bool creates) {
+    __u64 word = read_word(&path->word);
+    union place new = wanted_place(path, word, creates);
+    __u64 *stored = place_at(index ? *index : index_of_path(path));
+
+    if (!stored)
+        return;
+
+    union place old = {read_word(stored)};
+
+    /* A CPU that has changed the flow's state in the meantime settles it too. */
+    if (!((word ^ read_word(&path->word)) & ~WORD_TIMESTAMP))
+        replace_place(stored, old, new);
+}
+
 /* This is move_place() as a global function, for an index of `returns`. */
 long settle_place(__u32 *index) {
     __u32 key = index ? *index : NO_INDEX;
     struct return_path *path = returns.lookup(&key);
 
-    return path && move_place(path, &key, true);
+    if (path)
+        move_place(path, &key, true);
+    return 0;
 }
 
-/* This does the same for a flow that has been counted before. It gives no client an entry, and needs less stack. */
+/* This does the same for a flow that has been counted before, and needs less stack. */
 long update_place(struct return_path *path) {
-    return path && move_place(path, NULL, false);
-}
-
-/* Charge a new flow to its client's rate. */
-static __always_inline void charge_flow(const struct return_path *path) {
-    struct applicant applicant = applicant_of(path);
-
-    CALL(charge_client, &applicant);
+    if (path)
+        move_place(path, NULL, false);
+    return 0;
 }
 
 #ifndef WITH_EXPLAIN

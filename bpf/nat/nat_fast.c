@@ -183,8 +183,8 @@ static __always_inline enum step open_plain(struct xdp_md *ctx, struct plain_arg
     if (!path)
         return GO_ON;
     new_flow->is_hurried = false;
-    if (is_limited(packet.listener))
-        CALL(prefetch_limits, new_flow);
+    if (is_limited(packet.listener) && !CALL(prepare_places, new_flow))
+        return GO_ON;
     /* For a datagram, search_other_ways() has searched the set already. */
     if (packet.protocol == IPPROTO_TCP) {
         new_flow->skips_sockets = may_skip_sockets(new_flow, hop_to(node, version));
