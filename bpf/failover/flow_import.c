@@ -302,6 +302,12 @@ long insert_copy(struct import *import) {
 static __always_inline bool settle_copy(struct import *import, const bool is_new) {
     if (!is_limited(import->flow.listener))
         return true;
+
+    struct return_path *path = return_entry_of(&import->copy);
+    __u64 fins = (__u64)import->flow.tags << SHARED_FINS_SHIFT & BOTH_FINS;
+
+    if (path && fins && !is_served_here(path->listener, FLOW_SOURCE(path)))
+        update_word(&path->word, read_word(&path->word), fins, import->copy.now, 0);
     CALL(settle_place, &(__u32){return_index_of(&import->copy)});
     if (is_new)
         CALL(charge_client, (&(struct applicant){applicant_of(&import->copy.path).client, import->flow.listener}));

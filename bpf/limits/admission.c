@@ -8,12 +8,20 @@
  * is inserted. If another CPU has taken the member's last place in between, the flow is removed again.
  */
 
-/* Return true if a member has its maximum of open flows. */
+/*
+ * Return true if a member has its maximum of open flows. Each peer is taken to have as many pending flows as this load
+ * balancer, so that a burst at all of them shares the free places instead of taking them several times.
+ */
 static __always_inline bool is_member_full(const struct service_limits *rules, __u16 listener, __u16 node) {
     __u32 number = rules && rules->has_maxima ? find_member_limit(listener, node) : 0;
     const struct member_limit *member = number ? limit_entry(number) : NULL;
 
-    return rules && member && (__s64)member->open >= member->maximum && is_counted(rules);
+    if (!rules || !member)
+        return false;
+
+    __s64 counts = member->counts;
+
+    return (__s32)counts + (counts >> 32) * rules->peers >= member->maximum && is_counted(rules);
 }
 
 /* Return true if a selection's candidate is full. */

@@ -22,13 +22,14 @@ struct service_limits {
     __u32 full_at[2]; /* For IPv4 and IPv6, no member had room in this jiffy. */
     __u32 abandoned;  /* A scan adds up the recent handshakes that were never completed (places.c). */
     __u32 is_flooded; /* gale-lb sets this while they are many. Handshakes then hold no place at a member. */
+    __u32 peers;      /* This many other load balancers open flows of the service too. */
 };
 #define RATE_UNITS 65536 /* A jiffy has this many. */
 
 /* This counts the open flows of a member. gale-lb writes only the last two fields. */
 struct member_limit {
-    __u64 open;
-    __u32 key; /* This is CONNECTION_COUNT_KEY, or 0 if the entry is free. */
+    __u64 counts; /* The lower half counts its open flows, and the upper half those of them that are pending. */
+    __u32 key;    /* This is CONNECTION_COUNT_KEY, or 0 if the entry is free. */
     __u32 maximum;
 };
 
@@ -56,6 +57,7 @@ union place {
         /* These are the numbers of the two entries among all 16-byte entries of the map, or 0. */
         __u64 member : 20, client : 20;
         __u64 generation : 10; /* The client's entry counts the flow only as long as it has this generation. */
+        __u64 is_pending : 1;  /* The node has not answered the SYN yet, so the peers do not know the flow. */
     };
 };
 

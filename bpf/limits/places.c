@@ -74,6 +74,8 @@ static __always_inline union place place_for(const struct return_path *path, con
     }
     if (rules->has_maxima && (word & ESTABLISHED || !rules->is_flooded))
         place.member = find_member_limit(path->listener, path->number);
+    if (WITH_FLOATING && rules->peers && path->protocol == IPPROTO_TCP && !(word & ANSWERED))
+        place.is_pending = true;
     return (union place){unknown_to_verifier(place.whole)};
 }
 
@@ -111,19 +113,19 @@ static __always_inline bool replace_place(__u64 *stored, union place old, union 
         count_at_client(old, -1);
         count_at_client(new, 1);
     }
-    if (old.member == new.member)
-        return false;
 
+    __u64 removed = 1 | (__u64)old.is_pending << 32, added = 1 | (__u64)new.is_pending << 32;
     struct member_limit *member = old.member ? limit_entry(old.member) : NULL;
 
-    if (member && fetch_and_add(&member->open, -1) >= member->maximum) {
+    if (member) {
         struct service_limits *rules = limit_line(member->key >> 16 & (SERVICES - 1));
 
-        if (rules)
+        __sync_fetch_and_add(&member->counts, (old.member == new.member) * added - removed);
+        if (rules && rules->full_at[0] | rules->full_at[1])
             rules->full_at[0] = rules->full_at[1] = 0;
     }
-    member = new.member ? limit_entry(new.member) : NULL;
-    return member && (__s64)fetch_and_add(&member->open, 1) >= member->maximum;
+    member = new.member && new.member != old.member ? limit_entry(new.member) : NULL;
+    return member && (__s32)fetch_and_add(&member->counts, added) >= (__s32)member->maximum;
 }
 
 /* Bring a flow's place up to date. With `creates`, its client gets an entry if it has none. */
@@ -180,6 +182,16 @@ long count_abandoned(struct return_path *path) {
     return 0;
 }
 
+#if WITH_FLOATING
+/* Have a connection streamed again if one end has just closed it. Its copies would otherwise keep their places. */
+long share_half_close(struct return_path *path) {
+    if (path && path->protocol == IPPROTO_TCP && word_age(path->word, bpf_jiffies64()) < TICKS(3) &&
+        is_limited(path->listener) && is_served_here(path->listener, FLOW_SOURCE(path)))
+        update_flow(path, EXPORT_DUE, 0, false);
+    return 0;
+}
+#endif
+
 /* Settle the entry at an index of `returns`, if it has a flow or a place. */
 long settle_entry(__u32 *index) {
     __u32 key = index ? *index : NO_INDEX;
@@ -192,6 +204,10 @@ long settle_entry(__u32 *index) {
         CALL(settle_place, &key);
     if ((path->word & (USED | ENDED | ESTABLISHED)) == USED)
         CALL(count_abandoned, path);
+#if WITH_FLOATING
+    else if ((path->word & (USED | ENDED)) == USED && path->word & BOTH_FINS)
+        CALL(share_half_close, path);
+#endif
     return 0;
 }
 

@@ -26,7 +26,7 @@ _REFUSALS_AT = SERVICES * _LINE
 _MEMBERS_AT = _REFUSALS_AT + 256 * _LINE
 _MEMBER_BITS = 14
 _RULES = struct.Struct("=3Q3I")  # These are the fields of `struct service_limits` that follow from the configuration.
-_COUNTED_UNTIL, _ABANDONED, _IS_FLOODED = 9, 12, 13  # These are the positions of others among its 32-bit words.
+_COUNTED_UNTIL, _ABANDONED, _IS_FLOODED, _PEERS = 9, 12, 13, 14  # These are the positions of others, in 32-bit words.
 _KEY, _MAXIMUM = 2, 3  # These are such positions in `struct member_limit`.
 _REFUSAL = struct.Struct("=8sIHH")
 
@@ -78,6 +78,10 @@ class LimitTables:
         if not maxima:
             del self._maxima[service]
 
+    def set_peers(self, service: str, peers: int) -> None:
+        """Say how many other load balancers take new connections of a limited service."""
+        self._words[self.services[service][0] * _LINE // 4 + _PEERS] = peers
+
     def _write_members(self, service: int, maxima: Mapping[int, int]) -> None:
         words, entries = self._words, self._members.setdefault(service, {})
         for node in entries.keys() - maxima.keys():
@@ -106,9 +110,9 @@ class LimitTables:
 
     def members(self, service: str) -> dict[int, tuple[int, int]]:
         """Return the open flows and the maximum of each member that has one, by its number."""
-        signed = self._memory.cast("q")
+        signed = self._memory.cast("i")
         entries = self._members.get(self.services[service][0], {})
-        return {node: (max(0, signed[first // 2]), self._words[first + _MAXIMUM]) for node, first in entries.items()}
+        return {node: (max(0, signed[first]), self._words[first + _MAXIMUM]) for node, first in entries.items()}
 
     def take_refused(self, service: str) -> dict[str, int]:
         """Return how many attempts each limit of a service has refused or reported since the last call."""

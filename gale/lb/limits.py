@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from gale.contracts import Clock
+from gale.core.balancing.maxima import active_load_balancers
 from gale.core.conditions import Condition
 from gale.core.flows.refusals import LIMIT_REFUSES, RefusalWatch
 from gale.core.state.cluster_state import ClusterState
@@ -52,6 +53,8 @@ class LimitKeeper(Feature):
         usage, has_refused, is_waited_for = {}, False, False
         for name, (_, limits) in tables.services.items():
             if name in tables.services:
+                if service := self._state.shared.by_name.get(name):
+                    tables.set_peers(name, active_load_balancers(self._state, service) - 1)
                 self._totals[name, limits.is_enforced] += (added := Counter(tables.take_refused(name)))
                 has_refused |= bool(added)
                 is_waited_for |= limits.is_enforced and bool(added.keys() - {"client_max_rate"})

@@ -8,12 +8,14 @@ from dataclasses import replace
 import pytest
 
 from gale.core.config.service import read_service
+from gale.dataplane.explain import explain, explainers
 from gale.dataplane.limits import LimitTables
 from gale.dataplane.settings import LIMITS, ListenerOption
 from gale.linux.bpf.test_run import run_program
+from gale.types import PacketQuery
 from tests.packet.balancer import NUMBERS, SETTINGS, Balancer
 from tests.packet.member_selection import eject
-from tests.packet.packets import BUILDER, BUILDERS, CLIENT, NEIGHBOUR, FrameBuilder, builder_id
+from tests.packet.packets import BUILDER, BUILDERS, CLIENT, NEIGHBOUR, VIP, WEB, FrameBuilder, builder_id
 
 NODES = {number: address for address, number in NUMBERS.items()}
 TCP = [builder for builder in BUILDERS if builder.tcp]
@@ -291,3 +293,22 @@ def test_counts_equal_the_open_flows_after_random_events(site: Site) -> None:
     site.balancer.forget_flows()
     site.scan()
     assert site.syns(range(3000, 3016)) == {"opened": 15, "client_full": 1}
+
+
+def test_an_explanation_names_the_limit_and_counts_nothing(site: Site) -> None:
+    def explained(port: int, client: str = NEIGHBOUR) -> tuple[str, str, bool]:
+        question = PacketQuery(client, port, VIP, WEB, opening=True)
+        answer = explain(programs, site.balancer.settings, question, bytes(12), ("web", "tls"))
+        return answer.verdict, answer.limit, answer.owner_is_full
+
+    programs = explainers(site.balancer.program)
+    site.serve(max_connections=1, client_max_rate="1/1m")
+    site.connect(2000)
+    assert explained(3000, CLIENT) == ("client_too_fast", "client_max_rate", False)
+    assert {explained(port) for port in range(3000, 3020)} == {("opened", "", False), ("opened", "", True)}
+    site.connect(2001, client=NEIGHBOUR)
+    assert explained(3000, "198.51.100.9") == ("members_full", "max_connections", True)
+    site.serve(max_connections=1, on_limit="report")
+    assert explained(3000) == ("opened", "max_connections", True)
+    assert not site.limits.take_refused("web")
+    assert not list(site.limits.refusals(5))

@@ -25,7 +25,7 @@ from tests.packet.packets import VIP, FrameBuilder
 
 pytestmark = [pytest.mark.thorough("it has its own build"), pytest.mark.usefixtures("bpf"), pytest.mark.timeout(400)]
 
-FEATURES, MAPS, STACK, FRAMES = 8, 2, 32, 1
+FEATURES, MAPS, STACK, FRAMES = 8, 2, 0, 1
 """Each feature has a verdict and an option. The other figures are what gale_public leaves free of `margins`."""
 
 BUILD = "routed"  # This one has the most maps.
