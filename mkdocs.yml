@@ -46,6 +46,7 @@ nav:
   - Set up:
       - Services: docs/SERVICES.md
       - Health checks: docs/HEALTH-CHECKS.md
+      - Connection limits: docs/LIMITS.md
       - High availability: docs/HIGH-AVAILABILITY.md
       - BGP: docs/BGP.md
       - Clusters: docs/CLUSTERS.md
