@@ -192,22 +192,35 @@ long share_half_close(struct return_path *path) {
 }
 #endif
 
-/* Settle the entry at an index of `returns`, if it has a flow or a place. */
+/* Do the work of a scan for one index of `returns`. */
 long settle_entry(__u32 *index) {
     __u32 key = index ? *index : NO_INDEX;
     struct return_path *path = returns.lookup(&key);
-    const __u64 *place = place_at(key);
 
-    if (!path || !place)
+    if (!path)
         return 0;
-    if (*place || (path->word & (USED | ENDED)) == USED)
-        CALL(settle_place, &key);
+    CALL(settle_place, &key);
     if ((path->word & (USED | ENDED | ESTABLISHED)) == USED)
         CALL(count_abandoned, path);
 #if WITH_FLOATING
     else if ((path->word & (USED | ENDED)) == USED && path->word & BOTH_FINS)
         CALL(share_half_close, path);
 #endif
+    return 0;
+}
+
+/* Do that for the eight entries from an index on. Most have neither an open flow nor a place, and need no call. */
+long settle_line(__u32 *first) {
+    const __u64 *places = first ? limit_line(FIRST_PLACE + *first / 8) : NULL;
+
+#pragma unroll
+    for (int step = 0; step < 8 && places; step++) {
+        __u32 index = *first + step;
+        const struct return_path *path = returns.lookup(&index);
+
+        if (path && (places[step] || (path->word & (USED | ENDED)) == USED))
+            CALL(settle_entry, &index);
+    }
     return 0;
 }
 
@@ -221,8 +234,8 @@ int gale_settle(struct __sk_buff *skb) {
     __u32 first = *next;
 
     *next = first + COUNTED_PER_RUN;
-    for (__u32 step = 0; step < COUNTED_PER_RUN; step++)
-        CALL(settle_entry, &(__u32){first + step});
+    for (__u32 step = 0; step < COUNTED_PER_RUN; step += 8)
+        CALL(settle_line, &(__u32){first + step});
     return TC_ACT_OK;
 }
 #endif
