@@ -264,7 +264,7 @@ def test_forged_syns_do_not_keep_real_clients_out(site: Site) -> None:
     assert site.syn(4000, client=NEIGHBOUR) == "members_full"
 
 
-@pytest.mark.thorough("it sends a million packets")
+@pytest.mark.release("it sends a million packets")
 def test_a_million_addresses_neither_evict_a_heavy_client_nor_limit_an_innocent_one(site: Site) -> None:
     site.serve(client_max_rate="3/1h", client_max_connections=50)
     assert site.syns(range(2000, 2004)) == {"opened": 3, "client_too_fast": 1}
@@ -295,6 +295,7 @@ def test_counts_equal_the_open_flows_after_random_events(site: Site) -> None:
     assert site.syns(range(3000, 3016)) == {"opened": 15, "client_full": 1}
 
 
+@pytest.mark.thorough("it needs the programs that explain")
 def test_an_explanation_names_the_limit_and_counts_nothing(site: Site) -> None:
     def explained(port: int, client: str = NEIGHBOUR) -> tuple[str, str, bool]:
         question = PacketQuery(client, port, VIP, WEB, opening=True)

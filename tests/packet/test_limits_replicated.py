@@ -8,6 +8,8 @@ from gale.core.config.service import read_service
 from tests.packet.floating import FLOATING, OTHERS, SOURCE, TCP4, SyncingBalancer, adopt, establish, move
 from tests.packet.packets import NEIGHBOUR
 
+pytestmark = pytest.mark.thorough("it loads the programs twice")
+
 LIMITS = read_service({"name": "web", "port": 80, "max_connections": 6, "client_max_connections": 3}).limits
 
 

@@ -35,6 +35,7 @@ pytestmark = [pytest.mark.thorough("it loads the programs many times"), needs.NA
 ADDRESS = FloatingAddress((FLOATING,), (SOURCE,))
 TEN = (SITE, NAMES, *(Service(f"other-{port}", port, port) for port in range(2000, 2008)))
 LIMITS_MB = {2: 140, 240: 200}
+PROCESSORS = 2, pytest.param(240, marks=pytest.mark.release("more of the same"))
 
 
 class Meter:
@@ -81,7 +82,7 @@ def with_default_sizes(machine: Machine) -> None:
     machine.file = replace(machine.file, flows=1 << 18, slots=SLOTS, floating=machine.floating)
 
 
-@pytest.mark.parametrize("processors", LIMITS_MB)
+@pytest.mark.parametrize("processors", PROCESSORS)
 def test_a_new_cluster_and_its_changes_stay_within_the_limits(net: Network, processors: int) -> None:
     meter, limit_mb = Meter(processors), LIMITS_MB[processors]
 
@@ -103,7 +104,7 @@ def test_a_new_cluster_and_its_changes_stay_within_the_limits(net: Network, proc
         run_scenario(net, scenario)
 
 
-@pytest.mark.parametrize("processors", LIMITS_MB)
+@pytest.mark.parametrize("processors", PROCESSORS)
 def test_a_start_and_a_restart_with_other_services_stay_within_the_limits(net: Network, processors: int) -> None:
     """Each start loads programs twice, because the file lacks services of the log."""
     meter, limit_mb = Meter(processors), LIMITS_MB[processors]

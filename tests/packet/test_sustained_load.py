@@ -157,7 +157,7 @@ def test_55_000_lasting_flows_keep_their_ports_through_a_pause_and_a_failover(pa
     assert [site.holder.answer(port) for port in ports] == clients
 
 
-@pytest.mark.parametrize("period_s", [0.5, 1, 5, 25])
+@pytest.mark.parametrize("period_s", [0.5, 1, 5, pytest.param(25, marks=pytest.mark.release("more of the same"))])
 def test_a_flow_that_stays_active_is_replicated_while_ports_are_being_reused(pair, period_s: float) -> None:
     site, clients = Site(pair, 2), [client_at(5_000, port) for port in range(2_000, 2_100)]
     Flood(site.holder).send(UDP4, "", range(70_000))

@@ -89,7 +89,12 @@ def arranged(net: Network, kind: str, hook: str) -> Iterator[tuple[Network, BpfD
 @pytest.mark.parametrize(
     ("kind", "hook"),
     [
-        *((kind, hook) for kind in ("two interfaces", "one interface", "tunnel") for hook in ("xdp", "tc")),
+        *(("two interfaces", hook) for hook in ("xdp", "tc")),
+        *(
+            pytest.param(kind, hook, marks=pytest.mark.release("more of the same"))
+            for kind in ("one interface", "tunnel")
+            for hook in ("xdp", "tc")
+        ),
         ("replies in XDP", "xdp"),
     ],
 )
