@@ -164,6 +164,11 @@ STEPS = {
     "labs-outcomes": _tests(
         "e2e/outcomes", "bpf/nat/ gale/core/flows/ gale/core/status/ gale/lb/machine/", apt="haproxy nmap rsyslog"
     ),
+    "labs-limits": _tests(
+        "e2e/limits",
+        "bpf/limits/ bpf/nat/ bpf/failover/ gale/core/config/limits.py gale/dataplane/flows/ gale/lb/limits.py",
+        apt=f"{_NGINX} curl haproxy keepalived postgresql",
+    ),
     "labs-busy": _tests("e2e/test_busy_servers.py", _CHECKS, apt=f"{_NGINX} apache2-bin haproxy postfix"),
     "labs-connections": _tests(
         _files("e2e", "colocated_servers connection_log flow_resets proxy_protocol server_names spliced_flows"),
