@@ -13,7 +13,7 @@ from functools import partial
 import msgspec
 
 from docgen.markdown import Sections, docstrings, paragraphs, wrapped
-from gale.config.lb import Forwarding, LbFile
+from gale.config.lb import LbFile
 from gale.config.machine_keys import table_type
 from gale.config.node import NodeFile
 from gale.config.reading import Duration, Size, Table
@@ -38,14 +38,15 @@ def entry(name: str, docstring: str | None, default: object, remark: str = "") -
     last = text.pop() if text[-1].startswith(("Default:", "Required")) else _default_text(default)
     yield f"### {name}"
     yield from map(wrapped, text)
-    yield wrapped(f"{last} {remark}".strip())
+    if last or remark:
+        yield wrapped(f"{last} {remark}".strip())
 
 
 def _default_text(default: object) -> str:
     if default is MISSING:
         return "Required."
     if not default and default is not False:
-        return "Default: none."
+        return ""  # The page says once that such a key is unset by default.
     if isinstance(default, Duration):
         default = duration_text(default)
     elif isinstance(default, Size):
@@ -53,14 +54,14 @@ def _default_text(default: object) -> str:
     return f"Default: `{json.dumps(default)}`."
 
 
-def declared_keys(kind: type, prefix: str, *, remark: str = "", tables: tuple[str, ...] = ()) -> Iterator[str]:
+def declared_keys(kind: type, prefix: str, *, tables: tuple[str, ...] = ()) -> Iterator[str]:
     """Describe a dataclass whose fields are declared with `key`. Its `tables` are described elsewhere."""
     described = docstrings(kind)
     for name, (attribute, declaration) in keys_of(kind).items():
         default = declaration.default
         if name not in tables:
             shown = Duration(default) if attribute.endswith("_ms") else default
-            yield from entry(prefix + name, described.get(attribute), shown, remark)
+            yield from entry(prefix + name, described.get(attribute), shown)
 
 
 def table_keys(kind: type[Table], table: str, *, in_lb_toml: bool = False) -> Iterator[str]:
@@ -69,7 +70,8 @@ def table_keys(kind: type[Table], table: str, *, in_lb_toml: bool = False) -> It
         owner = next(base for base in kind.__mro__ if field.name in inspect.get_annotations(base))
         if _is_in_source(owner):
             default = MISSING if field.required else field.default
-            remark = SHARED if in_lb_toml and is_shared(f"{table}.{field.name}") else ""
+            # The page's introduction names the tables that are shared as a whole.
+            remark = SHARED if in_lb_toml and is_shared(f"{table}.{field.name}") and not is_shared(table) else ""
             yield from entry(f"{table}.{field.name}", docstrings(owner).get(field.name), default, remark)
 
 
@@ -104,7 +106,7 @@ def lb_toml() -> Iterator[str]:
     yield _reload_rule(LbFile)
     for table, kind in _tables(LbFile).items():
         if table == "node_health":
-            yield from declared_keys(HealthPolicy, "node_health.", remark=SHARED)
+            yield from declared_keys(HealthPolicy, "node_health.")
         yield from table_keys(kind, table, in_lb_toml=True)
 
 
@@ -120,11 +122,6 @@ def kubernetes_toml() -> Iterator[str]:
     yield from declared_keys(MetricsPort, "web.")
 
 
-def default_service_keys() -> Iterator[str]:
-    names = (f"`{name}`" for name in Forwarding.__struct_fields__ if name in keys_of(Service))
-    yield wrapped(f"{', '.join(names)}.")
-
-
 SECTIONS: Sections = {
     "keys of lb.toml": lb_toml,
     "keys of a service": partial(declared_keys, Service, "service."),
@@ -136,5 +133,4 @@ SECTIONS: Sections = {
     "keys of WireGuard": partial(table_keys, WireGuardTable, "private_interface.wireguard"),
     "keys of node.toml": node_toml,
     "keys of kubernetes.toml": kubernetes_toml,
-    "keys of the service default": default_service_keys,
 }

@@ -35,10 +35,10 @@ def alerts(severity: str) -> Iterator[str]:
     for rule in group["rules"]:
         if rule["labels"]["severity"] == severity:
             texts = rule["annotations"]
-            when = f"has held for {rule['for']}" if "for" in rule else "holds"
+            when = f"after {rule['for']}" if "for" in rule else "at once"
             yield f"### {rule['alert']}"
             yield wrapped(f"**{_plain(texts['summary'])}.** {_plain(texts['description'])}")
-            yield f"See {manual_link(texts['runbook'])}. It fires when this {when}:"
+            yield f"See {manual_link(texts['runbook'])}. It fires {when}:"
             yield f"```promql\n{rule['expr'].strip()}\n```"
 
 

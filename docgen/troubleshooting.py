@@ -36,7 +36,10 @@ def verdict_table(source: str, *actions: Action) -> Iterator[str]:
         if verdict.action in actions:
             remedy = remedies.get(verdict.name, "Nothing.")
             rows.append((f"`{verdict.name}`", verdict.action.value, escaped(verdict.meaning), remedy))
-    yield table(("verdict", "action", "meaning", "what to do"), rows)
+    if len(actions) == 1:  # The text above such a table names the action.
+        yield table(("verdict", "meaning", "what to do"), [(name, *rest) for name, _, *rest in rows])
+    else:
+        yield table(("verdict", "action", "meaning", "what to do"), rows)
 
 
 SECTIONS: Sections = {

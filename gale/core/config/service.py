@@ -403,9 +403,8 @@ class Service:
     only until it first has a healthy member.
     """
     withdraw_when_down: bool = key(boolean, False, since=(0, 9))
-    """With `true` and `announce = "route"`, gale withdraws the service's addresses once it has had no healthy member
-    for 3 seconds, so that another anycast site takes over. They return after 10 seconds with one. Other services at
-    those addresses go along. Backups count as healthy, and drained members do not.
+    """With `true` and `announce = "route"`, gale [withdraws the service's addresses](docs/BGP.md#anycast) while it has
+    no healthy member, so that another anycast site takes over.
     """
     max_connections: int = key(connection_limit, 0, since=(0, 9))
     """In `l4`, each member has [at most this many open connections](docs/LIMITS.md#protecting-servers) of this service,
