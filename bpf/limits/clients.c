@@ -81,11 +81,11 @@ static __always_inline __u64 generation_of(__u64 word) {
     return word >> USAGE_GENERATION & ((1 << (USAGE_OPEN - USAGE_GENERATION)) - 1);
 }
 
-/* Return the time until a client's debt is paid. One that is far too large dates from another limit, and is waived. */
+/* Return the time until a client's debt is paid. One that is too large dates from another limit, and is waived. */
 static __always_inline __u64 debt_of(const struct client_usage *usage, const struct service_limits *rules, __u64 now) {
     __u64 debt = (usage->debt >> 8) - now;
 
-    return debt <= 2 * rules->period ? debt : 0;
+    return debt <= rules->period + 2 * RATE_UNITS ? debt : 0;
 }
 
 /* Return the number of a client's entry, or 0 if it has none. Creating one fails if another CPU interferes. */

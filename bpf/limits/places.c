@@ -40,6 +40,8 @@ static __always_inline __u64 *place_at(__u32 index) {
 static __always_inline bool occupies_server(const struct return_path *path, __u64 word) {
     if ((word & (USED | ENDED)) != USED || (path->protocol == IPPROTO_TCP && word & NODE_FIN))
         return false;
+    if (path->protocol == IPPROTO_UDP && is_finished(word) && is_dns(listener_at(path->listener)))
+        return false;
 
     const struct node *node = node_at(path->number);
     __u32 now = bpf_jiffies64();

@@ -92,7 +92,7 @@ static __always_inline void abandon(struct return_path *path, __u64 word) {
 
 /*
  * Handle a retransmitted SYN whose node has stayed silent. Return true if its flow was deleted, so that the SYN opens a
- * new one to another member.
+ * new one, usually to another member.
  */
 long retry_silent(struct packet_meta *meta) {
     struct flow_match match;
@@ -113,7 +113,8 @@ long retry_silent(struct packet_meta *meta) {
 
     struct failed_attempt failed = {meta->source, meta->source_port, meta->listener, match.node, meta->version, SILENT};
 
-    if (!grant_retry(&failed))
+    /* A handshake that has lost its place (places.c) has to pass the limits again. */
+    if (!grant_retry(&failed) && !(is_limited(meta->listener) && word_age(word, now) >= HANDSHAKE_HOLD))
         return false;
     abandon(path, word);
     return true;

@@ -25,7 +25,7 @@ _LINE, _ENTRY, _RATE_UNITS = 64, 16, 65_536
 _REFUSALS_AT = SERVICES * _LINE
 _MEMBERS_AT = _REFUSALS_AT + 256 * _LINE
 _MEMBER_BITS = 14
-_RULES = struct.Struct("=3Q3I")  # These are the fields of `struct service_limits` that follow from the configuration.
+_RULES = struct.Struct("=3Q4I")  # These are the first fields of `struct service_limits`.
 _COUNTED_UNTIL, _ABANDONED, _IS_FLOODED, _PEERS = 9, 12, 13, 14  # These are the positions of others, in 32-bit words.
 _KEY, _MAXIMUM = 2, 3  # These are such positions in `struct member_limit`.
 _REFUSAL = struct.Struct("=8sIHH")
@@ -56,17 +56,18 @@ class LimitTables:
         return wanted - sum(map(len, self._members.values()))
 
     def set_services(self, limits: Mapping[str, Limits], numbers: Mapping[str, int]) -> None:
-        """Replace the limits of all services."""
+        """Replace the limits of all services. New ones apply at once, to counts that are too low until a scan."""
         before = self.services
         self.services = {name: (numbers[name], own) for name, own in limits.items() if self._is_loaded}
-        for name, (number, _) in before.items():
-            if name not in self.services or self.services[name][0] != number:
-                self._memory[number * _LINE : (number + 1) * _LINE] = bytes(_LINE)
-                self._write_members(number, {})
+        for number in dict(before.values()).keys() - dict(self.services.values()).keys():
+            self._memory[number * _LINE : (number + 1) * _LINE] = bytes(_LINE)
+            self._write_members(number, {})
         for name, (number, own) in self.services.items() - before.items():
             interval = own.burst and max(1, jiffies.per_second() * _RATE_UNITS * own.period_ms // 1_000 // own.burst)
             rate, digest = (interval, interval * own.burst), own.exempt.digest if own.exempt else 0
-            values = _RULES.pack(digest, *rate, own.client_connections, own.is_enforced, own.has_maxima)
+            values = _RULES.pack(
+                digest, *rate, own.client_connections, own.is_enforced, own.has_maxima, _trusted_until()
+            )
             self._memory[number * _LINE : number * _LINE + len(values)] = values
             self._write_members(number, self._maxima.get(name, {}))
 
@@ -101,12 +102,11 @@ class LimitTables:
         for number, _ in scanned.values():
             words[number * _LINE // 4 + _ABANDONED] = 0
         yield from run_on_flows(self._program, SETTLE_PROGRAM)
-        until = (jiffies.now() + jiffies.ticks(TRUSTED_S)) % JIFFIES_MODULUS or 1
         for name, (number, _) in scanned.items() & self.services.items():
             first, places = number * _LINE // 4, sum(self._maxima.get(name, {}).values())
             # At this count, abandoned handshakes hold about a twelfth of the places.
             words[first + _IS_FLOODED] = words[first + _ABANDONED] >= 2 * places > 0
-            words[first + _COUNTED_UNTIL] = until
+            words[first + _COUNTED_UNTIL] = _trusted_until()
 
     def members(self, service: str) -> dict[int, tuple[int, int]]:
         """Return the open flows and the maximum of each member that has one, by its number."""
@@ -126,6 +126,12 @@ class LimitTables:
                 taken[limit], self._refused[number, verdict] = added, counts[verdict]
         return taken
 
+    def opened(self, service: str) -> int:
+        """Return a number that grows with each connection that a limited service admits."""
+        return sum(
+            flows for *_, flows in self._program.maps["service_traffic"].totals([self.services[service][0]]).values()
+        )
+
     def refusals(self, within_s: float) -> Iterator[tuple[str, str, str]]:
         """Yield the service, the limit and the client of the refusals that are recorded for the last seconds."""
         names = {number: name for name, (number, _) in self.services.items()}
@@ -133,6 +139,10 @@ class LimitTables:
         for client, time, service, verdict in _REFUSAL.iter_unpack(bytes(self._memory[_REFUSALS_AT:_MEMBERS_AT])):
             if verdict and service in names and age(time, now) < most:
                 yield names[service], LIMIT_OF_VERDICT[verdicts[verdict].name], _client(client)
+
+
+def _trusted_until() -> int:
+    return (jiffies.now() + jiffies.ticks(TRUSTED_S)) % JIFFIES_MODULUS or 1
 
 
 def _client(key: bytes) -> str:

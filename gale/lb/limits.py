@@ -17,6 +17,7 @@ from gale.types import LimitUsage, LocalStatus
 INTERVAL_MS = 1_000
 REFUSING_PAUSE_S = 0.25  # While clients wait, the places of abandoned handshakes are freed sooner.
 RECENT_MS = 10_000
+WAITING_MS = 45_000  # While a member is full, a refused client may still be waiting. Its SYNs are up to 32 s apart.
 CLIENTS_MAX = 200  # The status names this many clients of each limit.
 NO_ENTRY = Condition("limits")
 
@@ -69,7 +70,12 @@ class LimitKeeper(Feature):
 
     def _report(self, tables: LimitTables, usage: dict[str, LimitUsage], has_refused: bool) -> None:
         now_ms = self._clock.monotonic_ms()
-        self._recent = {key: seen_ms for key, seen_ms in self._recent.items() if now_ms - seen_ms < RECENT_MS}
+        full = {(name, "max_connections") for name, own in usage.items() if own.full_members}
+        self._recent = {
+            key: seen_ms
+            for key, seen_ms in self._recent.items()
+            if now_ms - seen_ms < (WAITING_MS if key[:2] in full else RECENT_MS)
+        }
         if has_refused:
             self._recent |= dict.fromkeys(tables.refusals(within_s=2), now_ms)
         clients = defaultdict[str, dict[str, list[str]]](lambda: defaultdict(list))
@@ -85,6 +91,7 @@ class LimitKeeper(Feature):
             for limit, found in clients[name].items()
             if limits.is_enforced
         }
-        self._conditions.report_all(LIMIT_REFUSES, self._watch.observe(enforced, now_ms))
+        opened = {name: tables.opened(name) for name, limit in enforced if limit == "max_connections"}
+        self._conditions.report_all(LIMIT_REFUSES, self._watch.observe(enforced, opened, now_ms))
         message = f"max_connections cannot be counted for {tables.left_out} members" if tables.left_out else ""
         self._conditions.report(NO_ENTRY.because(message, "they get connections without a limit"))

@@ -178,6 +178,41 @@ def test_a_client_gets_its_burst_and_others_are_unaffected(site: Site, builder, 
     assert list(site.limits.refusals(5)) == [("web", "client_max_rate", name)]
 
 
+def test_a_debt_from_a_slower_rate_is_waived(site: Site) -> None:
+    site.serve(client_max_rate="2/1m")
+    assert site.syns(range(2000, 2003)) == {"opened": 2, "client_too_fast": 1}
+    faster = read_service({"name": "web", "port": 80, "client_max_rate": "3000/40s"}).limits
+    site.limits.set_services({"web": faster}, {"web": 0})
+    assert site.syn(2003) == "opened"
+
+
+def test_a_renamed_service_stays_full(site: Site) -> None:
+    site.serve(max_connections=1)
+    site.connect(2000, 2001)
+    site.limits.set_maxima("shop", {1: 1, 2: 1})
+    site.limits.set_services({"shop": site.limits.services["web"][1]}, {"shop": 0})
+    site.limits.set_maxima("web", {})
+    assert site.syn(2002) == "members_full"
+
+
+def test_a_handshake_that_has_lost_its_place_must_pass_the_limit_again(site: Site) -> None:
+    site.serve({"affinity": True}, max_connections=1)
+    site.syn(2000)
+    site.balancer.idle(2)
+    site.scan()
+    site.connect(2001)
+    assert site.syn(2000) == "members_full"
+
+
+@pytest.mark.parametrize(("port", "verdict"), [(53, "opened"), (WEB, "client_full")])
+def test_an_answer_frees_the_place_of_a_udp_flow_only_in_dns(site: Site, port, verdict) -> None:
+    udp = FrameBuilder(4, "udp")
+    site.serve({"port": port}, client_max_connections=1)
+    assert site.syn(2000, udp, dport=port) == "opened"
+    assert site.from_node(2000, "", udp) == "returned"
+    assert site.syn(2001, udp, dport=port) == verdict
+
+
 def test_refused_attempts_do_not_prolong_the_wait(site: Site) -> None:
     site.serve(client_max_rate="1/100ms")
     frame = bytes(BUILDER.from_client("S", sport=1999))

@@ -409,7 +409,7 @@ class Service:
     max_connections: int = key(connection_limit, 0, since=(0, 9))
     """In `l4`, each member has [at most this many open connections](docs/LIMITS.md#protecting-servers) of this service,
     unless it has a maximum of its own. A connection counts from its SYN until the server closes it. A UDP flow that has
-    lasted a few seconds counts until it expires, and a shorter one counts like a handshake.
+    lasted a few seconds counts until it expires, and a shorter one for about two seconds, or in DNS until its answer.
 
     Default: no limit.
     """

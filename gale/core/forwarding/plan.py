@@ -122,14 +122,14 @@ def plan(old: View, new: View) -> list[Write]:
         slots = [write for write in slots if write.service not in paused]
     bans = [SetBans(number, shard) for number, shard in new.bans.since(old.bans)]
     sticky = (SetSticky(name, new.sticky.get(name, {})) for name in sorted({*old.sticky, *new.sticky}))
-    maxima = (SetMaxima(name, new.maxima.get(name, {})) for name in sorted({*old.maxima, *new.maxima}))
     return [
         *nodes,
-        *(write for write in maxima if write.maxima != old.maxima.get(write.service, {})),
+        *(SetMaxima(name, own) for name, own in sorted(new.maxima.items()) if own != old.maxima.get(name)),
         *(write for write in sticky if write.members != old.sticky.get(write.service, {})),
         *slots,
         *bans,
         *services,
+        *(SetMaxima(name, {}) for name in sorted(old.maxima.keys() - new.maxima.keys())),
         *map(ClearSlots, sorted(old.slots.keys() - new.slots.keys())),
         *nodes_to_clear,
     ]

@@ -273,7 +273,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         is_local=True,
     ),
     "refused clients": ProblemKind(
-        "A limit of a service has been refusing many different clients for a minute.",
+        "A limit of a service has been refusing many different clients for a minute, or has admitted nobody.",
         "gale-ctl service show names the clients. Unless they are attackers, apply the remedy in the message.",
         "docs/LIMITS.md#trying-a-limit",
         is_local=True,

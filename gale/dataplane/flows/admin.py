@@ -9,7 +9,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from typing import TypeVar
 
 from gale.core.flows.flow_rules import EndedFlow, FlowRules
@@ -20,7 +20,7 @@ from gale.dataplane.flows.inherited import InheritedFlows
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pinned_connections import PinnedConnections, Row
 from gale.dataplane.flows.records import KernelRecords
-from gale.dataplane.flows.silent import probe_silent_flows
+from gale.dataplane.flows.silent import ProbeCounts, probe_silent_flows
 from gale.dataplane.flows.table import TableSlice, describe_flow, flow_filter, matching_flows, table_slices
 from gale.dataplane.maps import NodeIncarnation
 from gale.errors import DataplaneError, ErrorKind
@@ -46,7 +46,7 @@ class FlowAdmin:
         self.records = KernelRecords(tables.program, lambda: self.ender.classifier)
         self.inherited = InheritedFlows(tables, lambda: self.ender.clients)
         self.affinity = ClientAffinity(tables.program)
-        self.silent_probes = Job(lambda: probe_silent_flows(tables))
+        self.silent_probes = Job(partial(probe_silent_flows, tables, ProbeCounts()))
         self._rules = FlowRules()
         self._reading = asyncio.Lock()
         self._has_successor = False
