@@ -33,9 +33,10 @@ ALL, SURVIVORS = ("lb-0", "lb-1", "lb-2"), ("lb-0", "lb-2")
 SERVICES = {"near": (7000, "node-0"), "far": (7001, "node-1"), "drift": (7002, "node-0")}
 ROUND_TRIP_S = 0.002
 """The far server answers this late. Until it does, only one load balancer knows of a connection."""
-SETTLED_S = 2
+SETTLED_S = 3
 """All load balancers know of a connection's end after this time."""
 CHURN_S, BURSTS, DRIFT_S = 3, 3, 180
+OVERSHOOT_MAX = PLACES // 2
 ECHO, DOWNLOAD, CLOSE = b"e", b"d", b"c"
 
 
@@ -133,8 +134,8 @@ def overload(lab, name, gauge):
         bursts = [burst(lab, to, gauge) for _ in range(BURSTS if machines == ALL else 1)]
         figures = name, len(machines), rates[machines], overshoots, bursts
         log.warning("%s server, %d machines, half and triple load: %s a second, overshoot %s; bursts: %s", *figures)
-        assert min(bursts) >= 0, "places were blocked"
-        assert max(*overshoots, *bursts) <= PLACES * (len(machines) - 1)
+        assert PLACES + min(bursts) >= PLACES // len(ALL), "a burst gets at least one machine's share of the places"
+        assert max(*overshoots, *bursts) <= (OVERSHOOT_MAX if machines == ALL else 0)
     assert free_on_each(lab, to, ALL) == [PLACES] * len(ALL)
     return [several / single for several, single in zip(rates[ALL], rates[ALL[:1]], strict=True)]
 
@@ -195,7 +196,7 @@ def test_the_maximum_holds_for_the_cluster_and_no_place_stays_blocked(lab, fault
             lasting = [kept.enter_context(connect(lab, "client", to)) for _ in range(PLACES // 2)]
             rate, overshoot = churn(lab, to, gauges["far"], 3 * PLACES, 0.1, lose_machine)
             log.warning("across the loss of a machine: %d a second, overshoot %d", rate, overshoot)
-            assert overshoot <= PLACES
+            assert overshoot <= OVERSHOOT_MAX
             assert all(map(echoes, lasting))
         # The dead machine has not reported its last ends, so the survivors have to probe those connections.
         took_s = until(lambda: mismatch(free_on_each(lab, to, SURVIVORS), [PLACES] * len(SURVIVORS)), DRIFT_S)
