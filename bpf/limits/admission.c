@@ -3,9 +3,12 @@
  * This file applies a service's limits to a packet that begins a connection. A refused packet is dropped, so its
  * client waits by repeating it.
  *
- * The fast path refuses most such packets before it reads a flow table. It opens a flow only if the slot's owner has
- * room, and leaves the search for another member to the full path. Both paths check first, and count the flow once it
- * is inserted. If another CPU has taken the member's last place in between, the flow is removed again.
+ * The full path makes a service's first refusal in each jiffy, and the fast path all further ones. That reads no flow
+ * table, so in a flood it also drops the retransmitted SYN of a flow that was admitted.
+ *
+ * The fast path opens a flow only if the slot's owner has room, and leaves the search for another member to the full
+ * path. Both check first, and count the flow once it is inserted. If another CPU has taken the member's last place in
+ * between, the flow is removed again.
  */
 
 /*
@@ -64,7 +67,8 @@ enum step check_plain_limits(struct call call) {
         applicant.verdict = MEMBERS_FULL;
     }
     /* The full path reports, and knows the packets that are for another load balancer or for this machine. */
-    if (!rules->is_enforced || listener->splicing & BYPASSED || may_be_host_reply(listener, listener->protocol) ||
+    if (rules->refused_at != (__u32)bpf_jiffies64() || !rules->is_enforced || listener->splicing & BYPASSED ||
+        may_be_host_reply(listener, listener->protocol) ||
         (listener->mode == L4 && may_have_holder_elsewhere(listener)))
         return GO_ON;
     return decided(CALL(refuse, &applicant));
@@ -139,6 +143,8 @@ enum verdict admit_client(struct packet_meta *meta) {
 
     struct applicant applicant = *APPLICANT_OF(meta, 0);
 
+    if (!DRY_RUN && meta->protocol == IPPROTO_TCP)
+        note_routed_client(&meta->source); /* A refused client also shows that the routers lead here. */
     return exceeds_limit(&applicant, rules) ? CALL(refuse, &applicant) : UNDECIDED;
 }
 

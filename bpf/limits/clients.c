@@ -206,7 +206,7 @@ enum verdict refuse(struct applicant *applicant) {
         return UNDECIDED;
 
     const struct listener *listener = listener_at(applicant->listener);
-    const struct service_limits *rules = limits_of(applicant->listener);
+    struct service_limits *rules = limits_of(applicant->listener);
     struct refusal *refusal = refusal_of(applicant);
     struct handshake_counts *counts = handshake_counts_of(listener, IPPROTO_TCP, 4);
     enum verdict verdict = applicant->verdict;
@@ -226,6 +226,8 @@ enum verdict refuse(struct applicant *applicant) {
         *refusal = (struct refusal){applicant->client, now, listener->service, verdict};
     if (!rules->is_enforced)
         return UNDECIDED;
+    if (!DRY_RUN && rules->refused_at != now)
+        rules->refused_at = now;
     if (!DRY_RUN && IS_TAPPED)
         note_verdict(verdict);
     return verdict;

@@ -21,8 +21,10 @@ struct service_limits {
     __u32 counted_until;
     __u32 full_at[2]; /* For IPv4 and IPv6, no member had room in this jiffy. */
     __u32 abandoned;  /* A scan adds up the recent handshakes that were never completed (places.c). */
-    __u32 is_flooded; /* gale-lb sets this while they are many. Handshakes then hold no place at a member. */
+    /* gale-lb sets this while they are many. Only established flows then count at the members. */
+    __u32 ignores_handshakes;
     __u32 peers;      /* This many other load balancers open flows of the service too. */
+    __u32 refused_at; /* A packet was last refused in this jiffy. */
 };
 #define RATE_UNITS 65536 /* A jiffy has this many. */
 

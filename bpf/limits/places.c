@@ -12,7 +12,8 @@
  * every member. So while many handshakes are abandoned, only established flows count at the members.
  */
 
-#define HANDSHAKE_HOLD TICKS(1.5) /* This covers one retransmission. It also applies to short UDP flows. */
+/* A flow that is not established loses its place after this much silence, which covers one retransmission. */
+#define HANDSHAKE_HOLD TICKS(1.5)
 #define ABANDONED_FOR TICKS(10)
 #define COPY_AGE_MAX TICKS(900) /* A flow's holder sends it again within this time, so an older copy is outdated. */
 
@@ -74,7 +75,7 @@ static __always_inline union place place_for(const struct return_path *path, con
         if (open_flows_of(usage->word) + 1 >= rules->client_connections)
             set_mark(client, true);
     }
-    if (rules->has_maxima && (word & ESTABLISHED || !rules->is_flooded))
+    if (rules->has_maxima && (word & ESTABLISHED || !rules->ignores_handshakes))
         place.member = find_member_limit(path->listener, path->number);
     if (WITH_FLOATING && rules->peers && path->protocol == IPPROTO_TCP && !(word & ANSWERED))
         place.is_pending = true;
@@ -177,7 +178,7 @@ long count_abandoned(struct return_path *path) {
     __u64 word = read_word(&path->word);
     __u32 age = word_age(word, bpf_jiffies64());
 
-    if (age < (rules->is_flooded ? EVICT_HANDSHAKE_AFTER / 2 : HANDSHAKE_HOLD) || age >= ABANDONED_FOR)
+    if (age < (rules->ignores_handshakes ? EVICT_HANDSHAKE_AFTER / 2 : HANDSHAKE_HOLD) || age >= ABANDONED_FOR)
         return 0;
     if (path->protocol == IPPROTO_UDP || word & ANSWERED)
         rules->abandoned += path->protocol == IPPROTO_TCP && is_copied(word) ? 1 : 4;

@@ -178,6 +178,11 @@ def test_a_client_gets_its_burst_and_others_are_unaffected(site: Site, builder, 
     assert list(site.limits.refusals(5)) == [("web", "client_max_rate", name)]
 
 
+def test_the_retransmitted_syn_of_an_admitted_connection_passes(site: Site) -> None:
+    site.serve(client_max_rate="1/1m", client_max_connections=1)
+    assert [site.syn(port) for port in (2000, 2000, 2001)] == ["opened", "forwarded", "client_full"]
+
+
 def test_a_debt_from_a_slower_rate_is_waived(site: Site) -> None:
     site.serve(client_max_rate="2/1m")
     assert site.syns(range(2000, 2003)) == {"opened": 2, "client_too_fast": 1}
@@ -211,6 +216,24 @@ def test_an_answer_frees_the_place_of_a_udp_flow_only_in_dns(site: Site, port, v
     assert site.syn(2000, udp, dport=port) == "opened"
     assert site.from_node(2000, "", udp) == "returned"
     assert site.syn(2001, udp, dport=port) == verdict
+
+
+@pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+@pytest.mark.parametrize(
+    ("keys", "verdict"),
+    [
+        ({"client_max_rate": "2/1h"}, "client_too_fast"),
+        ({"client_max_connections": 2}, "client_full"),
+        ({"max_connections": 1}, "members_full"),
+    ],
+)
+def test_each_packet_of_a_flood_is_dropped_and_counted(site: Site, builder, keys, verdict) -> None:
+    site.serve(**keys)
+    site.syns(range(2000, 2002), builder)
+    before = Counter(site.balancer.counters())
+    run_program(site.balancer.program.public_fd, bytes(builder.from_client("S", sport=3000)), 5_000)
+    assert Counter(site.balancer.counters()) - before == {verdict: 5_000}
+    assert site.limits.take_refused("web") == dict.fromkeys(keys, 5_000)
 
 
 def test_refused_attempts_do_not_prolong_the_wait(site: Site) -> None:
