@@ -164,6 +164,16 @@ long update_place(struct return_path *path) {
     return 0;
 }
 
+/* Have a connection streamed again, because one end has closed it. Its copies would otherwise keep their places. */
+long share_half_close(struct return_path *path) {
+#if WITH_FLOATING
+    if (path && path->protocol == IPPROTO_TCP && listener_at(path->listener)->floating &&
+        is_served_here(path->listener, FLOW_SOURCE(path)))
+        update_flow(path, EXPORT_DUE, 0, false);
+#endif
+    return 0;
+}
+
 #ifndef WITH_EXPLAIN
 /*
  * Count a flow that is not established if its client has fallen silent. A copy counts less, because its end may only be
@@ -185,16 +195,6 @@ long count_abandoned(struct return_path *path) {
     return 0;
 }
 
-#if WITH_FLOATING
-/* Have a connection streamed again if one end has just closed it. Its copies would otherwise keep their places. */
-long share_half_close(struct return_path *path) {
-    if (path && path->protocol == IPPROTO_TCP && word_age(path->word, bpf_jiffies64()) < TICKS(3) &&
-        is_limited(path->listener) && is_served_here(path->listener, FLOW_SOURCE(path)))
-        update_flow(path, EXPORT_DUE, 0, false);
-    return 0;
-}
-#endif
-
 /* Do the work of a scan for one index of `returns`. */
 long settle_entry(__u32 *index) {
     __u32 key = index ? *index : NO_INDEX;
@@ -205,10 +205,6 @@ long settle_entry(__u32 *index) {
     CALL(settle_place, &key);
     if ((path->word & (USED | ENDED | ESTABLISHED)) == USED)
         CALL(count_abandoned, path);
-#if WITH_FLOATING
-    else if ((path->word & (USED | ENDED)) == USED && path->word & BOTH_FINS)
-        CALL(share_half_close, path);
-#endif
     return 0;
 }
 

@@ -74,7 +74,6 @@ def test_an_end_frees_the_place_of_the_copy(pair) -> None:
 def test_so_does_the_servers_fin_if_the_client_never_closes(pair) -> None:
     holder, standby = replicated(pair)
     holder.private(TCP4.from_node("FA", to=SOURCE, dport=2000, seq=10, ack=2))
-    scan(holder)
     adopt(standby, holder.exported())
     assert (counted(holder), counted(standby)) == (2, 2)
     move(holder, standby)

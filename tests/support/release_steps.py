@@ -162,11 +162,13 @@ STEPS = {
         apt=f"{_DATABASES} dnsmasq-base patroni python3-pysyncobj",
     ),
     "labs-outcomes": _tests(
-        "e2e/outcomes", "bpf/nat/ gale/core/flows/ gale/core/status/ gale/lb/machine/", apt="haproxy nmap rsyslog"
+        "e2e/outcomes",
+        "bpf/nat/ gale/dataplane/flows/followed.py gale/core/flows/ gale/core/status/ gale/lb/machine/",
+        apt="haproxy nmap rsyslog",
     ),
     "labs-limits": _tests(
         "e2e/limits",
-        "bpf/limits/ bpf/nat/ bpf/failover/ gale/core/config/limits.py gale/dataplane/flows/ gale/lb/limits.py",
+        "bpf/limits/ bpf/nat/ bpf/failover/ gale/core/config/limits.py gale/dataplane/ gale/lb/limits.py",
         apt=f"{_NGINX} curl haproxy keepalived postgresql",
     ),
     "labs-busy": _tests("e2e/test_busy_servers.py", _CHECKS, apt=f"{_NGINX} apache2-bin haproxy postfix"),
