@@ -150,6 +150,7 @@ class PathRunner:
 
     def limit(self, name: str) -> str:
         """Give the service the limits of a case in LIMITS, and count its flows. Return the case that has its SYNs."""
+        from bench.packet_rig import PORT, SERVICES, fast_frames
         from gale.core.config.service import read_service
         from gale.dataplane.listeners import assign_numbers
 
@@ -164,9 +165,12 @@ class PathRunner:
         list(rig.maps.limits.settle())
         if not verdict:
             return "new"
-        # A limit for clients refuses one address, and full members refuse all.
-        self._cases[name] = case = replace(new, flows=int(verdict != "members_full"), verdicts=frozenset({verdict}))
-        rig.run(case.program, case.target, case.frame, case.first, case.flows, 1_000)
+        # Full members refuse all addresses. A limit for clients refuses one, once its first port has used that up.
+        ports = 0 if verdict == "members_full" else 4_096
+        sources = [("100.64.0.1", 1_024 + port) for port in range(ports + 1)]
+        rig.store_flows(new.first, fast_frames(new.family, sources, (SERVICES[4], PORT)))
+        rig.run(new.program, new.target, new.frame, new.first, min(ports, 1), 1_000)
+        self._cases[name] = replace(new, first=new.first + 1, flows=ports, verdicts=frozenset({verdict}))
         return name
 
     def forget_flows(self) -> None:
