@@ -26,6 +26,7 @@ SAMPLES = {
     "allow": ("10.0.0.0/8", "::1"),
     "deny": ("192.0.2.7", "2001:db8::/32"),
     "server_names": ("*.example.com", "shop.example.org"),
+    "exempt_clients": ("192.0.2.7", "2001:db8::/48"),
 }
 
 
