@@ -28,8 +28,8 @@ static __always_inline bool is_member_full(const struct service_limits *rules, _
 }
 
 /* Return true if a selection's candidate is full. */
-long is_candidate_full(struct selection *selection) {
-    return selection && is_member_full(limits_of(selection->listener), selection->listener, selection->drawn);
+static __always_inline bool is_candidate_full(const struct selection *selection) {
+    return is_member_full(limits_of(selection->listener), selection->listener, selection->drawn);
 }
 
 /* Return true if a search for a member with room has failed in this jiffy, and no place has become free since. */
@@ -172,7 +172,7 @@ enum verdict find_room(struct packet_meta *meta) {
 
     start_selection(selection, &meta->source, meta->source_port);
     selection->drawn = meta->node ?: selection->drawn;
-    if (!CALL(is_candidate_full, selection))
+    if (!is_candidate_full(selection))
         return UNDECIDED;
     if (DRY_RUN)
         explain_limit(0, true);

@@ -40,6 +40,8 @@ static __always_inline struct connection_count *connection_count_of(const struct
     return listener->options & LEAST_CONNECTIONS ? connection_counts.lookup(&key) : NULL;
 }
 
+static __always_inline bool is_candidate_full(const struct selection *selection); /* admission.c defines this. */
+
 /* Make the drawn member the best one, if it can take the flow and has fewer connections for its weight. */
 long consider_member(struct selection *selection) {
     const struct node *node = selection ? node_at(selection->drawn) : NULL;
@@ -57,7 +59,7 @@ long consider_member(struct selection *selection) {
     if (listener->protocol == IPPROTO_TCP && is_suspect(number) &&
         is_ejected(member_of(number, node, listener, selection->version), selection->now))
         return 0;
-    if (LIMITING && selection->needs_room && CALL(is_candidate_full, selection))
+    if (LIMITING && selection->needs_room && is_candidate_full(selection))
         return 0;
 
     const struct connection_count *connections = connection_count_of(listener, number);
