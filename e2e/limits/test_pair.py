@@ -1,6 +1,7 @@
 """Tests the limits of a pair with real servers, beside HAProxy with keepalived, while the holder's machine dies."""
 
 import logging
+import os
 import random
 import re
 import shutil
@@ -210,7 +211,10 @@ def test_nginx_under_a_greedy_client(lab, pair):
         until(lambda: mismatch(greedy.now, KEPT), 5)
         with crowd(lab, [partial(grab, 1)] * 40):
             time.sleep(BEFORE_S)
-            assert (greedy.peak, failures) == (OPEN_MAX, [])
+            # Each of HAProxy's threads may pass the test before another one has tracked its connection.
+            racing = 0 if isinstance(pair, GalePair) else os.cpu_count() - 1
+            assert OPEN_MAX <= greedy.peak <= OPEN_MAX + racing
+            assert not failures
             assert max(latencies) < FIRST_SYN_S, "no modest client has had to wait"
             failover(pair)
             died_s = time.monotonic()
