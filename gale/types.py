@@ -218,7 +218,7 @@ class LimitUsage:
     # reported. Each retransmitted SYN is an attempt.
     refused: Mapping[str, int] = field(default_factory=dict)
     reported: Mapping[str, int] = field(default_factory=dict)
-    # For each limit, these are the clients that it has refused or reported in the last ten seconds, or a sample of them
+    # For each limit, these are the clients that it has refused or reported recently (gale/lb/limits.py), or a sample
     # if there are hundreds. A client is an IPv4 address, or an IPv6 network such as "2001:db8::/64".
     clients: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 

@@ -66,7 +66,10 @@ enum step check_plain_limits(struct call call) {
             return next;
         applicant.verdict = MEMBERS_FULL;
     }
-    /* The full path reports, and knows the packets that are for another load balancer or for this machine. */
+    /*
+     * The full path handles limits that only report. It also recognises the packets that no limit applies to: those for
+     * a bypassed service, for this machine's own sockets, and for another load balancer.
+     */
     if (rules->refused_at != (__u32)bpf_jiffies64() || !rules->is_enforced || listener->splicing & BYPASSED ||
         may_be_host_reply(listener, listener->protocol) ||
         (listener->mode == L4 && may_have_holder_elsewhere(listener)))
@@ -179,7 +182,7 @@ enum verdict find_room(struct packet_meta *meta) {
     if (listener->affinity || are_all_full(rules, meta->version))
         return CALL(refuse_as_full, meta);
     selection->needs_room = true;
-    selection->turns_taken = 1;
+    selection->turns_taken = 1; /* In a dry run, the full member has had the first turn. */
     load_attempts(selection);
     if (listener->options & ROUND_ROBIN && rules->is_enforced)
         follow_round(selection);

@@ -64,13 +64,13 @@ static __always_inline void set_mark(__u32 number, const bool is_set) {
 
 /* Return the position of a client's entry in its line, or LINE_ENTRIES. */
 static __always_inline __u64 find_usage(const struct client_usage *line, __u64 hash) {
-    __u64 way = 0;
+    __u64 position = 0;
 
 #pragma unroll
-    for (; way < LINE_ENTRIES; way++)
-        if ((__u32)line[way].word == hash >> 32)
+    for (; position < LINE_ENTRIES; position++)
+        if ((__u32)line[position].word == hash >> 32)
             break;
-    return unknown_to_verifier(way);
+    return unknown_to_verifier(position);
 }
 
 static __always_inline __s64 open_flows_of(__u64 word) {
@@ -97,10 +97,10 @@ static __always_inline __u32 usage_of(const struct applicant *applicant, const b
     if (!line)
         return 0;
 
-    __u64 way = find_usage(line, hash);
+    __u64 position = find_usage(line, hash);
 
-    if (way < LINE_ENTRIES)
-        return index * LINE_ENTRIES + way;
+    if (position < LINE_ENTRIES)
+        return index * LINE_ENTRIES + position;
     if (!creates)
         return 0;
 
@@ -114,15 +114,15 @@ static __always_inline __u32 usage_of(const struct applicant *applicant, const b
 
         least = other ? least + (rank - least) * is_less(rank, least) : rank;
     }
-    way = unknown_to_verifier(least) % LINE_ENTRIES;
+    position = unknown_to_verifier(least) % LINE_ENTRIES;
 
-    __u64 before = line[way].word, fresh = generation_of(before + (1ULL << USAGE_GENERATION)) << USAGE_GENERATION;
+    __u64 before = line[position].word, fresh = generation_of(before + (1ULL << USAGE_GENERATION)) << USAGE_GENERATION;
 
-    if (__sync_val_compare_and_swap(&line[way].word, before, fresh | hash >> 32) != before)
+    if (__sync_val_compare_and_swap(&line[position].word, before, fresh | hash >> 32) != before)
         return 0;
-    line[way].debt = 0;
-    set_mark(index * LINE_ENTRIES + way, false);
-    return index * LINE_ENTRIES + way;
+    line[position].debt = 0;
+    set_mark(index * LINE_ENTRIES + position, false);
+    return index * LINE_ENTRIES + position;
 }
 
 /* Add a connection to the debt in a client's entry, unless that would exceed its limit. */
@@ -187,13 +187,14 @@ static __always_inline bool exceeds_limit(struct applicant *applicant, const str
     __u64 hash = applicant_hash(applicant);
     const __u8 *marks = marks_of(FIRST_CLIENT + hash % CLIENT_LINES);
     const struct client_usage *line = marks && *marks ? limit_line(FIRST_CLIENT + hash % CLIENT_LINES) : NULL;
-    __u64 way = line ? find_usage(line, hash) : LINE_ENTRIES;
+    __u64 position = line ? find_usage(line, hash) : LINE_ENTRIES;
 
-    if (!line || way >= LINE_ENTRIES)
+    if (!line || position >= LINE_ENTRIES)
         return false;
-    if (rules->client_connections && open_flows_of(line[way].word) >= rules->client_connections && is_counted(rules))
+    if (rules->client_connections && open_flows_of(line[position].word) >= rules->client_connections &&
+        is_counted(rules))
         applicant->verdict = CLIENT_FULL;
-    else if (debt_of(&line[way], rules, bpf_jiffies64() * RATE_UNITS) + rules->interval > rules->period)
+    else if (debt_of(&line[position], rules, bpf_jiffies64() * RATE_UNITS) + rules->interval > rules->period)
         applicant->verdict = CLIENT_TOO_FAST;
     else
         return false;

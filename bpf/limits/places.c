@@ -14,7 +14,7 @@
 
 /* A flow that is not established loses its place after this much silence, which covers one retransmission. */
 #define HANDSHAKE_HOLD TICKS(1.5)
-#define ABANDONED_FOR TICKS(10)
+#define ABANDONED_FOR TICKS(10) /* An abandoned handshake is evidence of a SYN flood for this long. */
 #define COPY_AGE_MAX TICKS(900) /* A flow's holder sends it again within this time, so an older copy is outdated. */
 
 /* Return the number of a member's entry, or 0 if it has no maximum. gale/dataplane/limits.py has the same hash. */
@@ -24,9 +24,9 @@ static __always_inline __u32 find_member_limit(__u16 listener, __u16 node) {
     const struct member_limit *line = limit_line(index);
 
 #pragma unroll
-    for (int way = 0; way < LINE_ENTRIES; way++)
-        if (line && line[way].key == key)
-            return unknown_to_verifier(index * LINE_ENTRIES + way);
+    for (int position = 0; position < LINE_ENTRIES; position++)
+        if (line && line[position].key == key)
+            return unknown_to_verifier(index * LINE_ENTRIES + position);
     return 0;
 }
 
@@ -59,6 +59,7 @@ static __always_inline bool occupies_server(const struct return_path *path, __u6
     return word & ESTABLISHED && !is_expired(word, path->protocol, path->listener, now);
 }
 
+/* Return a flow's client and listener. This is client_key() for a flow, which stores no IP version. */
 static __always_inline struct applicant applicant_of(const struct return_path *path) {
     return (struct applicant){path->client.halves[0] ?: path->client.halves[1], path->listener};
 }

@@ -26,7 +26,7 @@ _REFUSALS_AT = SERVICES * _LINE
 _MEMBERS_AT = _REFUSALS_AT + 256 * _LINE
 _MEMBER_BITS = 14
 _RULES = struct.Struct("=3Q4I")  # These are the first fields of `struct service_limits`.
-_COUNTED_UNTIL, _ABANDONED, _IGNORES, _PEERS = 9, 12, 13, 14  # These are the positions of others, in 32-bit words.
+_COUNTED_UNTIL, _ABANDONED, _IGNORES_HANDSHAKES, _PEERS = 9, 12, 13, 14  # These fields are at these 32-bit words.
 _KEY, _MAXIMUM = 2, 3  # These are such positions in `struct member_limit`.
 _REFUSAL = struct.Struct("=8sIHH")
 
@@ -104,8 +104,8 @@ class LimitTables:
         yield from run_on_flows(self._program, SETTLE_PROGRAM)
         for name, (number, _) in scanned.items() & self.services.items():
             first, places = number * _LINE // 4, sum(self._maxima.get(name, {}).values())
-            # At this count, abandoned handshakes hold about a twelfth of the places.
-            words[first + _IGNORES] = words[first + _ABANDONED] >= 2 * places > 0
+            # Each abandoned handshake of the last ten seconds adds 4. This many hold about a twelfth of the places.
+            words[first + _IGNORES_HANDSHAKES] = words[first + _ABANDONED] >= 2 * places > 0
             words[first + _COUNTED_UNTIL] = _trusted_until()
 
     def members(self, service: str) -> dict[int, tuple[int, int]]:

@@ -4,8 +4,8 @@ import re
 from dataclasses import dataclass
 from ipaddress import IPv6Network
 
-from gale.core.config.keys import duration, duration_text, list_of, number
-from gale.core.config.networks import AccessList, network
+from gale.core.config.keys import duration, duration_text, number
+from gale.core.config.networks import AccessList, networks
 
 REFUSE, REPORT = "refuse", "report"  # values of `on_limit`
 LIMIT_KEYS = ("max_connections", "client_max_connections", "client_max_rate")  # These name the limits in all output.
@@ -35,7 +35,7 @@ def read_rate(value: object) -> str:
 
 
 def exempt_networks(value: object) -> tuple[str, ...]:
-    return tuple(sorted(set(list_of(network, EXEMPT_MAX)(value))))
+    return networks(value, EXEMPT_MAX)
 
 
 def client_network(text: str) -> str:

@@ -41,9 +41,9 @@ def _explain_error(text: str) -> str:
         return 'not an address or a network; write e.g. "203.0.113.7", "10.0.0.0/8" or "2001:db8::/32"'
 
 
-def networks(value: object) -> tuple[str, ...]:
+def networks(value: object, maximum: int = NETWORKS_MAX) -> tuple[str, ...]:
     """Read a list of networks, and return it sorted and without duplicates."""
-    return tuple(sorted(set(list_of(network, NETWORKS_MAX)(value))))
+    return tuple(sorted(set(list_of(network, maximum)(value))))
 
 
 def allowed_networks(value: object) -> tuple[str, ...]:

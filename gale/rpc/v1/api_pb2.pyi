@@ -1546,7 +1546,7 @@ class Refusals(_message.Message):
     reported: _builtins.int
     @_builtins.property
     def clients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """These are the clients of the last ten seconds, or a sample if there are hundreds. Nodes get an empty list."""
+        """These are the recent clients, or a sample if there are hundreds. Nodes get an empty list."""
 
     def __init__(
         self,
@@ -1565,7 +1565,7 @@ Global___Refusals: _TypeAlias = Refusals  # noqa: Y015
 
 @_typing.final
 class LimitedClient(_message.Message):
-    """A limit has refused or reported this client in the last ten seconds."""
+    """A limit has refused or reported this client recently."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
