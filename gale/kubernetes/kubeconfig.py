@@ -21,6 +21,7 @@ from gale.config.text import decode
 from gale.errors import ConfigError
 from gale.files import read_bounded
 from gale.kubernetes.config import is_url
+from gale.net.subprocesses import close_process
 
 VALUES_MAX = 200_000
 PLUGIN_OUTPUT_MIB = 1
@@ -258,8 +259,7 @@ class Kubeconfig:
         except TimeoutError:
             raise self._error(f"{called} has not ended within {PLUGIN_TIMEOUT_S:g} s") from None
         finally:
-            # This kills the plugin, and also closes a pipe that is still full. asyncio has no public method for that.
-            process._transport.close()  # type: ignore[attr-defined]
+            await close_process(process)
         if process.returncode:
             raise self._error(f"{called} ended with code {process.returncode}: run it as the user gale to see why")
         try:

@@ -1,4 +1,4 @@
-"""Runs external commands: those that check health or compute a weight, and the one that follows a floating address."""
+"""Runs external commands, such as those that check health, compute a weight or follow a floating address."""
 
 import asyncio
 import fcntl
@@ -106,16 +106,21 @@ async def run_command(
         os.setpriority(os.PRIO_PGRP, process.pid, max(0, os.getpriority(os.PRIO_PROCESS, 0)))
     try:
         line = await process.stdout.readline() if process.stdout else b""
-        code = await process.wait()
-    except BaseException:
-        _kill_group(process.pid)
-        # A process that is blocked on a dead disk or file server survives even SIGKILL, so limit the wait.
-        await asyncio.wait([asyncio.ensure_future(process.wait())], timeout=KILLED_WITHIN_S)
+        return await process.wait(), line
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        await close_process(process)
+
+
+async def close_process(process: asyncio.subprocess.Process) -> None:
+    """Kill a process if it still runs, close its pipes, and wait for its end, even if the caller is cancelled."""
+    # A pipe with unread output would otherwise stay open. asyncio has no public method that closes it.
+    process._transport.close()  # type: ignore[attr-defined]
+    ended = asyncio.ensure_future(process.wait())
+    # A process that is blocked on a dead disk or file server survives even SIGKILL, so limit the wait.
+    try:
+        await asyncio.wait([ended], timeout=KILLED_WITHIN_S)
+    except asyncio.CancelledError:
+        await asyncio.wait([ended], timeout=KILLED_WITHIN_S)
         raise
-    _kill_group(process.pid)
-    return code, line
-
-
-def _kill_group(leader: int) -> None:
-    with suppress(ProcessLookupError):
-        os.killpg(leader, signal.SIGKILL)

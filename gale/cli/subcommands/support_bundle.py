@@ -22,6 +22,7 @@ from gale.cli.rates import with_rates
 from gale.errors import HostError, RemoteError
 from gale.host_info import machine
 from gale.installation import installation
+from gale.net.subprocesses import close_process
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -157,9 +158,9 @@ async def output_of(words: tuple[str, ...]) -> str:
     try:
         out, _ = await asyncio.wait_for(program.communicate(), COMMAND_S)
     except TimeoutError:
-        program.kill()
-        await program.wait()
         raise HostError(f"{' '.join(words)}: did not end within {COMMAND_S:g} s") from None
+    finally:
+        await close_process(program)
     return f"$ {' '.join(words)}\n{out[-TEXT_MAX:].decode(errors='replace')}"
 
 
