@@ -90,7 +90,7 @@ async def test_refusals_are_added_up_and_open_connections_are_not() -> None:
     assert lines(text)[-6:] == [
         f"{A} healthy 1 8192 50.00 % 60/100 tcp 5432",
         f"{B} healthy, at its limit 1 8192 50.00 % 7/7 tcp 5432",
-        "limit value refused clients in the last 10 s",
+        "limit value refused recent clients",
         "max_connections by member 1 attempt none",
         f"client_max_rate 30/3s 1,005 attempts {GREEDY}, {MODEST}, {NETWORK} and 1 more",
         "exempt_clients: 192.0.2.0/24",
@@ -103,7 +103,7 @@ async def test_a_service_that_only_reports_says_whom_it_would_have_refused() -> 
         reports(other, reported={RATE: 12}, refused={RATE: 99}, clients={RATE: (GREEDY,)})
         shown = lines(await ctl(asked, "service show db"))
         assert f"{GREEDY} - - - - - client_max_rate of db (reported)" in lines(await ctl(asked, "client top"))
-    assert "limit value would have refused clients in the last 10 s" in shown
+    assert "limit value would have refused recent clients" in shown
     assert f"client_max_rate 30/3s 12 attempts {GREEDY}" in shown
     assert shown[-1] == 'on_limit is "report": these clients would have been refused, but are served.'
 

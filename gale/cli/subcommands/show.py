@@ -185,7 +185,7 @@ def limit_lines(service: Plain) -> Iterable[RenderableType]:
         values["max_connections"] = "by member"
     only_reports = service["on_limit"] == REPORT
     count, heading = ("reported", "would have refused") if only_reports else ("refused", "refused")
-    clients = Column("clients in the last 10 s", overflow="fold")
+    clients = Column("recent clients", overflow="fold")
     table = Table(Column("limit", no_wrap=True), "value", Column(heading, justify="right"), clients, box=None)
     for key in filter(values.get, values):
         done = service["refusals"].get(key, {count: 0, "clients": []})
