@@ -1,5 +1,6 @@
 """Test the connection limits of members and clients, with single frames."""
 
+import itertools
 import random
 import time
 from collections import Counter
@@ -103,6 +104,14 @@ def test_full_members_are_passed_over_until_all_are_full(site: Site, builder, ba
     assert Counter(entry.node for entry in site.balancer.returns.entries()) == site.open() == {1: 2, 2: 9}
     assert site.limits.take_refused("web") == {"max_connections": 4}
     assert site.syn(2000, builder, dport=443) == "opened"  # Another service has the same nodes.
+
+
+@pytest.mark.parametrize("balance", BALANCES)
+def test_a_backup_gets_no_client_because_the_primaries_are_full(site: Site, balance) -> None:
+    site.serve({"options": balance}, max_connections=1)
+    site.limits.set_maxima("web", {1: 1, 2: 1, 3: 9})  # A backup has a maximum too, but it owns no slot.
+    assert site.syns(range(2000, 2010)) == {"opened": 2, "members_full": 8}
+    assert site.open() == {1: 1, 2: 1, 3: 0}
 
 
 ENDS = {
@@ -351,6 +360,38 @@ def test_counts_equal_the_open_flows_after_random_events(site: Site) -> None:
     site.balancer.forget_flows()
     site.scan()
     assert site.syns(range(3000, 3016)) == {"opened": 15, "client_full": 1}
+
+
+@pytest.mark.release("it opens thousands of connections")
+def test_counts_do_not_drift_in_a_week_of_churn(site: Site) -> None:
+    """Clients connect, close, vanish and abandon handshakes, and gale-lb restarts. Time passes by ageing the flows."""
+    round_s, most = 4_000, 12  # A silent connection outlasts one round, but not two.
+    keys = {"max_connections": most, "client_max_connections": most}
+    site.serve(**keys)
+    ports, talking, vanished = itertools.count(2000), set[int](), set[int]()
+    for _ in range(7 * 86_400 // round_s):
+        for _ in range(12):
+            if len(talking | vanished) < most and random.random() < 0.6:
+                site.connect(port := next(ports))
+                talking.add(port)
+            elif talking:
+                talking.remove(port := random.choice(sorted(talking)))
+                if random.random() < 0.5:
+                    site.from_client(port, "R")
+                else:
+                    site.from_node(port, random.choice(["FA", "R"]), seq=1)
+        # These SYNs find out how many places the client has left, and are then abandoned.
+        free = most - len(talking | vanished)
+        assert Counter(site.syn(next(ports)) for _ in range(free + 1)) == Counter(opened=free, client_full=1)
+        for port in talking:
+            site.from_client(port, "A")
+        vanished = {port for port in sorted(talking) if random.random() < 0.3}
+        talking -= vanished
+        site.balancer.idle(round_s)
+        if random.random() < 0.02:
+            site.serve(**keys)
+        site.scan()
+        assert sum(site.open().values()) == len(talking | vanished)
 
 
 @pytest.mark.thorough("it needs the programs that explain")
