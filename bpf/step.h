@@ -22,6 +22,7 @@ enum step {
     OPEN_FLOW,
     OPEN_UNLESS_HOST_REPLY, /* First check that the datagram is not a reply to this machine. */
     OPEN_AFTER_COLLISION,   /* The new flow cannot simply take its first choices in the tables. */
+    SEND_INSERTED,          /* The new flow is in the tables, but its packet is not sent yet. */
     FORWARD_SPLICED,
     FORWARD_IN_MOVED_SLOT,
 

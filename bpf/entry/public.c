@@ -318,12 +318,12 @@ static __always_inline long run_fast_step(struct xdp_md *ctx, struct plain_args 
         verdict = is4 ? CALL_ON(forward_spliced4, ctx, args) : CALL_ON(forward_spliced6, ctx, args);
     else if (step == OPEN_UNLESS_HOST_REPLY && CALL_ON(is_host_plain, ctx, args))
         return NO_ACTION;
-    else if ((step = open_fast(ctx, args)) == OPEN_AFTER_COLLISION)
-        verdict = CALL_ON(open_after_collision, ctx, args);
-    else
-        verdict = verdict_of(step);
-    if (LIMITING && verdict == OPENED && is_limited(args->listener))
-        verdict = take_places();
+    else {
+        step = open_fast(ctx, args);
+        if (step == OPEN_AFTER_COLLISION)
+            step = CALL_ON(open_after_collision, ctx, args);
+        verdict = step == SEND_INSERTED ? count_and_send(ctx, args) : verdict_of(step);
+    }
     if (tapped && (verdict <= STAYED || verdict == NO_PORT))
         note_verdict(verdict);
     return finish_fast(ctx, unknown_to_verifier(verdict), args->egress);

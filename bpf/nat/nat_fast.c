@@ -198,6 +198,8 @@ static __always_inline enum step open_plain(struct xdp_md *ctx, struct plain_arg
     }
     if (is_port_of_socket(ctx, new_flow) || !insert_fast(new_flow, path, args->index))
         return OPEN_AFTER_COLLISION;
+    if (is_limited(packet.listener))
+        return SEND_INSERTED;
     return decided(
         finish_plain_send(send_first(ctx, &packet, listener, node, new_flow, index, version), &packet, args));
 }
@@ -226,7 +228,7 @@ static __always_inline enum step open_fast(struct xdp_md *ctx, struct plain_args
     return args->version == 4 ? CALL_ON(open_plain4, ctx, args) : CALL_ON(open_plain6, ctx, args);
 }
 
-/* Send the first packet of a flow that insert_both() has inserted. */
+/* Send the first packet of current_new_flow(), which is in the tables. */
 static __always_inline enum verdict send_inserted(struct xdp_md *ctx, struct plain_args *args, const int version) {
     struct new_flow *new_flow = current_new_flow();
     const struct node *node = new_flow ? node_at(new_flow->path.number) : NULL;
@@ -249,29 +251,41 @@ enum verdict send_inserted6(struct call call) {
     return SERVES_IPV6 ? send_inserted(call.ctx, call.values, 6) : UNDECIDED;
 }
 
-/* Open a flow that insert_fast() has turned down or would hardly find a port for, and send its packet. */
-enum verdict open_after_collision(struct call call) {
+/*
+ * Count current_new_flow() for its service's limits, and send its packet unless they withdraw it. In the other order, a
+ * withdrawn flow would look like a SYN that its member has not answered.
+ */
+static __always_inline enum verdict count_and_send(struct xdp_md *ctx, struct plain_args *args) {
+    enum verdict verdict = is_limited(args->listener) ? take_places() : OPENED;
+
+    if (verdict != OPENED)
+        return verdict;
+    return args->version == 4 ? CALL_ON(send_inserted4, ctx, args) : CALL_ON(send_inserted6, ctx, args);
+}
+
+/* Insert a flow that insert_fast() has turned down or would hardly find a port for. */
+enum step open_after_collision(struct call call) {
     struct plain_args *args = call.values;
     struct new_flow *new_flow = current_new_flow();
 
     if (!args || !new_flow)
-        return UNDECIDED;
+        return GO_ON;
 
     enum step step = new_flow->is_hurried ? CALL_ON(find_port_at_once, call.ctx, new_flow) : SEARCH_AGAIN;
 
     if (step == EXAMINE_FLOW)
-        return UNDECIDED;
+        return GO_ON;
 
     enum verdict failure =
         step == GO_ON ? verdict_of(insert_at_port(new_flow)) : insert_with_any_port(call.ctx, new_flow);
 
     if (failure == UNDECIDED)
-        return args->version == 4 ? CALL_ON(send_inserted4, call.ctx, args) : CALL_ON(send_inserted6, call.ctx, args);
+        return SEND_INSERTED;
 
     struct unserved packet = {args->listener, new_flow->path.number, new_flow->path.protocol, args->version, failure};
 
     CALL(count_unserved, &packet);
-    return failure;
+    return decided(failure);
 }
 
 /* Update a known flow's state with a plain packet, and send the packet. */
