@@ -7,8 +7,8 @@
  * table, so in a flood it also drops the retransmitted SYN of a flow that was admitted.
  *
  * The fast path opens a flow only if the slot's owner has room, and leaves the search for another member to the full
- * path. Both check first, and count the flow once it is inserted. If another CPU has taken the member's last place in
- * between, the flow is removed again.
+ * path. Both check first, and count the flow once it is inserted. If another CPU has taken the last place of the member
+ * or the client in between, the flow is removed again.
  */
 
 /*
@@ -100,16 +100,19 @@ long prepare_places(struct new_flow *new_flow) {
     return true;
 }
 
-/* Remove a new flow again, because another CPU has taken its member's last place. */
-enum verdict withdraw_flow(struct new_flow *new_flow) {
-    struct return_path *path = new_flow ? return_entry_of(new_flow) : NULL;
+/* Remove this CPU's new flow again, because it exceeds a limit. Return its verdict, or OPENED for an exempt client. */
+enum verdict withdraw_flow(struct applicant *applicant) {
+    struct scratch *scratch = this_scratch();
+    struct return_path *path = scratch ? return_entry_of(&scratch->new_flow) : NULL;
 
-    if (path) {
-        abandon(path, read_word(&path->word));
-        CALL(refuse,
-             (&(struct applicant){applicant_of(&new_flow->path).client, new_flow->path.listener, 0, MEMBERS_FULL}));
-    }
-    return MEMBERS_FULL;
+    if (!applicant || !path)
+        return OPENED;
+    applicant->version = path->client.halves[0] ? 6 : 4;
+    if (applicant->verdict == CLIENT_FULL && CALL(is_exempt, applicant))
+        return OPENED;
+    abandon(path, read_word(&path->word));
+    CALL(refuse, applicant);
+    return applicant->verdict;
 }
 
 /* This is the work of take_places(). It is settle_place() and charge_client() in one, for a flow of known state. */
@@ -126,9 +129,14 @@ enum verdict count_new_flow(struct new_flow *new_flow) {
 
     __u64 *stored = rules->has_maxima | rules->client_connections ? place_at(return_index_of(new_flow)) : NULL;
 
-    if (stored && replace_place(stored, (union place){*stored}, place_for(&new_flow->path, rules, 0, client)) &&
-        rules->is_enforced && is_counted(rules))
-        return CALL(withdraw_flow, new_flow);
+    if (!stored)
+        return OPENED;
+
+    union place place = place_for(&new_flow->path, rules, 0, client);
+
+    applicant.verdict = replace_place(stored, (union place){*stored}, place, rules->client_connections);
+    if (applicant.verdict != OPENED && rules->is_enforced && is_counted(rules))
+        return CALL(withdraw_flow, &applicant);
     return OPENED;
 }
 

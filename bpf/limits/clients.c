@@ -88,7 +88,7 @@ static __always_inline __u64 debt_of(const struct client_usage *usage, const str
     return debt <= rules->period + 2 * RATE_UNITS ? debt : 0;
 }
 
-/* Return the number of a client's entry, or 0 if it has none. Creating one fails if another CPU interferes. */
+/* Return the number of a client's entry, or 0 if it has none. Creating one fails if another client gets it. */
 static __always_inline __u32 usage_of(const struct applicant *applicant, const bool creates) {
     __u64 hash = applicant_hash(applicant);
     __u32 index = FIRST_CLIENT + hash % CLIENT_LINES;
@@ -116,10 +116,15 @@ static __always_inline __u32 usage_of(const struct applicant *applicant, const b
     }
     position = unknown_to_verifier(least) % LINE_ENTRIES;
 
-    __u64 before = line[position].word, fresh = generation_of(before + (1ULL << USAGE_GENERATION)) << USAGE_GENERATION;
+    __u64 before = read_word(&line[position].word);
+    __u64 fresh = generation_of(before + (1ULL << USAGE_GENERATION)) << USAGE_GENERATION;
 
-    if (__sync_val_compare_and_swap(&line[position].word, before, fresh | hash >> 32) != before)
-        return 0;
+    /* Another CPU may be creating an entry for the same client, which both must then use. */
+    if (find_usage(line, hash) < LINE_ENTRIES ||
+        __sync_val_compare_and_swap(&line[position].word, before, fresh | hash >> 32) != before) {
+        position = find_usage(line, hash);
+        return position < LINE_ENTRIES ? index * LINE_ENTRIES + position : 0;
+    }
     line[position].debt = 0;
     set_mark(index * LINE_ENTRIES + position, false);
     return index * LINE_ENTRIES + position;

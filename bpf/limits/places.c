@@ -96,26 +96,35 @@ static __always_inline union place wanted_place(const struct return_path *path, 
     return place_for(path, rules, word, counts ? usage_of(&applicant, creates) : 0);
 }
 
-/* Add 1 or -1 to the count of a place's client, unless its entry has gone to another client since. */
-static __always_inline void count_at_client(union place place, const __s64 change) {
+/* Add 1 or -1 to the count of a place's client, and return the result. Return 0 if its entry has gone to another. */
+static __always_inline __s64 count_at_client(union place place, const __s64 change) {
     struct client_usage *usage = place.client ? limit_entry(place.client) : NULL;
 
     if (!usage || generation_of(usage->word) != place.generation)
-        return;
+        return 0;
 
     __u64 before = fetch_and_add(&usage->word, (__u64)change << USAGE_OPEN);
 
-    if (generation_of(before) != place.generation || open_flows_of(before) + change < 0)
-        __sync_fetch_and_add(&usage->word, (__u64)-change << USAGE_OPEN);
+    if (generation_of(before) == place.generation && open_flows_of(before) + change >= 0)
+        return open_flows_of(before) + change;
+    __sync_fetch_and_add(&usage->word, (__u64)-change << USAGE_OPEN);
+    return 0;
 }
 
-/* Replace a place, and move its counts. Return true if that takes a member beyond its maximum. */
-static __always_inline bool replace_place(__u64 *stored, union place old, union place new) {
+/*
+ * Replace a place, and move its counts. Return MEMBERS_FULL if that takes a member beyond its maximum, CLIENT_FULL if
+ * it takes a client beyond `client_maximum`, and otherwise OPENED.
+ */
+static __always_inline enum verdict replace_place(__u64 *stored, union place old, union place new,
+                                                  __u32 client_maximum) {
+    enum verdict verdict = OPENED;
+
     if (old.whole == new.whole || __sync_val_compare_and_swap(stored, old.whole, new.whole) != old.whole)
-        return false;
+        return OPENED;
     if (old.client != new.client || old.generation != new.generation) {
         count_at_client(old, -1);
-        count_at_client(new, 1);
+        if (count_at_client(new, 1) > client_maximum)
+            verdict = CLIENT_FULL;
     }
 
     __u64 removed = 1 | (__u64)old.is_pending << 32, added = 1 | (__u64)new.is_pending << 32;
@@ -129,7 +138,7 @@ static __always_inline bool replace_place(__u64 *stored, union place old, union 
             rules->full_at[0] = rules->full_at[1] = 0;
     }
     member = new.member && new.member != old.member ? limit_entry(new.member) : NULL;
-    return member && (__s32)fetch_and_add(&member->counts, added) >= (__s32)member->maximum;
+    return member && (__s32)fetch_and_add(&member->counts, added) >= (__s32)member->maximum ? MEMBERS_FULL : verdict;
 }
 
 /* Bring a flow's place up to date. With `creates`, its client gets an entry if it has none. */
@@ -145,7 +154,7 @@ static __always_inline void move_place(struct return_path *path, const __u32 *in
 
     /* A CPU that has changed the flow's state in the meantime settles it too. */
     if (!((word ^ read_word(&path->word)) & ~WORD_TIMESTAMP))
-        replace_place(stored, old, new);
+        replace_place(stored, old, new, 0);
 }
 
 /* This is move_place() as a global function, for an index of `returns`. */

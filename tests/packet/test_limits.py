@@ -1,16 +1,21 @@
 """Test the connection limits of members and clients, with single frames."""
 
 import itertools
+import os
 import random
+import sys
 import time
 from collections import Counter
+from contextlib import ExitStack
 from dataclasses import replace
+from subprocess import PIPE, Popen
 
 import pytest
 
 from gale.core.config.service import read_service
 from gale.dataplane.explain import explain, explainers
 from gale.dataplane.limits import LimitTables
+from gale.dataplane.programs.program import FIRST_PLACE
 from gale.dataplane.settings import LIMITS, ListenerOption
 from gale.linux.bpf.test_run import run_program
 from gale.types import PacketQuery
@@ -22,6 +27,7 @@ NODES = {number: address for address, number in NUMBERS.items()}
 TCP = [builder for builder in BUILDERS if builder.tcp]
 BALANCES = ListenerOption.NONE, ListenerOption.ROUND_ROBIN, ListenerOption.LEAST_CONNECTIONS
 COUNTED_UNTIL = 9  # This word of the first service's limits says until when its counts are trusted.
+MARKS = slice(FIRST_PLACE * 64 - 65_536, FIRST_PLACE * 64)  # These bytes mark the clients that are at a limit.
 
 
 class Site:
@@ -52,6 +58,11 @@ class Site:
 
     def open(self) -> dict[int, int]:
         return {node: count for node, (count, _) in self.limits.members("web").items()}
+
+    def sent_syns(self) -> int:
+        """Return how many SYNs and first datagrams count as sent to the members."""
+        table = self.balancer.table("handshake_counters")
+        return sum(begun for begun, *_ in table.totals(range(table.max_entries)).values())
 
     def syn(self, port: int, builder: FrameBuilder = BUILDER, **more) -> str:
         return self.balancer.public(builder.from_client("S", sport=port, **more)).verdict
@@ -138,6 +149,56 @@ def test_a_clients_fin_frees_its_own_count_but_not_the_servers(site: Site) -> No
     site.from_client(2000, "FA")
     site.connect(2001)
     assert sum(site.open().values()) == 2
+
+
+RACER = """
+import os, sys, time
+from gale.linux.bpf.test_run import run_program
+processor, program, clients = map(int, sys.argv[1:4])
+frame = bytes.fromhex(sys.argv[4])
+os.sched_setaffinity(0, {processor})
+print(flush=True)
+start_ns = int(input())
+for client in range(clients):
+    syn = frame[:26] + (0x0B000000 + client).to_bytes(4) + frame[30:]
+    while time.monotonic_ns() < start_ns + client * 50_000:
+        pass
+    run_program(program, syn)
+"""
+
+
+def test_two_processors_do_not_both_admit_a_clients_last_connection(site: Site) -> None:
+    """Two processes send a SYN of each client at the same moment. Threads would take turns instead."""
+    site.serve(client_max_connections=1)
+    clients, program, processors = 3_000, site.balancer.program.public_fd, sorted(os.sched_getaffinity(0))
+    with ExitStack() as stack:
+        racers = []
+        for port, processor in enumerate((processors[0], processors[-1]), 2000):
+            words = map(str, (processor, program, clients, bytes(BUILDER.from_client("S", sport=port)).hex()))
+            command = [sys.executable, "-c", RACER, *words]
+            racers.append(stack.enter_context(Popen(command, stdin=PIPE, stdout=PIPE, pass_fds=[program], bufsize=0)))
+            assert racers[-1].stdout.readline()
+        start = b"%d\n" % (time.monotonic_ns() + 10_000_000)
+        for racer in racers:
+            racer.stdin.write(start)
+    flows = Counter(entry.client for entry in site.balancer.returns.entries())
+    assert Counter(flows.values()) == {1: clients}
+
+
+@pytest.mark.parametrize("balance", BALANCES[:2])
+@pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+def test_a_flow_that_slips_past_its_clients_limit_is_withdrawn(site: Site, builder, balance) -> None:
+    """Without the client's mark, the first check lets a SYN pass, as it does while another CPU is counting."""
+    exempt = "2001:db8:9::1" if builder.version == 6 else NEIGHBOUR
+    site.serve({"options": balance}, max_connections=9, client_max_connections=1, exempt_clients=[exempt])
+    sent = site.sent_syns()
+    assert site.syn(2000, builder) == "opened"
+    site.memory[MARKS] = bytes(len(site.memory[MARKS]))
+    assert site.syn(2001, builder) == "client_full"
+    assert site.limits.take_refused("web") == {"client_max_connections": 1}
+    assert len(site.balancer.returns.entries()) == sum(site.open().values()) == 1
+    assert site.sent_syns() - sent == 1, "the member has no unanswered SYN"
+    assert site.syns(range(3000, 3003), builder, client=exempt) == {"opened": 3}
 
 
 def test_a_reused_client_port_gets_no_place_of_its_own(site: Site) -> None:
