@@ -390,6 +390,12 @@ class Service:
     syn_cookies: str = key(one_of("auto", "always", "off"), "off", since=(0, 5))
     """In `l4`, gale answers TCP handshakes itself `"always"`, with `"auto"` during a [SYN
     flood](docs/SECURITY.md#syn-floods), or with `"off"` never. At a port with `server_names`, it always does.
+
+    gale then connects to a server only after the client's handshake, and joins the two connections in the kernel. This
+    is called splicing, and costs more CPU time and [memory](docs/PERFORMANCE.md#memory). Clients get only the TCP
+    options that all servers behind the port support, and no ECN, TCP Fast Open or Multipath TCP. Their MTU is rounded
+    down to 1,500, 1,400, 1,280 or 576, and a smaller one depends on path MTU discovery. Downloads to distant clients
+    may start more slowly if a server uses the congestion control BBR instead of Linux's default.
     """
     bypass: bool = key(boolean, False, since=(0, 8))
     """With `true`, gale checks the members but leaves new connections to the load balancer's own programs, such as the

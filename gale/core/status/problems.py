@@ -68,7 +68,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "address failed": ProblemKind(
         "A floating address has left this load balancer because it did not work there. Later, this becomes a warning.",
         "Let that machine's ports use the floating addresses. Then restart its gale-lb, or move the address there.",
-        "docs/HIGH-AVAILABILITY.md#choosing-a-holder",
+        "docs/HIGH-AVAILABILITY.md#choosing-the-active-machine",
         is_harmless=True,
     ),
     "address on interface": ProblemKind(
@@ -298,7 +298,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "server reach": ProblemKind(
         "This load balancer reaches no server, or fewer servers than another one does.",
         "Check that load balancer's private link and routes, and the servers if no other one reaches them.",
-        "docs/HIGH-AVAILABILITY.md#choosing-a-holder",
+        "docs/HIGH-AVAILABILITY.md#choosing-the-active-machine",
         is_local=True,
     ),
     "service addresses": ProblemKind(
@@ -321,7 +321,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "source address": ProblemKind(
         "Servers answer the holder's own address, but none answers the floating source address.",
         "Let that machine's switch port or cloud interface use the source address, and let the servers accept it.",
-        "docs/HIGH-AVAILABILITY.md#choosing-a-holder",
+        "docs/HIGH-AVAILABILITY.md#choosing-the-active-machine",
         is_local=True,
     ),
     "source check": ProblemKind(

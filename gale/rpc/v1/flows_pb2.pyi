@@ -490,7 +490,7 @@ class FlowReset(_message.Message):
     source_port: _builtins.int
     """This is the source port that the node saw."""
     reason: _builtins.str
-    """This is a code such as node_failed or client_banned. docs/CONCEPTS.md#when-gale-ends-a-flow lists them."""
+    """This is a code such as node_failed or client_banned. docs/reference/verdicts.md#when-gale-ends-a-flow lists them."""
     cause: _builtins.str
     """This is the text of the event or operator command that ended the flow. It is meant for people, and may be empty."""
     def __init__(
