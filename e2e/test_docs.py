@@ -27,7 +27,7 @@ MARKED = re.compile(r"<!-- run -->\n```\n(.*?)```(?:\n\n```text\n(.*?)```)?", re
 """This matches a block of commands, and its output if the page shows one."""
 VALUE = re.compile(
     r"\d{4}-\d\d-\d\dT\S+|(?:[0-9a-f]{2}:){5}[0-9a-f]{2}|\b[0-9a-f]{8}\b|/run/\S+|\b\d[\d.]*(?::\d+)?(?:/s)?"
-    r"|\b(?:joining|healthy|failed|draining|banned|leader|follower|opening|established|ended|native|generic)\b"
+    r"|\b(?:joining|healthy|failed|draining|banned|active|standby|leader|follower|opening|established|ended|native|generic)\b"
 )
 """These values differ from one lab to the next: times, MAC addresses, hashes, paths, numbers, addresses and states."""
 IN_THE_LAB = {

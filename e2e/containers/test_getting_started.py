@@ -107,7 +107,7 @@ def test_every_block_does_what_the_page_says(machines: dict[str, Machine], capfd
     for block in blocks(GETTING_STARTED):
         if block.where not in (("all",), (BUILT,)):
             typist.type(block)
-    until(partial(_lacking, machines["lb-0"], followers=2, healthy=3), SERVES_WITHIN_S)
+    until(partial(_lacking, machines["lb-0"], standbys=2, healthy=3), SERVES_WITHIN_S)
 
     request = "curl http://192.168.1.50/"
     until(lambda: None if asked(request).stdout.strip() == "web-3" else "an answer of web-3", SERVES_WITHIN_S)
@@ -139,10 +139,11 @@ def test_two_interfaces_with_direct_return_and_keepalived(
     _outlives_its_holder(machines)
 
 
-def _lacking(machine: Machine, followers: int = 1, healthy: int = 2) -> str | None:
+def _lacking(machine: Machine, standbys: int = 1, healthy: int = 2) -> str | None:
     """Return the status if it is not what the page promises."""
     status = machine.run(f"{STATUS.strip()} 2>&1 || true")
-    return None if status.count(" follower") == followers and f"{healthy} healthy" in status else status
+    roles = sorted(re.findall(r"^ lb-\d +\S+ +(\w+)", status, re.MULTILINE))
+    return None if roles == ["active", *["standby"] * standbys] and f"{healthy} healthy" in status else status
 
 
 def _moves_with_its_holder(machines: dict[str, Machine], request: str) -> None:

@@ -53,7 +53,7 @@ def test_rebooting_a_holder_that_leads(cluster) -> None:
 
     def absent() -> str | None:
         status = cluster.type(first, "gale-ctl status || true")
-        return None if re.search(r"lb-0 .*(follower|leader)", status) else status
+        return None if re.search(r"lb-0 +\S+ +drained", status) else status
 
     with cluster.following("Rebooting") as page:
         drain, undrain = page.blocks

@@ -15,7 +15,7 @@ from gale.core.status.verdict import Impact, Problem
 from gale.errors import RemoteError, UnknownCallError
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
-from gale.rpc.verdict import held_addresses, load_balancer_names, verdict_of
+from gale.rpc.verdict import held_addresses, load_balancer_names, role_of, verdict_of
 
 Plain = Mapping[str, Any]
 
@@ -50,12 +50,16 @@ def overview(
     names = load_balancer_names(cluster["load_balancers"])
     rows = [service_row(service, cluster["nodes"]) for service in services]
     verdict = verdict_of(cluster, rows, addresses, gaps)
+    holds = [held_addresses(cluster, lb) for lb in cluster["load_balancers"]]
+    routed = {address["address"]: address["public"] for address in addresses if address["routed"]}
+    # `holds` still shows that addresses float if they could not be listed.
+    others_float = len(addresses) > len(routed) or (not addresses and any(holds))
     return {
         **verdict.as_dict(),
         **cluster,
         "load_balancers": [
-            {**lb, "name": names[lb["address"]], "holds": held_addresses(cluster, lb)}
-            for lb in cluster["load_balancers"]
+            {**lb, "name": names[lb["address"]], "holds": held, "serving": role_of(lb, held, routed, others_float)}
+            for lb, held in zip(cluster["load_balancers"], holds, strict=True)
         ],
         "services": [
             {**row._asdict(), **{key: service[key] for key in ("port", "ports", "protocols", "at_limit")}}

@@ -16,13 +16,7 @@ from gale.core.text.listing import counted, join_some
 from gale.rpc.verdict import shown_routes
 
 IMPACT_STYLES = {"not_served": "bold red", "in_doubt": "bold red", "none": "bold yellow"}
-ROLE_STYLES = {
-    "leader": "bold green",
-    "follower": "green",
-    "learner": "cyan",
-    "joining": "cyan",
-    "unreachable": "red",
-}
+ROLE_STYLES = {"active": "bold green", "standby": "green", "learner": "cyan", "joining": "cyan", "unreachable": "red"}
 PROBLEMS_MAX, SERVICES_MAX, ADDRESSES_MAX, NOTES_MAX = 10, 20, 2, 3
 """Without --details, the status shows this many of each, and counts the rest."""
 HASH_SHOWN = 8
@@ -96,13 +90,13 @@ def _service_table(services: list[Plain], most: int | None) -> Table:
 
 def load_balancer_table(status: Plain) -> Table:
     """Lay out the load balancers by host name, with the floating addresses that they hold and announce."""
-    floating = any(lb["holds"] or lb["drained"] for lb in status["load_balancers"])
+    floating = any(lb["holds"] for lb in status["load_balancers"])
     routed = any(map(shown_routes, status["load_balancers"]))
     table = Table("load balancer", "address", "role", *["holds"] * floating, *["routes"] * routed, box=None)
     for lb in status["load_balancers"]:
-        role = shown_role(lb["role"], lb["in_contact"])
-        holds = [join_some(lb["holds"], ADDRESSES_MAX) if lb["holds"] else "drained" if lb["drained"] else ""]
-        cells = (lb["name"], host_of(lb["address"]), Text(role, ROLE_STYLES.get(role, "yellow")))
+        role = lb["serving"] + ", drained" * (lb["drained"] and lb["serving"] != "drained")
+        holds = [join_some(lb["holds"], ADDRESSES_MAX) if lb["holds"] else ""]
+        cells = (lb["name"], host_of(lb["address"]), Text(role, ROLE_STYLES.get(lb["serving"], "yellow")))
         routes = Text(shown_routes(lb), "" if shown_routes(lb) == "announced" else "yellow")
         table.add_row(*cells, *holds * floating, *[routes] * routed)
     return table
@@ -127,11 +121,13 @@ def _warnings(status: Plain) -> list[str]:
 
 
 def _raft_table(status: Plain) -> Table:
-    table = Table("load balancer", "Raft address", "log index", "updates", "config", "version", "programs", box=None)
+    headings = ("load balancer", "Raft role", "Raft address", "log index", "updates", "config", "version", "programs")
+    table = Table(*headings, box=None)
     for lb in status["load_balancers"]:
         programs = ", ".join(f"{interface} {how}" for interface, how in lb["attachments"].items())
         progress = (str(lb["applied_index"]), str(lb["generation"]), lb["config_hash"][:HASH_SHOWN])
-        table.add_row(lb["name"], lb["address"], *progress, lb["version"], escape(programs))
+        role = shown_role(lb["role"], lb["in_contact"])
+        table.add_row(lb["name"], role, lb["address"], *progress, lb["version"], escape(programs))
     return table
 
 

@@ -18,12 +18,12 @@ from gale.core.status.names import short_names, with_names, without_replaced
 from gale.core.status.nodes import NodeRow
 from gale.core.status.repeats import Repeated, group_repeats
 from gale.core.status.services import ServiceRows
-from gale.core.status.terms import IGNORED, SHOWN_STATES, node_state, serving_role, shown_role, shown_state, urgency
+from gale.core.status.terms import IGNORED, SHOWN_STATES, node_state, shown_role, shown_state, urgency
 from gale.linux.bpf.headers import Verdict, verdicts
 from gale.manual import with_manual_paths
 from gale.rpc.management.cluster_verdict import cluster_verdict, describe_cluster
 from gale.rpc.management.status import Answers, with_findings_of_all
-from gale.rpc.verdict import load_balancer_names, shown_routes
+from gale.rpc.verdict import load_balancer_names, role_of, shown_routes
 from gale.runner import in_slices, run_steps
 from gale.types import Counters, LocalStatus, OpenConnections, Traffic
 from gale.web.page_services import OUT_MAX, PageServices
@@ -189,11 +189,12 @@ def _load_balancer(lb: Mapping[str, Any], name: str, snapshot: Snapshot) -> dict
     """Return the row of one load balancer, from its LoadBalancerStatus."""
     local, address = snapshot.local, lb["address"]
     role, floating = shown_role(lb["role"], lb["in_contact"]), snapshot.state.shared.floating_by_address
+    routed = {entry.name: entry.public for entry in snapshot.state.shared.floating if entry.routed}
     return {
         **{key: lb[key] for key in ("address", "reason", "version", "drained")},
         "name": name,
         "role": role,
-        "serving": serving_role(role, bool(lb["holds"]), bool(floating), not lb["not_ready_reasons"], lb["drained"]),
+        "serving": role_of(lb, lb["holds"], routed, len(snapshot.state.shared.floating) > len(routed)),
         "held_addresses": sorted(ip for ip, entry in floating.items() if entry.name in lb["holds"]),
         "routes": shown_routes(lb),
         "traffic": snapshot.traffic.load_balancer(address),

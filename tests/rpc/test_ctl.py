@@ -163,7 +163,7 @@ async def test_shared_options_may_come_before_the_command(box: Box, monkeypatch:
     for words in (f"--server {box.api} -o json cluster status", f"cluster --server={host} status -o json"):
         result = await run_ctl(None, words)
         assert '"quorum": true' in result.stdout, result
-    assert "leader" in (await run_ctl(None, f"--server {host} status")).stdout
+    assert "load balancer" in (await run_ctl(None, f"--server {host} status")).stdout
     await ctl(None, f"--server {host} completion bash")
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 @click.option(
     "--details",
     is_flag=True,
-    help="Also show the consequences of problems, the nodes, Raft's indexes, versions and how packets are forwarded.",
+    help="Also show the consequences of problems, the nodes, Raft's roles and indexes, versions and forwarding paths.",
 )
 @query()
 async def status(session: Session, strong: bool, details: bool) -> CommandResult:
@@ -26,6 +26,9 @@ async def status(session: Session, strong: bool, details: bool) -> CommandResult
 
     The first line is a summary. Problems follow, each with its cause and the next step, and then the services and the
     load balancers. `gale-ctl status` is short for `gale-ctl cluster status`.
+
+    A load balancer is active if clients are sent to it, and a standby if it waits to take over a floating address. In
+    -o json, "serving" has this role, and "role" says whether it is Raft's leader or a follower.
 
     Exit code 1 means that there is no quorum. Forwarding and health checks continue, but changes are refused.
     For other trouble, scripts can read "impact" in -o json, which is none, in_doubt or not_served.

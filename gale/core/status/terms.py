@@ -67,13 +67,13 @@ def shown_role(role: str, in_contact: bool) -> str:
     return SLOW if role == UNREACHABLE and in_contact else role
 
 
-def serving_role(role: str, holds: bool, addresses_float: bool, is_ready: bool, drained: bool) -> str:
-    """Say what a load balancer with this shown role does for clients. Without floating addresses, each one serves."""
-    if holds and role not in (UNREACHABLE, IGNORED):
+def serving_role(role: str, has_clients: bool, can_take_over: bool, drained: bool) -> str:
+    """Say what a load balancer with this shown role does for clients. One that does not vote is never a standby."""
+    if has_clients and role not in (UNREACHABLE, IGNORED):
         return "active"
-    if role in (UNREACHABLE, SLOW, IGNORED):
+    if role not in ("leader", "follower"):
         return role
-    return "drained" if drained else "not ready" if not is_ready else STANDBY if addresses_float else "active"
+    return "drained" if drained else STANDBY if can_take_over else "not ready"
 
 
 def shown_state(state: str) -> str:

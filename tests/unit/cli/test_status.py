@@ -3,7 +3,7 @@
 import pytest
 
 from gale.cli.overview import overview
-from gale.cli.status_tables import status_screen
+from gale.cli.status_tables import load_balancer_table, status_screen
 from gale.core.status.events import describe_event
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
@@ -14,7 +14,7 @@ VIP = "192.168.100.150"
 DOWN = {"role": "unreachable", "reason": "192.168.100.103:5555: no connection", "attachments": {}}
 
 
-def status(changes=None, service=None, address=None, count=1, **cluster):
+def status(changes=None, service=None, address=None, count=1, floats=True, **cluster):
     """Return the status of a healthy cluster in which A holds the address, with these changes."""
     load_balancers = []
     for number, lb in enumerate((A, B, C)):
@@ -23,9 +23,9 @@ def status(changes=None, service=None, address=None, count=1, **cluster):
         load_balancers.append(pb.LoadBalancerStatus(address=lb, **usual | (changes or {}).get(lb, {})))
     usual = {"addresses": [VIP], "protocols": ["tcp"], "nodes": 2, "routing": 2, "states": {"healthy": 2}}
     services = [pb.ServiceStatus(name=f"web-{n}", port=80 + n, **usual | (service or {})) for n in range(count)]
-    floating = pb.AddressStatus(address=VIP, public=[VIP], **{"holder": A, "lease_ms": 300} | (address or {}))
+    floating = pb.AddressStatus(address=VIP, **{"public": [VIP], "holder": A, "lease_ms": 300} | (address or {}))
     whole = pb.ClusterStatus(load_balancers=load_balancers, **{"quorum": True} | cluster)
-    return overview(to_dict(whole), list(map(to_dict, services)), [to_dict(floating)])
+    return overview(to_dict(whole), list(map(to_dict, services)), [to_dict(floating)] * floats)
 
 
 def test_a_healthy_cluster_with_ten_services_fits_80_by_24() -> None:
@@ -33,7 +33,64 @@ def test_a_healthy_cluster_with_ten_services_fits_80_by_24() -> None:
     assert lines[0] == "Serving 10 of 10 services, with no problems."
     assert len(lines) < 24
     assert max(map(len, lines)) <= 80
-    assert lines[-3].split() == ["lb-0", "192.168.100.101", "leader", VIP]
+    assert lines[-3].split() == ["lb-0", "192.168.100.101", "active", VIP]
+
+
+ANNOUNCES = {"unannounced": ""}
+WITHDRAWN = {"unannounced": "it is drained", "withdrawn": [VIP]}
+UNREADY = {"not_ready_reasons": ["it has no contact with any node or other load balancer"]}
+ROUTED = {"routed": True}
+ROLES = {
+    "one address": ({}, {}, "active; standby; standby"),
+    "several addresses": ({C: {"addresses": ["192.168.100.151"]}}, {}, "active; standby; active"),
+    "drained": ({A: {"drained": True}, B: {"drained": True}}, {}, "active, drained; drained; standby"),
+    "stopped": ({A: DOWN, C: DOWN | {"drained": True}}, {}, "unreachable; standby; unreachable, drained"),
+    "slow": ({A: DOWN | {"in_contact": True}, C: DOWN | {"in_contact": True}}, {}, "active; standby; slow"),
+    "no voters": ({B: {"role": "joining"}, C: {"role": "learner"}}, {}, "active; joining; learner"),
+    "on its way out": ({A: {"role": "leaving"}, B: {"role": "leaving"}}, {}, "active; leaving; standby"),
+    "cut off": ({B: UNREADY, C: {"role": "ignored"}}, {}, "active; not ready; ignored"),
+    "no floating address": (
+        {A: {"addresses": []}, B: {"drained": True}, C: UNREADY},
+        None,
+        "active; active, drained; not ready",
+    ),
+    "nothing known": (
+        {A: {"addresses": []}, B: DOWN, C: DOWN | {"in_contact": True}},
+        None,
+        "active; unreachable; slow",
+    ),
+    "addresses not listed": ({}, None, "active; standby; standby"),
+    "BGP": ({A: WITHDRAWN, B: ANNOUNCES, C: WITHDRAWN | {"drained": True}}, ROUTED, "not ready; active; drained"),
+    "BGP without a session": (
+        {A: ANNOUNCES | {"problems": {"bgp session": "it is gone"}}, B: ANNOUNCES | UNREADY, C: DOWN},
+        ROUTED,
+        "not ready; active; unreachable",
+    ),
+    "BGP with one of two routes": (
+        {A: WITHDRAWN, B: WITHDRAWN, C: WITHDRAWN | {"withdrawn": [VIP, "2001:db8::1"]}},
+        ROUTED | {"public": [VIP, "2001:db8::1"]},
+        "active; active; not ready",
+    ),
+    "BGP in 0.8": ({A: UNREADY, C: {"drained": True}}, ROUTED, "not ready; active; drained"),
+}
+
+
+def shown_roles(judged) -> str:
+    (column,) = (column for column in load_balancer_table(judged).columns if column.header == "role")
+    return "; ".join(map(str, column.cells))
+
+
+@pytest.mark.parametrize(("changes", "address", "roles"), ROLES.values(), ids=ROLES)
+def test_the_role_says_who_serves_the_clients(changes, address, roles: str) -> None:
+    assert shown_roles(status(changes, address=address, floats=address is not None)) == roles
+
+
+def test_the_only_survivor_is_active_and_raft_s_roles_are_details() -> None:
+    judged = status({A: DOWN, B: {"holds": [VIP]}, C: DOWN}, asked=B, quorum=False)
+    assert shown_roles(judged) == "unreachable; active; unreachable"
+    assert "follower" not in on_terminal(status_screen(judged))
+    assert "follower" in on_terminal(status_screen(judged, details=True))
+    assert judged["load_balancers"][1]["role"] == "follower"
 
 
 def test_problems_follow_the_verdict_with_their_cause_and_the_next_step() -> None:
