@@ -65,6 +65,10 @@ class PrivateInterface(Table, frozen=True):
     net_interface_private: InterfaceName | None = None
     """This is the interface towards nodes and other load balancers.
 
+    In mode `l4`, nodes may also be behind other interfaces, if they have a route back to the load balancer's private
+    address. That does not work for nodes behind a tunnel, or in the network of the floating `source` addresses, so name
+    their interface here. If this is not the public interface, no node can be behind the public one.
+
     Default: the public interface.
     """
     node_port: Port = 7070
@@ -85,7 +89,14 @@ class PublicInterface(Table, frozen=True):
     """This is the table [public_interface], which describes the side towards clients."""
 
     net_interface_public: InterfaceName | tuple[InterfaceName, ...]
-    """This is the interface towards clients, or a list of up to 64 of them."""
+    """This is the interface towards clients, or a list of up to 64 of them.
+
+    List them in the same order on all load balancers. Only the first serves `l2` and `l3`.
+
+    gale ignores the routes to clients on a machine with more than 4,096 routes, or whose rules route the service
+    addresses in more than 16 different ways. All replies then return to the MAC address that the client's packets came
+    from.
+    """
     clients_port: Any = None
     """This is the port of the service `default`, an [older form](#older-forms). Write `false` for no such service.
 
@@ -110,6 +121,9 @@ class PublicInterface(Table, frozen=True):
     hook: str = "auto"
     """gale [takes clients' packets](docs/NETWORKS.md#xdp-or-tc) in `"xdp"` or `"tc"`. `"auto"` chooses the cheaper one
     that suits the card.
+
+    Connections continue when you change the hook, but a card may reset its link when it leaves XDP. In TC with jumbo
+    frames, some packets above 3,000 bytes are fragmented or get an ICMP error.
     """
     address_command: Reloadable[Any] = None
     """gale-lb runs this [command](docs/HIGH-AVAILABILITY.md#address-commands) when this machine gains or loses a
@@ -192,8 +206,16 @@ class Forwarding(ServiceKeys, frozen=True):
     lost with their load balancer.
     """
     tunnel_source: str | tuple[str, ...] | None = None
-    """Each `l3` flow takes its [tunnel's source](docs/NETWORKS.md#spreading-tunnels) from this prefix of 4 to 256
-    addresses. Write a list for both IP versions.
+    """Each `l3` flow takes its tunnel's source from this prefix of 4 to 256 addresses, such as `"10.9.1.0/24"`. Write a
+    list for both IP versions. With a single source, many network cards put all tunnels from one load balancer on one
+    core of a server.
+
+    Give each load balancer an unused prefix of its own. gale-node learns it by itself, and gets tunnels from the
+    private address until then. **Routers, firewalls and servers without the agent must let the prefix pass,** so check
+    their `rp_filter`.
+
+    Routers also send "too big" errors there. If the path has a smaller MTU than the private interface, route the prefix
+    to its load balancer, and run `ip route add local 10.9.1.0/24 dev lo` on that.
 
     Default: this machine's private address.
     """
@@ -218,6 +240,8 @@ class ConnectionLogKeys(Table, frozen=True):
     journal: bool = False
     """With `true`, each finished record also goes to standard error, as one JSON object with `"event": "connection"`.
     Beyond 5,000 records in 30 seconds, they go only to the files.
+
+    Everybody who can read the journal or a support bundle then sees the clients' addresses.
     """
 
 
@@ -231,7 +255,10 @@ class Web(Table, frozen=True):
     port: Port = 5556
     """It serves them at this port."""
     names: tuple[HostName, ...] = ()
-    """HTTP requests without TLS may also use these host names."""
+    """HTTP requests without TLS may also use these host names.
+
+    gale refuses unknown names, which prevents DNS rebinding.
+    """
 
 
 class Api(Table, frozen=True):
@@ -246,6 +273,9 @@ class Api(Table, frozen=True):
     """This is the path of the API's local socket, or `"off"`."""
     trust_local_users: Reloadable[bool | None] = None
     """With `true`, every [local user](docs/SECURITY.md#local-users) may make changes without a certificate.
+
+    Otherwise only root and the group `gale` may. Over TCP, the user database decides who belongs to that group, so a
+    process that only gets it from systemd's `SupplementaryGroups=` must use the socket.
 
     Default: `false`, but `true` after an upgrade from before 0.5.0.
     """

@@ -84,6 +84,8 @@ class NodeEntry(Table, frozen=True):
     drain_timeout: Reloadable[Duration] = Duration(30_000)
     """When the agent stops, it [waits this long for open connections](docs/NODES.md#stopping-the-agent). If a load
     balancer falls silent meanwhile, it waits for the whole time.
+
+    It reports no failed probes during the wait. A second signal, such as `systemctl kill gale-node`, ends the wait.
     """
     backup: Reloadable[bool] = False
     """With `true`, the node is a [backup](docs/SERVICES.md#backup-members) in its services."""

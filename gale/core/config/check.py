@@ -209,6 +209,9 @@ class Check:
     """The check logs in to Redis, MySQL or PostgreSQL as this user. In MySQL, that login must succeed without a
     password. In PostgreSQL, `pg_hba.conf` must admit the user to the database of the same name, and no password is
     sent.
+
+    Without this key, a PostgreSQL [check from the source](docs/HEALTH-CHECKS.md#checks-from-the-source) notices a
+    refusal only if `pg_hba.conf` admits `postgres` from the load balancers.
     """
     password: str = key(short_text, "", since=(0, 5))
     """This is the password for Redis."""

@@ -311,9 +311,21 @@ class Service:
     sends none.
 
     If a busy server drops the header, gale-lb resends it once a second. Only this part needs a running gale-lb.
+
+    While a server is using its own SYN cookies, a client could forge the header by guessing a cookie, with a chance of
+    about one in two million for each segment. For two minutes after a failover, it could also replay a cookie that the
+    dead load balancer had not yet replicated.
     """
     log: bool = key(boolean, False, since=(0, 5))
     """With `true`, each connection in `l4` leaves a record in the [connection log](docs/MONITORING.md#connection-log).
+
+    gale drops records if the disk has less than about 70 MB free, or if the kernel's buffer is full. The buffer holds
+    four times as many records as `forwarding.flows`, up to four million.
+
+    The kernel keeps recording while gale-lb is stopped, but a connection that timed out meanwhile seems to have lasted
+    until the next start. If gale-lb is killed, the records that it was writing are lost. `gale-lb --detach` loses those
+    of open connections, and a power cut also the last half minute. With BGP, or while an address moves, a record can
+    lack the client's last bytes.
     """
     allow: tuple[str, ...] = key(allowed_networks, (), since=(0, 4))
     """Only clients with these addresses and networks [are served](docs/SECURITY.md#who-may-connect).
@@ -321,7 +333,9 @@ class Service:
     Default: all clients.
     """
     deny: tuple[str, ...] = key(networks, (), since=(0, 4))
-    """Clients with these addresses and networks are not served."""
+    """Clients with these addresses and networks are not served. The `allow` and `deny` lists of all services may have
+    100,000 entries together, and there can be as many bans.
+    """
     proxy_version: int = key(number(1, 2), 0, since=(0, 5))  # 0 stands for version 2.
     """The header has version `2`, which is binary, or version `1`, which is a line of text such as
     `PROXY TCP4 192.0.2.7 203.0.113.10 51000 8443`. Both work with IPv4 and IPv6. Version 1 needs
@@ -336,6 +350,10 @@ class Service:
     Default: they are reset, with [three exceptions](docs/HEALTH-CHECKS.md#open-connections). In `l2` and `l3`, a closed
     port counts only if the check itself was refused too. If the last member falls silent and has no gale-node, it also
     gets new connections for one more `checks_timeout`.
+
+    A machine counts as alive while it sends packets to clients in mode `l4`, its agent reports, or it answers a ping or
+    a TCP segment at the service's port. It counts as dead after `fall` failed checks without such a sign, or three if
+    that is not set. If a firewall or NAT answers in place of a dead server, its clients wait as with `"keep"`.
     """
     on_recovery: str = key(one_of(KEEP, RESET, STAY), KEEP, since=(0, 5))
     """When a member with a lower `priority` number gets the new flows, gale can `"keep"` or `"reset"` those of the
@@ -396,6 +414,12 @@ class Service:
     options that all servers behind the port support, and no ECN, TCP Fast Open or Multipath TCP. Their MTU is rounded
     down to 1,500, 1,400, 1,280 or 576, and a smaller one depends on path MTU discovery. Downloads to distant clients
     may start more slowly if a server uses the congestion control BBR instead of Linux's default.
+
+    You can change this key without breaking connections. With `"auto"`, cookies begin when a service has 128 half-open
+    connections, or more if it is busy, so a sudden crowd of distant clients can look like a flood.
+
+    If the server speaks first and the last packet of a handshake is lost, the client hangs, as it does with a server's
+    own cookies. At a floating address, `"always"` avoids that, except during a flood and for frames with two VLAN tags.
     """
     bypass: bool = key(boolean, False, since=(0, 8))
     """With `true`, gale checks the members but leaves new connections to the load balancer's own programs, such as the
@@ -429,6 +453,10 @@ class Service:
     """Each client may open this many connections in this time. `"30/3s"` allows 30 at once, and then ten a second.
     Refused attempts do not count, so a client waits no longer than the time for one connection, also after forged SYNs.
     In `l4`, new UDP flows count too. In `l2` and `l3`, only TCP is limited, and every SYN counts.
+
+    gale tracks 262,144 clients, and a new one replaces one with few connections. So a flood of addresses neither hides
+    a greedy client nor gets another one refused. SYNs that are forged with a client's address count against both of its
+    limits, but only while they last and for about two seconds more, or longer if the rate is below one a second.
 
     Default: no limit.
     """

@@ -4,6 +4,13 @@ The rule does not depend on a failure's cause, but only on how much it proves. F
 seconds. Certain ones count from a small share on. All others count only while nothing succeeds, and weak ones only if
 that cannot be chance, given how often the service's other connections get an answer. A report then continues for as
 long as any failure remains, so that it does not flicker.
+
+Up to 32 new connections are sampled for each member and second. Refused and lost SYNs are reported from 3 % of the
+connections, unless the service has `ports`. Syslog and long polls look like a hang, so an unanswered request usually
+counts only if the service normally answers quickly. A report needs at least three failures, or seven such requests.
+
+UDP may be one-way, so answers are expected only on well-known ports such as 53, and from services that have answered
+half of their flows. A report then needs seven unanswered flows within 15 seconds.
 """
 
 from collections import Counter, defaultdict

@@ -1,4 +1,7 @@
-"""Finds the ports that firewalld keeps closed, from what firewall-cmd prints. In doubt, a port counts as open."""
+"""Finds the ports that firewalld keeps closed, from what firewall-cmd prints. In doubt, a port counts as open.
+
+Only zones are read, and not firewalld's policies.
+"""
 
 import re
 from collections.abc import Callable, Iterable, Sequence

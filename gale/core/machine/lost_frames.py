@@ -3,6 +3,8 @@
 A full queue is only reported, because TC has even less capacity. A driver that refuses frames from XDP gets them
 through TC from then on. Drivers also refuse frames while they are reconfigured, so a refusal counts only if it is
 repeated on a link that has stayed up, and XDP is tried again whenever the link has changed.
+
+`vmxnet3` and `st_gmac` do not report a full queue for XDP_TX. Nothing is counted while gale-lb is stopped.
 """
 
 from collections.abc import Mapping

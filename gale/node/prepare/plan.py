@@ -1,4 +1,12 @@
-"""Decides which changes gale-node makes to the machine, and which it reverts. The functions here are pure."""
+"""Decides which changes gale-node makes to the machine, and which it reverts. The functions here are pure.
+
+An address or a program that somebody removes is put back. Whatever was there before the agent started is left alone,
+and so is a kernel setting that somebody else has changed since. An `arp_ignore` of 2, 3 or 8 is kept.
+
+`gale_decap` goes on the interfaces towards the load balancers, or for a VLAN on the underlying device. Cards that would
+reset their link at every change get generic XDP. `gale_clamp` goes on every interface that has a route to other
+machines. If another program's `ingress` qdisc keeps it off one, clients learn the size from ICMP errors instead.
+"""
 
 from collections.abc import Iterable, Mapping
 

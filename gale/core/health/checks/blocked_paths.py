@@ -1,4 +1,7 @@
-"""Decides which data paths (data_paths.py) are blocked, from the results of their probes."""
+"""Decides which data paths (data_paths.py) are blocked, from the results of their probes.
+
+A path is named once it has had no answer for `checks_timeout`, and for at least five seconds.
+"""
 
 from collections import Counter
 from collections.abc import Container

@@ -3,6 +3,10 @@
 A server may accept every connection, and then look the address up in a list of its own, such as pg_hba.conf. The bare
 probes of data_paths.py cannot see that, so a check that exchanges data with a service's port is repeated from each
 source. A difference is only reported, because the list may apply to nothing but the check's page or account.
+
+Commands and the agent's probe are not repeated, and at most 20 members are checked in a second. A health page's 403 or
+404 is ignored if `/` answers both addresses alike. After a failed login, which the MySQL check without `user` always
+causes, the next attempt waits ten minutes.
 """
 
 import re
