@@ -111,7 +111,13 @@ class PublicInterface(Table, frozen=True):
     Default: the floating addresses, or else this machine's IPv4 addresses.
     """
     announce: str = "arp"
-    """Clients find floating addresses by `"arp"`, or by `"route"` with [BGP](docs/BGP.md)."""
+    """Clients find floating addresses by `"arp"`, or by `"route"` with [BGP](docs/BGP.md).
+
+    With floating addresses, load balancers also broadcast the results of their probes in Ethernet frames of type
+    `0x88b5`. These are signed but not encrypted, so the public segment can read the sender's private address and how
+    many of its checks pass. A frame of type `0x9000` about every two seconds keeps switches from forgetting the public
+    interface's MAC address.
+    """
     arp_per_second: int | None = None
     """This limits ARP announcements and probes on each interface, from 3 to 10000. VLANs share their interface's
     limit. ARP replies and the kernel's own requests do not count.
@@ -130,6 +136,14 @@ class PublicInterface(Table, frozen=True):
     floating address. Write the program and its arguments as a list, or a table such as
     `{ gained = [...], lost = [...] }` with one or both of these keys. With `repeat = false` in that table, a command
     runs only once for each change, even if it fails.
+
+    `lost` runs when another machine gets the address, when this one has had no lease for two seconds, and when gale-lb
+    gives the address up as it stops.
+
+    A call fails after 30 seconds, or with an exit code other than 0, and its children are killed when it ends. When
+    `gained` returns, gale begins to probe the address. On each machine, the calls for one address run one after the
+    other, and outdated ones are skipped. Up to 16 calls for different addresses run at once. Arguments and output never
+    appear in the log, the API or a support bundle, because they may contain secrets.
     """
 
     @property
@@ -174,7 +188,16 @@ class LoadBalancerQuorum(Table, frozen=True):
     """
     without_quorum: str = "take"
     """Without a quorum, the load balancer can `"take"` floating addresses that nobody answers for, or `"release"` its
-    own.
+    own. After a reboot, it takes them about five seconds after gale-lb has started.
+
+    It takes nothing while its public interface has no carrier. If `source` differs from the public address, it also
+    takes nothing while all of its known neighbours there are silent. With BGP, or if it does not normally hear the
+    other load balancers on the public network, it must also reach at least one node.
+
+    When the machines [meet again](docs/HIGH-AVAILABILITY.md#addresses-without-a-quorum), gale needs a route through the
+    public interface to tell which one was cut off from the router. Without one, it may choose the half that has fewer
+    clients. The connections of the machine that keeps the address can break if it is restarting at that moment, or
+    rejoins more than 1.5 seconds after the others.
     """
     managed: bool = False
     """With `true`, the cluster manages its list of load balancers, and `addresses` names only this one and its first

@@ -746,6 +746,10 @@ class FloatingAddress:
     source: tuple[str, ...] = key(list_of(service_address), ())
     """Nodes see connections come from these private addresses, which move along. Mode `l4` needs one for each IP
     version in use. Choose unused addresses. If one interface serves both sides, you can also repeat the public ones.
+
+    `l2`, `l3` and BGP cannot use such a shared address. For two seconds after it moves, gale drops packets to those of
+    its ports that have neither a service nor a local socket. That affects Docker's published ports if its userland
+    proxy is off.
     """
     prefer: str = key(ipv4_address, "")
     """The load balancer with this private address holds the floating address whenever it can.
