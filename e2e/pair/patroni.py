@@ -21,6 +21,7 @@ SETTINGS = {
         # A former primary is cloned again, because the newest instance lacks the WAL that pg_rewind would need.
         "remove_data_directory_on_diverged_timelines": True,
         # A primary that shuts down waits for its dead replica, by default until that has been silent for a minute.
+        # With the default timeout, a switchover soon after the replica's death can take over 40 seconds.
         "parameters": {"wal_sender_timeout": "10s", "max_connections": 300},
     },
 }

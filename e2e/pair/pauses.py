@@ -1,4 +1,4 @@
-"""Stores the seconds without writes that test_patroni.py measures. As a program, it prints the manual's table."""
+"""Stores the seconds without writes that test_patroni.py measures. As a program, it prints them as a table."""
 
 import json
 import sys
@@ -10,9 +10,9 @@ from typing import NamedTuple
 FOLDER = Path(__file__).parents[2] / "build/pair"
 PRODUCTS = ("gale", "HAProxy")
 POWER_CUTS = {
-    ("primary", "holder"): "the holder dies, with the primary",
+    ("primary", "holder"): "the active machine dies, with the primary",
     ("primary", "standby"): "the standby dies, with the primary",
-    ("replica", "holder"): "the holder dies, with the replica",
+    ("replica", "holder"): "the active machine dies, with the replica",
     ("replica", "standby"): "the standby dies, with the replica",
 }
 SWITCHOVER, RETURN = "a switchover on the survivor", "the partner returns"

@@ -1,7 +1,13 @@
 """Writes to Patroni on the two machines of a pair, while one of them loses power and returns.
 
 gale has the services of docs/HEALTH-CHECKS.md. HAProxy with keepalived goes through the same schedule, with the same
-check timing. The pauses are recorded for pauses.py, and are not judged.
+check timing. The machine of the primary or of the replica loses power, once as the active load balancer and once as the
+standby. A second database is then started on the survivor and made the primary, and the partner returns.
+
+Clients write ten times a second, through the load balancer and directly. The pause of the direct ones is Patroni's part
+of an outage. The pauses are recorded, and are not judged. Each power cut is tried once, so differences of up to two
+seconds are chance. To see them, run `sudo scripts/release-check pair-patroni`, and then
+`.venv/bin/python -m e2e.pair.pauses`. docs/PAIR.md has the conclusion.
 """
 
 import random

@@ -24,16 +24,19 @@ from gale.importers.plan import plan
 from tests.support.ctl import Ctl, Finished
 from tests.unit.importing import imported
 
-PAGES = [Path(__file__).parents[3] / "docs" / name for name in ("PAIR.md", "MIGRATING.md")]
+PAGE = Path(__file__).parents[3] / "docs/MIGRATING.md"
 OUTPUT = re.compile(
     r"```text\n(?P<sample>[^`]*)```\n\n`gale-ctl import` prints:\n\n```toml\n(?P<toml>.*?)```", re.DOTALL
 )
 FOLDER = Path(__file__).parents[1] / "samples" / "import"
 EXAMPLES = [
-    *(match.groupdict() for page in PAGES for match in OUTPUT.finditer(page.read_text())),
-    *({"sample": file.read_text(), "toml": file.with_suffix(".toml").read_text()} for file in FOLDER.glob("*.txt")),
+    *(match.groupdict() for match in OUTPUT.finditer(PAGE.read_text())),
+    *(
+        {"sample": file.read_text(), "toml": file.with_suffix(".toml").read_text()}
+        for file in sorted(FOLDER.glob("*.txt"))
+    ),
 ]
-"""Each example has an input and the lb.toml that it becomes. The pages show two, and the folder has the others."""
+"""Each example has an input and the lb.toml that it becomes. The page shows one, and the folder has the others."""
 SAMPLES = {recognise("page", example["sample"]): example for example in EXAMPLES}
 MACHINE = Machine({}.get, {"eth0": ["192.168.1.2"]})
 
