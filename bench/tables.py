@@ -6,7 +6,6 @@ from decimal import Decimal
 from typing import Any
 
 from bench.clusters import GALE, HAPROXY
-from bench.failover import PAUSE, column
 from bench.idle import CLUSTER_ROWS, MAPS
 from bench.packet import FLOWS, MODES, RANDOM_READ, SHUFFLED
 
@@ -93,10 +92,6 @@ def idle(figures: Mapping[str, Figure]) -> str:
     ours, theirs = figures[CLUSTER_ROWS[GALE]], figures[CLUSTER_ROWS[HAPROXY]]
     daemons["gale ÷ HAProxy, means of three"] = {key: short(ours[key] / theirs[key]) for key in ours if key != MAPS}
     return by_row([daemons, commands])
-
-
-def failover(figures: Mapping[str, Figure]) -> str:
-    return by_row(_with_ratio(figures, "pause, gale ÷ HAProxy", column(GALE, PAUSE), column(HAPROXY, PAUSE)))
 
 
 def floods(figures: Mapping[str, Figure]) -> str:

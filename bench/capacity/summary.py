@@ -61,9 +61,9 @@ def lasting(results: Results) -> str:
     rounds = [round_ for round_ in results.lasting if round_.holder.rate]
     figures = {
         "new connections a second": [round_.holder.rate for round_ in rounds],
-        "load of the holder's core, %": [100 * round_.holder.load for round_ in rounds],
-        "the holder's kernel, µs each": [1e6 * round_.holder.kernel / round_.holder.rate for round_ in rounds],
-        "the holder's daemon, µs each": [1e6 * round_.holder.daemon / round_.holder.rate for round_ in rounds],
+        "load of the active machine's core, %": [100 * round_.holder.load for round_ in rounds],
+        "its kernel, µs each": [1e6 * round_.holder.kernel / round_.holder.rate for round_ in rounds],
+        "its daemon, µs each": [1e6 * round_.holder.daemon / round_.holder.rate for round_ in rounds],
         "a standby's daemon, µs each": [1e6 * round_.standby_daemon / round_.holder.rate for round_ in rounds],
         "replication's delay, s": [round_.delay_s for round_ in rounds if round_.delay_s is not None],
     }

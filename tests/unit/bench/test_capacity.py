@@ -44,7 +44,7 @@ def test_an_incident_is_shown_although_the_median_hides_it() -> None:
 
 def test_lasting_connections_show_the_daemon_and_the_power_cut() -> None:
     text = summary.lasting(Results({}, LASTING, PowerCut(1_000, [900, 997])))
-    assert "| the holder's daemon, µs each | 10 (" in text
+    assert "| its daemon, µs each | 10 (" in text
     assert "| connections lost in the power cut | 3 of 1,000 |" in text
     assert "| those that had to repeat a request | 97 |" in text
 
