@@ -308,7 +308,9 @@ class LbTls(TlsFiles, frozen=True):
     """This is a load balancer's table [tls]."""
 
     optional: bool = False
-    """With `true`, machines without TLS are admitted too. A running cluster needs that while you turn TLS on."""
+    """With `true`, machines without TLS are admitted too. A running cluster needs that while you turn TLS on. The gRPC
+    ports then accept only a third of the usual [number of connections](docs/SECURITY.md#rate-limits).
+    """
     ca_key: Path | None = None
     """This is the file with the authority's key. With it, gale-lb admits machines and renews certificates."""
     join_port: Port = JOIN_PORT

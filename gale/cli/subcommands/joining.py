@@ -47,7 +47,8 @@ def join(address: str, token_text: str, interface: str | None, debug: bool) -> N
     prints the command that starts gale-lb. The other machines need no change, and no connection breaks.
 
     It first checks that the holder of the floating address answers ARP or neighbour discovery on this machine's
-    interface. If not, it refuses the machine and changes nothing.
+    interface. If not, it refuses the machine and changes nothing. It cannot check `ranges`, routed addresses, or an
+    address whose active machine is down.
 
     If the command is interrupted, run it again. It keeps the key and the lb.toml that it has written.
 

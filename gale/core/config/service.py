@@ -434,7 +434,8 @@ class Service:
     """
     withdraw_when_down: bool = key(boolean, False, since=(0, 9))
     """With `true` and `announce = "route"`, gale [withdraws the service's addresses](docs/BGP.md#anycast) while it has
-    no healthy member, so that another anycast site takes over.
+    no healthy member, so that another anycast site takes over. Backups, and members that `fail_open` keeps, count as
+    healthy.
     """
     max_connections: int = key(connection_limit, 0, since=(0, 9))
     """In `l4`, each member has [at most this many open connections](docs/LIMITS.md#protecting-servers) of this service,
