@@ -207,8 +207,8 @@ class LoadBalancerQuorum(Table, frozen=True):
 
 
 LEARNING_MAX_MS = 600_000
-EXPORTED = re.compile(r"# Revision (\d{1,10})\.\n\[(?!\[)")
-"""This matches the first lines of the output of `gale-ctl config export`."""
+EXPORTED = re.compile(r"(?:#.*\n|\n){0,100}# Revision (\d{1,10})\.\n(?:#.*\n|\n){0,100}\[(?!\[)")
+"""This matches the first lines of the output of `gale-ctl config export`, also among the operator's comments."""
 
 
 class Forwarding(ServiceKeys, frozen=True):
@@ -410,7 +410,12 @@ class LbConfig:
     @property
     def must_agree(self) -> dict[str, str]:
         """Return the keys that must agree on all load balancers, as text."""
-        return {**self.shared.pairs, **{f"node.{node.name}": str(node) for node in self.shared.nodes}}
+        return shared_keys(self.shared)
+
+
+def shared_keys(shared: SharedConfig) -> dict[str, str]:
+    """Return the keys of a shared configuration as text, without secrets."""
+    return {**shared.pairs, **{f"node.{node.name}": str(node) for node in shared.nodes}}
 
 
 def load_lb(path: Path) -> LbConfig:

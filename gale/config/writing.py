@@ -13,8 +13,8 @@ EDITED_KIB_MAX = 256  # tomlkit needs hundreds of bytes for each line, even an e
 WIDTH = 100  # A longer array gets one line for each value.
 
 
-def to_toml(tables: Mapping[str, Mapping[str, Any] | list[Mapping[str, Any]]], comment: str = "") -> str:
-    """Render tables as TOML, with `comment` above the first one.
+def to_toml(tables: Mapping[str, Mapping[str, Any] | list[Mapping[str, Any]]], *comments: str) -> str:
+    """Render tables as TOML, with a line for each comment above the first one.
 
     A mapping becomes a [table], and a list of mappings becomes [[tables]]. Deeper mappings are written inline, and keys
     whose value is None are left out.
@@ -25,7 +25,7 @@ def to_toml(tables: Mapping[str, Mapping[str, Any] | list[Mapping[str, Any]]], c
             blocks.append(tomlkit.dumps({name: _table(content)}))
         else:
             blocks += [tomlkit.dumps({name: AoT([_table(table)])}) for table in content]
-    return (f"# {printable(comment)}\n" if comment else "") + "\n".join(blocks)
+    return "".join(f"# {printable(comment)}\n" for comment in comments if comment) + "\n".join(blocks)
 
 
 def with_values(text: str, values: Mapping[tuple[str, str], Any]) -> str:

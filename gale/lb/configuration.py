@@ -9,7 +9,7 @@ from gale.codec.changes import parts
 from gale.contracts import ChangeReview
 from gale.core.admin.admin_commands import WHO_MAX, WHY_MAX
 from gale.core.changes.file_edits import FileVersion
-from gale.core.changes.owners import Preview, effects, preview_change, why_change_refused, with_file_defaults
+from gale.core.changes.owners import Preview, effects, owner_of, preview_change, why_change_refused, with_file_defaults
 from gale.core.changes.validation import Reserved
 from gale.core.config.config_change import Change, Changed
 from gale.core.config.keys import InvalidKeyError, first_version, require
@@ -21,6 +21,7 @@ from gale.core.steps import Steps
 from gale.core.versions import (
     ADDRESS_AS_SOURCE_SINCE,
     ADDRESS_GROUPS_SINCE,
+    ADOPTION_SINCE,
     CHOICES_SINCE,
     CONFIGURATION_SINCE,
     HOSTNAMES_SINCE,
@@ -129,6 +130,9 @@ class Configurator(Feature):
         Raises InvalidKeyError, also for a key that an older load balancer in the cluster does not know.
         """
         state = self._consensus.state
+        for name in change.takes[:1]:
+            reason = state.why_unsupported(ADOPTION_SINCE, "a change of owners")
+            require(not reason, name, None, f"belongs to {owner_of(state, name)}, and {reason}")
         preview = yield from preview_change(state, change, self._reserved)
         pieces = []
         # With a roster, another load balancer may join at any moment.

@@ -12,6 +12,7 @@ from gale.core.changes.file_edits import (
     FileVersion,
     is_due,
     merge_file,
+    replacement,
     replaces_all,
 )
 from gale.core.changes.owners import Preview, effects
@@ -157,12 +158,11 @@ class FileSync:
         """Return the edit, a line for each entry that it changes, and its parts for the log.
 
         Raises EditRefusedError or InvalidKeyError."""
+        me, previous = self._controller.address, self._loaded.versions
         if replaces_all(state, file.shared, enforced):
-            edit = FileEdit(Change.to(FILE, file.shared) if leads else None)
+            edit = FileEdit(replacement(state, me, file.shared, previous) if leads else None)
         else:
-            edit = yield from merge_file(
-                state, self._controller.address, file, self._loaded.versions, self._started_with
-            )
+            edit = yield from merge_file(state, me, file, previous, self._started_with)
         if edit.change is None:
             return edit, (), [Change(FILE)]
         try:

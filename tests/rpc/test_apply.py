@@ -105,6 +105,45 @@ async def test_an_export_is_the_same_configuration(box, tmp_path):
     assert names(box) == ["default"]
 
 
+async def test_a_service_is_handed_to_the_file_once_every_load_balancer_can_follow(box):
+    async def announce(version):
+        shared = box.consensus.state.shared
+        await box.consensus.propose(Announce(0, "127.0.0.1:9091", "127.0.0.1:1", version, shared, False, False))
+
+    await ctl(box, "service set web --port 81")
+    await ctl(box, "service set shop --port 82 --owner team")
+    await announce("0.8.0")
+    assert "belongs to operator, and load balancer" in await ctl(box, "config adopt", code=1)
+    await announce("0.9.0")
+    assert "service web: owner operator -> lb.toml\ncommitted" in await ctl(box, "config adopt")
+    assert "nothing changes" in await ctl(box, "config adopt web")
+    assert "belongs to lb.toml" in await ctl(box, "service remove web", code=1)
+    assert "service web: owner lb.toml -> operator" in await ctl(box, "config undo")
+    assert "team can no longer change" in await ctl(box, "config adopt --owner team")
+
+
+async def test_a_file_is_compared_with_the_entries_of_other_owners_that_it_copies(tmp_path):
+    file = tmp_path / "lb.toml"
+    in_force = EffectiveConfig(SAMPLE.must_agree, own=SAMPLE.own, own_tables=SAMPLE.own_tables)
+    async with load_balancer(shared=SAMPLE.shared, configures=True, in_force=in_force) as box:
+        await eventually(lambda: box.consensus.state.revision == 1)
+        file.write_text(SHOP + '[[node]]\nname = "own"\naddress = "10.0.0.5"\n')
+        await ctl(box, f"apply {file}")
+        file.write_text(await ctl(box, "config export"))
+        assert load_lb(file).exported == 2
+        await ctl(box, "service set later --port 82 --owner kubernetes")
+        shown = " ".join((await ctl(box, f"config diff {file}")).split())
+        assert "no key differs" in shown
+        assert "owned by operator, and only copied in the file: service shop, node own" in shown
+        assert "owned by kubernetes, and not in the file: service later" in shown
+        await ctl(box, "service change shop slow_start=1s")
+        (difference,) = json.loads(await ctl(box, f"config diff {file} -o json", code=1))["differences"]
+        assert list(difference["values"].values()) == ["1000ms", None]
+        shown = await ctl(box, "config show") + await ctl(box, "config show -o json")
+        assert "owned by kubernetes: service later" in shown
+        assert "secret" not in shown
+
+
 async def test_a_wrong_change_is_refused_in_one_line(box):
     for line, code, reason in (
         ("service set web", 2, "port: missing"),

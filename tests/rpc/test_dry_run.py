@@ -41,6 +41,7 @@ DRY_RUNS = {
     "cluster token revoke": ("0123abcd", "0123abcd"),
     "cluster transfer": (OTHER, f"to be {OTHER}"),
     "cluster undrain": (OTHER, "already in effect"),
+    "config adopt": ("", "service api: owner operator -> lb.toml"),
     "config undo": ("", "service api"),
     "flows kill": ("--all", "flows that match: 1"),
     "member add": (f"api {C}", C),

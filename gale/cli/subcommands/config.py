@@ -1,6 +1,6 @@
 """Implements `gale-ctl config show`, `diff` and `check`."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,9 @@ from gale.cli.output import CommandResult, offline
 from gale.cli.preflight import check_summary, lb_obstacles, warning_lines
 from gale.cli.reload_preview import Preview, preview_lines, preview_request
 from gale.config import LbConfig, load_lb
+from gale.core.config.config_change import OPERATOR
 from gale.core.text.host_port import host_of
+from gale.core.text.listing import join_some
 from gale.errors import ConfigError, RemoteError
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
@@ -24,8 +26,10 @@ from gale.rpc.v1 import api_pb2 as pb
 Part = Mapping[str, Any]
 
 ABSENT = "absent"
+OWNED_SHOWN = 20
 KINDS = {"shared": "shared", "own": "may differ"}
 HISTORY_COMMANDS = {
+    "adopt": LazyCommand("config_changes:config_adopt", "Hand services that were made with gale-ctl to lb.toml."),
     "export": LazyCommand("config_changes:config_export", "Print the current configuration as an lb.toml."),
     "history": LazyCommand("config_changes:config_history", "List the recent configuration changes."),
     "undo": LazyCommand("config_changes:config_undo", "Undo the last configuration change, or an earlier revision."),
@@ -44,7 +48,8 @@ async def config_show(session: Session, load_balancer: str | None) -> CommandRes
     """Show the configuration that the load balancers are using.
 
     With LOAD_BALANCER, a name or an IP address, show only that one. The output includes default values and leaves out
-    secrets. Each key is marked as shared by all load balancers, or as one that may differ.
+    secrets. Each key is marked as shared by all load balancers, or as one that may differ. Entries that do not
+    belong to lb.toml are listed last, with their owners.
     """
     parts = await fetch_configurations(session)
     if load_balancer:
@@ -56,7 +61,9 @@ async def config_show(session: Session, load_balancer: str | None) -> CommandRes
         require_answer(parts)
     rows = [(kind, key) for kind in KINDS for key in sorted({key for part in parts for key in part[kind]})]
     named = await session.named(parts)
-    return CommandResult({"load_balancers": parts}, lambda: config_table(named, rows))
+    return CommandResult(
+        {"load_balancers": parts}, lambda: [*config_table(named, rows), *owner_lines(other_entries(parts))]
+    )
 
 
 @config.command("diff")
@@ -68,7 +75,7 @@ async def config_diff(session: Session, file: Path | None) -> CommandResult:
     Without FILE, this compares the load balancers with each other. FILE is an lb.toml on this machine. With it, the
     command also shows what a reload of that file would change in the cluster, or why it would be refused. It assumes
     that the load balancer that answers is the one that reloads. This preview needs an operator's rights, and is the
-    field `reload` in JSON.
+    field `reload` in JSON. Other owners' entries are compared only if FILE has copies of them.
 
     Exit code 1 means that a shared key differs, or that a load balancer did not answer.
 
@@ -77,9 +84,14 @@ async def config_diff(session: Session, file: Path | None) -> CommandResult:
       gale-ctl config diff /etc/gale/lb.toml
     """
     parts = await fetch_configurations(session)
-    preview = None
+    others = other_entries(parts)
+    preview = copies = None
     if file:
-        parts.append(file_configuration(str(file), load_lb(file)))
+        settings = load_lb(file)
+        copies = settings.shared.entries
+        copied = {key: text for other in others if other["entry"] in copies for key, text in other["keys"].items()}
+        parts = [part | {"shared": copied | part["shared"]} for part in parts]
+        parts.append(file_configuration(str(file), settings))
         preview = await preview_reload(session, file)
     answered = [part for part in parts if not part["error"]]
     differences = [(kind, key) for kind in KINDS for key in differing(answered, kind)]
@@ -101,6 +113,7 @@ async def config_diff(session: Session, file: Path | None) -> CommandResult:
         else:
             yield from errors
             yield "no key differs"
+        yield from owner_lines(others, copies) if file else ()
         yield from preview_lines(preview, wording.names) if preview else ()
 
     failed = bool(errors) or any(kind == "shared" for kind, _ in differences)
@@ -137,6 +150,23 @@ def config_check(file: Path) -> CommandResult:
     return CommandResult(data, lambda: lines)
 
 
+def other_entries(parts: Iterable[Part]) -> Sequence[Part]:
+    """Return the entries that do not belong to lb.toml. All load balancers have the same, but older ones list none."""
+    return next((part["other_entries"] for part in parts if part["other_entries"]), ())
+
+
+def owner_lines(others: Iterable[Part], copies: Container[str] | None = None) -> Iterator[str]:
+    """Say which entries belong to other owners than lb.toml. `copies` has the labels of a file's entries."""
+    groups: dict[tuple[str, bool], list[str]] = {}
+    for other in others:
+        groups.setdefault((other["owner"], other["entry"] in (copies or ())), []).append(other["entry"])
+    for (owner, is_copied), entries in groups.items():
+        where = "" if copies is None else ", and only copied in the file" if is_copied else ", and not in the file"
+        yield escape(f"owned by {owner}{where}: {join_some(entries, OWNED_SHOWN)}")
+    if copies is not None and any(owner == OPERATOR for owner, _ in groups):
+        yield f"to make lb.toml the owner of what {OPERATOR} owns, run gale-ctl config adopt"
+
+
 async def preview_reload(session: Session, file: Path) -> Preview:
     """Ask what a reload of the file would do.
 
@@ -150,7 +180,7 @@ async def preview_reload(session: Session, file: Path) -> Preview:
 
 async def fetch_configurations(session: Session) -> list[dict[str, Any]]:
     """Return the configuration of every load balancer. Raises RemoteError if none of them answers."""
-    parts = parts_to_dicts(await session.ask("GetConfiguration", pb.GetConfigurationRequest()))
+    parts = parts_to_dicts(await session.ask("GetConfiguration", pb.GetConfigurationRequest(other_entries=True)))
     require_answer(parts)
     for part in parts:
         part["serves"] = {service: endpoints["places"] for service, endpoints in part["serves"].items()}

@@ -24,9 +24,10 @@ from gale.config.writing import to_toml
 from gale.core.config.config_change import FILE, OPERATOR, change_of
 from gale.core.config.keys import keys_of, read_key
 from gale.core.config.service import Service, read_member
+from gale.core.text.listing import join_some
 from gale.errors import ConfigError, RemoteError
 from gale.net.released_texts import is_loading
-from gale.rpc.client import TABLES_MAX, TOO_LONG, in_pieces
+from gale.rpc.client import TABLES_MAX, TOO_LONG, ChangeRequest, in_pieces
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -40,8 +41,6 @@ ANY = "*"  # As the value of `accept`, this accepts all warnings.
 LIST_KEYS = {
     name for name, (field, _) in keys_of(Service).items() if get_origin(get_type_hints(Service)[field]) is tuple
 }
-
-ChangeRequest = pb.ApplyConfigRequest | pb.UndoConfigRequest | pb.EditServiceRequest | pb.RemoveNodeRequest
 
 owner_option = click.option(
     "--owner",
@@ -224,6 +223,25 @@ async def config_undo(session: Session, confirmation: Confirmation, **request: A
     return await commit_change(session, "UndoConfig", pb.UndoConfigRequest(**request), confirmation)
 
 
+@click.command("adopt")
+@click.argument("services", metavar="[SERVICE]...", nargs=-1, shell_complete=complete_service)
+@click.option("--owner", default=OPERATOR, show_default=True, help="Present owner of the services.")
+@change
+async def config_adopt(session: Session, confirmation: Confirmation, **request: Any) -> CommandResult:
+    """Hand services that were made with gale-ctl to lb.toml.
+
+    Without SERVICE, this hands over all services, nodes and floating addresses of the owner. They stay as they are, so
+    clients notice nothing. No file is modified: save the output of `config export` as lb.toml afterwards, and reload.
+    From then on you change and remove them in that file, and `service set` and `service remove` refuse to touch them.
+
+    \b
+    Example:
+      gale-ctl config adopt web
+    """
+    unchanged = f"{request['owner']} has nothing left to hand to {FILE}"
+    return await commit_change(session, "AdoptConfig", pb.AdoptConfigRequest(**request), confirmation, unchanged)
+
+
 @click.command("history")
 @query()
 async def config_history(session: Session) -> CommandResult:
@@ -249,6 +267,10 @@ async def config_export(session: Session, owner: str) -> CommandResult:
     The output has the entries of all owners, and the machine-specific keys of the load balancer that answers. It
     includes the passwords of health checks, so a reader's certificate is not enough.
 
+    You can save it as that machine's lb.toml, edit it, and reload. Other owners' entries are only copies there, and
+    deleting one removes nothing. An edit of a service that was made with gale-ctl hands it to the file, as `config
+    adopt` does. An edit of any other copy is refused.
+
     \b
     Example:
       gale-ctl config export --owner shop > services.toml
@@ -257,7 +279,10 @@ async def config_export(session: Session, owner: str) -> CommandResult:
     if owner and owner not in answer.owners:
         raise RemoteError(f"{owner} owns nothing: the owners are {', '.join(answer.owners)}")
     tables = json.loads(answer.tables)
-    return CommandResult(tables, list, document=lambda: to_toml(tables, f"Revision {answer.revision}."))
+    comments = [f"Revision {answer.revision}."]
+    if not owner and (others := [other for other in answer.owners if other != FILE]):
+        comments.append(f"The entries of {join_some(others)} are only copies here: gale-ctl config show lists them.")
+    return CommandResult(tables, list, document=lambda: to_toml(tables, *comments))
 
 
 def _checked(tables: Mapping[str, Any], where: str = "") -> str:

@@ -4,16 +4,16 @@ Each change names the revision that it was made from. The log refuses it if anot
 caller then makes it again from the new state. Two operators therefore never overwrite each other.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from gale.core.changes.owners import owner_of
+from gale.core.changes.owners import owner_of, separable
 from gale.core.config.check import Check
 from gale.core.config.config_change import FILE, Change
 from gale.core.config.keys import InvalidKeyError, from_table, keys_of, read_key, require, to_table
 from gale.core.config.service import NO_MEMBERS, OWN, Member, Service, read_member, read_service, split_port
-from gale.core.config.shared_config import label, table_of
+from gale.core.config.shared_config import SharedConfig, label, table_of
 from gale.core.state.cluster_state import ClusterState, MemberState, NodeInfo, Phase
 from gale.core.text.listing import join_some
 
@@ -89,6 +89,30 @@ def node_removal(state: ClusterState, node: str) -> Change | None:
             after = replace(after, nodes=NO_MEMBERS)  # Without nodes of its owner it would take those of lb.toml.
         services += [after] if after != service else []
     return replace(_change(state, owner, services), remove=tuple(map(label, entries[owner])))
+
+
+def adoption(state: ClusterState, owner: str, services: Sequence[str]) -> Change | None:
+    """Return the change that hands an owner's services to lb.toml as they are in force. Raises InvalidKeyError.
+
+    Without `services`, it hands over all of the owner's entries. It is None if there are none.
+    """
+    allowed = separable(state, owner) | state.file.entries.keys()
+    for name in services:
+        actual = owner_of(state, f"service {name}")
+        require(actual, "service", name, f"there is no such service: there are {join_some(list(state.shared.by_name))}")
+        require(actual in (owner, FILE), "service", name, f"belongs to {actual}: to take it, add --owner {actual}")
+        rule = f"it uses a [[node]] of {owner}: name no service, to hand over everything together"
+        require(f"service {name}" in allowed, "service", name, rule)
+    owned = state.owners.get(owner, SharedConfig()).entries if owner != FILE else {}
+    wanted = {f"service {name}" for name in services} or owned
+    in_force = (state.shared.entries[name] for name in owned if name in wanted)
+    # As an entry of lb.toml, a node that none of its owner's services uses would join the services without `nodes`.
+    taken = SharedConfig.of(state.shared.health, (entry for entry in in_force if not getattr(entry, "named_only", 0)))
+    if not taken.entries:
+        return None
+    # Without explicit addresses, a service would move to the floating addresses.
+    pinned = tuple(replace(service, addresses=service.addresses or (OWN,)) for service in taken.services)
+    return Change(FILE, pinned, taken.floating, taken.nodes, base=state.revision, takes=tuple(taken.entries))
 
 
 def names_of(state: ClusterState, node: str) -> frozenset[str]:

@@ -3,15 +3,18 @@
 The log knows the digest of the file that each load balancer loaded last (ClusterState.files), and the load balancer
 keeps that file's content. An edit is the difference between the two files, and merge.py merges it into the cluster's
 configuration. The log receives only the outcome, as an ordinary change, so replicas of version 0.4 can apply it.
+
+A file from `gale-ctl config export` also has copies of other owners' entries. An edit of a service that was made with
+gale-ctl hands that service to the file. An edit of any other copy is refused, and deleting a copy changes nothing.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gale.core.changes.merge import Merge, merge_in_steps
-from gale.core.changes.owners import merged, owner_of
-from gale.core.config.config_change import FILE, Change
-from gale.core.config.shared_config import SharedConfig
+from gale.core.changes.owners import merged, owner_of, separable
+from gale.core.config.config_change import FILE, OPERATOR, Change
+from gale.core.config.shared_config import SharedConfig, SharedEntry
 from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
 from gale.core.text.listing import abridged, join_some
@@ -51,6 +54,14 @@ def replaces_all(state: ClusterState, file: SharedConfig, enforced: bool) -> boo
     return not state.config_in_log or (enforced and file.hash not in (state.file.hash, state.shared.hash))
 
 
+def replacement(state: ClusterState, me: str, file: SharedConfig, previous: Sequence[FileVersion]) -> Change:
+    """Return the change for a file that replaces the configuration. It too takes the services that were edited."""
+    last = next((version.shared for version in previous if version.shared.digest == state.files.get(me)), file)
+    edited = (name for name, entry in file.entries.items() if entry != last.entries.get(name, entry))
+    adoptable = separable(state, OPERATOR)
+    return replace(Change.to(FILE, file), takes=tuple(name for name in edited if name in adoptable))
+
+
 def is_due(state: ClusterState, me: str, file: SharedConfig, *, leads: bool) -> bool:
     """Return whether this load balancer has to propose something for its file."""
     if state.files.get(me) != file.digest:
@@ -70,11 +81,19 @@ def merge_file(
     `previous` has the files that this load balancer has kept, the newest first."""
     base = yield from _find_base(state, me, file, previous, started_with)
     bases = [base.shared] if base else []
+    copied: dict[str, SharedEntry] = {}
     # An operator who starts from a new export has seen the values of that revision, and may change them.
     if file.exported > (base.exported if base else 0):
-        bases += [merged(owners, state.shared) for number, owners in _past_revisions(state) if number == file.exported]
-    foreign = {name: entry for name, entry in state.shared.entries.items() if name not in state.file.entries}
-    merge = yield from merge_in_steps(bases or [file.shared], file.shared, state.file, file.pinned, foreign)
+        for owners in (owners for number, owners in _past_revisions(state) if number == file.exported):
+            bases.append(merged(owners, state.shared))
+            # If a program has removed an entry since, the file's copy must not bring it back.
+            programs = (owned for owner, owned in owners.items() if owner not in (FILE, OPERATOR))
+            copied = {name: bases[-1].entries[name] for owned in programs for name in owned.entries}
+    foreign = {
+        name: entry for name, entry in {**copied, **state.shared.entries}.items() if name not in state.file.entries
+    }
+    adoptable = separable(state, OPERATOR)
+    merge = yield from merge_in_steps(bases or [file.shared], file.shared, state.file, file.pinned, foreign, adoptable)
     if not bases and merge.lagging:
         raise EditRefusedError(
             "this load balancer no longer has the lb.toml that it loaded last, so it cannot tell your edit from changes"
@@ -87,7 +106,11 @@ def merge_file(
             f" cluster's value, write it into the file and reload. To replace it, {START_FROM_EXPORT}"
         )
     unedited = base is not None and base.shared.digest == file.shared.digest
-    return FileEdit(None if unedited else _change_to(state, merge, file.shared), merge.lagging)
+    takes = tuple(sorted(adoptable & merge.shared.entries.keys()))
+    change = None if unedited else replace(_change_to(state, merge, file.shared), takes=takes)
+    deleted = (name for name in (base.shared.entries if base else ()) if name not in file.shared.entries)
+    kept = (f"{name} of {owner}" for name in deleted if (owner := owner_of(state, name)) not in ("", FILE))
+    return FileEdit(change, (*merge.lagging, *kept))
 
 
 def _find_base(
@@ -123,6 +146,12 @@ def _past_revisions(state: ClusterState) -> Iterator[tuple[int, Mapping[str, Sha
     for revision in reversed(state.history):
         if revision.number > 1:
             undo = revision.undo
+            # The revision may have taken an entry, which had only one owner before it too.
+            restored = {*undo.shared.entries, *undo.remove}
+            owners = {
+                owner: owned.without(restored) if owner != undo.owner and owned.entries.keys() & restored else owned
+                for owner, owned in owners.items()
+            }
             after = owners.get(undo.owner, SharedConfig())
             added = set(undo.remove)
             entries = {name: entry for name, entry in after.entries.items() if name not in added}

@@ -46,14 +46,17 @@ def merge_in_steps(
     cluster: SharedConfig,
     pinned: Set[str] = frozenset(),
     foreign: Mapping[str, Any] | None = None,
+    adoptable: Set[str] = frozenset(),
 ) -> Steps[Merge]:
     """Merge the difference between `bases` and `file` into `cluster`, the entries that lb.toml owns.
 
-    bases    the versions that the operator started from. A value is edited if it differs from one of them, and the
-             operator knows the cluster's value if one of them has it
-    pinned   the names of the services whose addresses the file states explicitly
-    foreign  the entries of other owners, by label. An exported file repeats them. They appear in the result only if the
-             file edits them, which the rules of ownership then refuse
+    bases      the versions that the operator started from. A value is edited if it differs from one of them, and the
+               operator knows the cluster's value if one of them has it
+    pinned     the names of the services whose addresses the file states explicitly
+    foreign    the entries of other owners, by label. An exported file repeats them. They appear in the result only if
+               the file edits them
+    adoptable  the labels of the foreign entries that the file may take. An edit of one is merged like any other,
+               whereas the rules of ownership refuse an edit of the rest
     """
     stated = {name: file.by_name[name].addresses for name in pinned if name in file.by_name}
     olds = [_as_written(base, stated) for base in bases]
@@ -65,14 +68,9 @@ def merge_in_steps(
         before = [old.get(name) for old in olds]
         edited = new.get(name)
         if foreign and name in foreign:
-            foreign_entry = foreign[name]
-            repeated = (
-                foreign_entry,
-                _without_inherited_addresses(foreign_entry, cluster.default_addresses, stated),
-                *before,
-            )
-            if edited and not any(_same(edited, version) for version in repeated):
-                result[name] = edited
+            current = _without_inherited_addresses(foreign[name], cluster.default_addresses, stated)
+            if not any(_same(edited, version) for version in (foreign[name], current, *before)):
+                result[name] = _merged_entry(name, before, edited, current, conflicts) if name in adoptable else edited
         else:
             entry = _merged_entry(name, before, edited, now.get(name), conflicts)
             if entry:

@@ -2,19 +2,20 @@
 
 An owner is a source of configuration, such as lb.toml, an operator or a Kubernetes cluster. Each service, listed node
 and floating address belongs to exactly one owner, and no other may change it. A change affects the entries of one
-owner, and is accepted or refused as a whole. A large one is staged in parts. Each committed change becomes a revision
-in the history. Until the first change, the leader's file is in force (state/legacy.py).
+owner, and those that it expressly takes from another. It is accepted or refused as a whole, and a large one is staged
+in parts. Each committed change becomes a revision in the history. Until the first change, the leader's file is in force
+(state/legacy.py).
 """
 
 import heapq
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, KeysView, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
 from gale.core.admin.admin_commands import WHY_MAX
 from gale.core.changes.validation import Reserved, validate_config
-from gale.core.config.config_change import FILE, LONG_LISTS, Change, Revision, has_long_lists, joined
+from gale.core.config.config_change import FILE, LONG_LISTS, OPERATOR, Change, Revision, has_long_lists, joined
 from gale.core.config.keys import InvalidKeyError, from_table, keys_of, read_key, require, to_table, within
 from gale.core.config.networks import SHOWN_MAX
 from gale.core.config.service import NO_MEMBERS, FloatingAddress, Member, Service
@@ -54,6 +55,16 @@ def owner_of(state: ClusterState, name: str) -> str:
     """Return the owner of the entry with a label such as "service web", or an empty string if there is none."""
     owners = state.owners or {FILE: state.shared}
     return next((owner for owner, shared in owners.items() if name in shared.entries), "")
+
+
+def separable(state: ClusterState, owner: str) -> set[str]:
+    """Return the labels of an owner's entries that can go to another owner one by one.
+
+    Those are the services that use none of the owner's nodes. Nodes and floating addresses may serve several services.
+    """
+    owned, written = state.owners.get(owner, SharedConfig()), state.shared.written
+    bound = {service.name for node in owned.nodes for service in written.services_naming(node.name, node.address)}
+    return {label(service) for service in owned.services if service.name not in bound}
 
 
 def why_change_refused(state: ClusterState, change: Change) -> str:
@@ -99,18 +110,23 @@ def preview_change(state: ClusterState, change: Change, reserved: Reserved, unre
     require(named, "owner", owner, "write up to 64 letters, digits and . _ - /")
     require(owner == FILE or change.health in (None, state.shared.health), HEALTH, None, f"belongs to {FILE}")
     before = state.owners.get(owner, SharedConfig())
-    after = yield from _apply_to_owner(state, before, change)
+    others = {name: other for other in state.owners if other != owner for name in state.owners[other].entries}
+    taken = {name: others.pop(name) for name in change.takes if name in others}
+    after = yield from _apply_to_owner(state, before, change, others)
     owners = {**state.owners, owner: after}
-    if owner != FILE and not after.entries:
-        del owners[owner]
+    owners |= {other: owners[other].without(taken) for other in set(taken.values())}
+    owners = {name: owned for name, owned in owners.items() if owned.entries or name == FILE}
     shared = merged(owners, state.shared)
     # The changed entries are validated last, so that an error is about them, and names the owner who came first.
     changed: dict[str, str] = {}
-    others = {name: other for other in owners if other != owner for name in owners[other].entries}
     for name in {**before.entries, **after.entries}:
         old, new = before.entries.get(name), after.entries.get(name)
         if old is not new and old != new:
-            if old is None:
+            if name in taken:
+                old, new = state.shared.entries[name], shared.entries[name]
+                edit = "" if old == new else f"; {_describe_change(old, new, unredacted)}"
+                changed[name] = f"owner {taken[name]} -> {owner}{edit}"
+            elif old is None:
                 changed[name] = "added"
             elif new is None:
                 changed[name] = "removed"
@@ -122,13 +138,28 @@ def preview_change(state: ClusterState, change: Change, reserved: Reserved, unre
         return f"{label(entry)} of {others[label(entry)]}" if label(entry) in others else label(entry)
 
     yield from validate_config(shared, reserved, lambda entry: f"{describe(entry)}: ", changed, others, state)
-    former = SharedConfig.of(before.health, (before.entries[name] for name in changed if name in before.entries))
-    added = tuple(name for name in changed if name not in before.entries)
-    undo = Change(owner, former.services, former.floating, former.nodes, remove=added)
     if after.health != before.health:
         changed[HEALTH] = _describe_change(before.health, after.health)
-        undo = replace(undo, health=before.health)
+    undo = _undoing(state, owner, changed.keys(), taken)
     return Preview(owners, expanded(shared, state.answers, state.shared), changed, undo)
+
+
+def _undoing(state: ClusterState, owner: str, changed: KeysView[str], taken: Mapping[str, str]) -> Change:
+    """Return the change that restores the entries with these labels. `taken` has the former owners of some of them.
+
+    A change has one owner. So entries go back to theirs only if nothing else has changed, and otherwise just get their
+    values back.
+    """
+    gives_back = taken.keys() == changed and len(set(taken.values())) == 1
+    if gives_back:
+        (owner,) = set(taken.values())
+    before = state.owners.get(owner, SharedConfig())
+    known = {name: state.shared.entries[name] for name in taken} | dict(before.entries)
+    former = SharedConfig.of(before.health, (known[name] for name in changed if name in known))
+    added = tuple(name for name in changed if name not in known and name != HEALTH)
+    health = before.health if HEALTH in changed else None
+    takes = tuple(changed) if gives_back else ()
+    return Change(owner, former.services, former.floating, former.nodes, health, added, takes=takes)
 
 
 def effects(state: ClusterState, preview: Preview) -> tuple[str, ...]:
@@ -144,9 +175,13 @@ def effects(state: ClusterState, preview: Preview) -> tuple[str, ...]:
     return (*preview.differences, *indirect)
 
 
-def _apply_to_owner(state: ClusterState, before: SharedConfig, change: Change) -> Steps[SharedConfig]:
-    """Return the owner's entries after the change. Unchanged entries remain the same objects."""
-    others = {name: other for other, shared in state.owners.items() if other != change.owner for name in shared.entries}
+def _apply_to_owner(
+    state: ClusterState, before: SharedConfig, change: Change, others: Mapping[str, str]
+) -> Steps[SharedConfig]:
+    """Return the owner's entries after the change. Unchanged entries remain the same objects.
+
+    `others` has the owners of the entries that the change must leave alone.
+    """
     entries = {} if change.whole else dict(before.entries)
     seen: set[str] = set()
     for name in change.remove:
@@ -159,7 +194,10 @@ def _apply_to_owner(state: ClusterState, before: SharedConfig, change: Change) -
         seen.add(name)
         if name in others:  # An exported file repeats the entries of other owners.
             repeats = change.owner == FILE and entry == state.shared.entries.get(name)
-            require(repeats, name, None, f"belongs to {others[name]}: change it there, or choose another name")
+            remedy = "change it there, or choose another name"
+            if (change.owner, others[name]) == (FILE, OPERATOR):
+                remedy = "run gale-ctl config adopt first, which hands it to lb.toml"
+            require(repeats, name, None, f"belongs to {others[name]}: {remedy}")
         elif entry == before.entries.get(name):
             entries[name] = before.entries[name]
         else:
@@ -306,15 +344,15 @@ def apply_configure(draft: StateBuilder, command: Configure, proposer: str) -> S
         except InvalidKeyError as error:
             return Rejected(str(error))
         if preview.changed or not state.config_in_log:
-            _commit(draft, preview, command.audit.why[:WHY_MAX])
+            _commit(draft, change.owner, preview, command.audit.why[:WHY_MAX])
     if is_from_file:
         draft.files = {**state.files, proposer: command.file}
     return Applied(draft.new_events())
 
 
-def _commit(draft: StateBuilder, preview: Preview, why: str) -> None:
+def _commit(draft: StateBuilder, owner: str, preview: Preview, why: str) -> None:
     """Put a previewed change in force as the next revision, trim the history, and record the events."""
-    state, owner, lines = draft.state, preview.undo.owner, preview.differences
+    state, lines = draft.state, preview.differences
     number = state.revision + 1
     summary = "; ".join(abridged(lines, 3))[:CAUSE_MAX]
     undo = preview.undo if state.config_in_log else Change(owner)
@@ -322,7 +360,7 @@ def _commit(draft: StateBuilder, preview: Preview, why: str) -> None:
     while len(history) > 1 and sum(revision.undo.size for revision in history) > HISTORY_SIZE_MAX:
         del history[0]
     cause = f"revision {number}, of {owner}{f': {why}' if why else ''}"
-    if owner == FILE and state.file.hash != preview.owners[FILE].hash:
+    if state.file.hash != preview.owners[FILE].hash:
         draft.record("reference configuration", state.file.hash, preview.owners[FILE].hash, cause)
     if state.config_in_log:
         for name, how in list(preview.changed.items())[:EVENTS_MAX]:
@@ -354,7 +392,7 @@ def undo(state: ClusterState, number: int = 0) -> Change:
     for later in state.history:
         if later.number > number and (both := touched & _touched(later.undo)):
             # A later revision is no obstacle if the entries are again as they were before it.
-            now = state.owners.get(later.owner, SharedConfig())
+            now = state.owners.get(later.undo.owner, SharedConfig())
             restored = {**later.undo.shared.entries, HEALTH: later.undo.health}
             for name in sorted(both):
                 if restored.get(name) != (now.health if name == HEALTH else now.entries.get(name)):

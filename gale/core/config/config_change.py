@@ -35,6 +35,7 @@ class Change:
     remove: tuple[str, ...] = ()  # labels, such as "service web" (SharedConfig.entries)
     whole: bool = False  # All other entries of the owner are removed.
     base: int = 0  # The change is refused unless the configuration is at this revision. 0 accepts any.
+    takes: tuple[str, ...] = ()  # The entries with these labels are taken from their present owners.
 
     @classmethod
     def to(cls, owner: str, shared: SharedConfig) -> "Change":
@@ -56,7 +57,7 @@ class Change:
         return sum(len(getattr(self, name)) for name in LISTS) + inner
 
 
-LISTS = ("services", "floating", "nodes", "remove")
+LISTS = ("services", "floating", "nodes", "remove", "takes")
 
 
 def joined(parts: Sequence[Change]) -> Change:

@@ -6,7 +6,7 @@ pairs of keys and values, so comments, order and spelling ("5s" or "5000ms") do 
 
 import hashlib
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -93,6 +93,10 @@ class SharedConfig:
         for entry in entries:
             by_kind[type(entry)].append(entry)
         return cls(health, tuple(by_kind[Service]), tuple(by_kind[FloatingAddress]), tuple(by_kind[ListedNode]))
+
+    def without(self, labels: Container[str]) -> "SharedConfig":
+        """Return the configuration without the entries that have these labels."""
+        return SharedConfig.of(self.health, (entry for name, entry in self.entries.items() if name not in labels))
 
     @cached_property
     def entries(self) -> Mapping[str, SharedEntry]:

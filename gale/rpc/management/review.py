@@ -15,6 +15,7 @@ from gale.core.config.config_change import Changed
 from gale.core.machine.hosts import Host
 from gale.core.state.cluster_state import ClusterState
 from gale.core.text.listing import abridged
+from gale.rpc.client import ChangeRequest
 from gale.rpc.management.pages import truncate_lines
 from gale.rpc.v1 import api_pb2 as pb
 from gale.runner import run_steps
@@ -67,11 +68,7 @@ def some_warnings(warnings: Sequence[str]) -> list[str]:
     return abridged(warnings, WARNINGS_MAX, "warnings")
 
 
-def review_of(
-    request: pb.ApplyConfigRequest | pb.UndoConfigRequest | pb.EditServiceRequest | pb.RemoveNodeRequest,
-    ask_hosts: AskHosts,
-    extra_warnings: Sequence[str] = (),
-) -> Review:
+def review_of(request: ChangeRequest, ask_hosts: AskHosts, extra_warnings: Sequence[str] = ()) -> Review:
     """Create the review for a request."""
     replaces = isinstance(request, pb.ApplyConfigRequest) and not request.prune
     return Review(request.accept if request.HasField("accept") else None, ask_hosts, replaces, extra_warnings)

@@ -19,6 +19,7 @@ from gale.rpc.v1.clients_pb2 import GetClientBansRequest as GetClientBansRequest
 from gale.rpc.v1.clients_pb2 import GetClientBansResponse as GetClientBansResponse
 from gale.rpc.v1.clients_pb2 import SetClientBansRequest as SetClientBansRequest
 from gale.rpc.v1.clients_pb2 import SetClientBansResponse as SetClientBansResponse
+from gale.rpc.v1.config_pb2 import AdoptConfigRequest as AdoptConfigRequest
 from gale.rpc.v1.config_pb2 import ApplyConfigRequest as ApplyConfigRequest
 from gale.rpc.v1.config_pb2 import ConfigChanged as ConfigChanged
 from gale.rpc.v1.config_pb2 import ConfigRevision as ConfigRevision
@@ -3004,9 +3005,12 @@ class GetConfigurationRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HERE_FIELD_NUMBER: _builtins.int
+    OTHER_ENTRIES_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     here: _builtins.bool
+    other_entries: _builtins.bool
+    """Also list the entries that do not belong to lb.toml."""
     page_size: _builtins.int
     """These request the response in pages, as ManagementService describes."""
     page_token: _builtins.str
@@ -3014,12 +3018,13 @@ class GetConfigurationRequest(_message.Message):
         self,
         *,
         here: _builtins.bool = ...,
+        other_entries: _builtins.bool = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "other_entries", b"other_entries", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3142,6 +3147,7 @@ class Configuration(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     SERVES_FIELD_NUMBER: _builtins.int
     MACHINE_FIELD_NUMBER: _builtins.int
+    OTHER_ENTRIES_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     error: _builtins.str
     hash: _builtins.str
@@ -3163,6 +3169,10 @@ class Configuration(_message.Message):
     def machine(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """This describes the machine: its kernel, distribution and software versions."""
 
+    @_builtins.property
+    def other_entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___OwnedEntry]:
+        """These entries are in force too, but belong to other owners than lb.toml. They are listed on request, since 0.9."""
+
     def __init__(
         self,
         *,
@@ -3174,14 +3184,64 @@ class Configuration(_message.Message):
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         serves: _abc.Mapping[_builtins.str, Global___Places] | None = ...,
         machine: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        other_entries: _abc.Iterable[Global___OwnedEntry] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "hash", b"hash", "machine", b"machine", "own", b"own", "serves", b"serves", "shared", b"shared", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "hash", b"hash", "machine", b"machine", "other_entries", b"other_entries", "own", b"own", "serves", b"serves", "shared", b"shared", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Configuration: _TypeAlias = Configuration  # noqa: Y015
+
+@_typing.final
+class OwnedEntry(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class KeysEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ENTRY_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    entry: _builtins.str
+    """This is a label such as "service web"."""
+    owner: _builtins.str
+    @_builtins.property
+    def keys(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """These have the same form as the keys in Configuration.shared."""
+
+    def __init__(
+        self,
+        *,
+        entry: _builtins.str = ...,
+        owner: _builtins.str = ...,
+        keys: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "keys", b"keys", "owner", b"owner"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OwnedEntry: _TypeAlias = OwnedEntry  # noqa: Y015
 
 @_typing.final
 class Places(_message.Message):

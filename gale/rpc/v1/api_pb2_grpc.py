@@ -158,6 +158,11 @@ class ManagementServiceStub:
                 request_serializer=gale_dot_v1_dot_config__pb2.UndoConfigRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
                 _registered_method=True)
+        self.AdoptConfig = channel.unary_unary(
+                '/gale.v1.ManagementService/AdoptConfig',
+                request_serializer=gale_dot_v1_dot_config__pb2.AdoptConfigRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
+                _registered_method=True)
         self.PreviewReload = channel.stream_unary(
                 '/gale.v1.ManagementService/PreviewReload',
                 request_serializer=gale_dot_v1_dot_config__pb2.PreviewReloadRequest.SerializeToString,
@@ -458,6 +463,13 @@ class ManagementServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AdoptConfig(self, request, context):
+        """Makes lb.toml the owner of another owner's entries, which stay as they are. This needs 0.9 on all load balancers.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def PreviewReload(self, request_iterator, context):
         """Returns what this load balancer would do if it reloaded the given lb.toml. Nothing is changed.
         """
@@ -747,6 +759,11 @@ def add_ManagementServiceServicer_to_server(servicer, server):
             'UndoConfig': grpc.unary_unary_rpc_method_handler(
                     servicer.UndoConfig,
                     request_deserializer=gale_dot_v1_dot_config__pb2.UndoConfigRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_config__pb2.ConfigChanged.SerializeToString,
+            ),
+            'AdoptConfig': grpc.unary_unary_rpc_method_handler(
+                    servicer.AdoptConfig,
+                    request_deserializer=gale_dot_v1_dot_config__pb2.AdoptConfigRequest.FromString,
                     response_serializer=gale_dot_v1_dot_config__pb2.ConfigChanged.SerializeToString,
             ),
             'PreviewReload': grpc.stream_unary_rpc_method_handler(
@@ -1458,6 +1475,33 @@ class ManagementService:
             target,
             '/gale.v1.ManagementService/UndoConfig',
             gale_dot_v1_dot_config__pb2.UndoConfigRequest.SerializeToString,
+            gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AdoptConfig(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/AdoptConfig',
+            gale_dot_v1_dot_config__pb2.AdoptConfigRequest.SerializeToString,
             gale_dot_v1_dot_config__pb2.ConfigChanged.FromString,
             options,
             channel_credentials,

@@ -111,6 +111,44 @@ class UndoConfigRequest(_message.Message):
 Global___UndoConfigRequest: _TypeAlias = UndoConfigRequest  # noqa: Y015
 
 @_typing.final
+class AdoptConfigRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICES_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    ACCEPT_FIELD_NUMBER: _builtins.int
+    owner: _builtins.str
+    """This is their present owner. The default is "operator"."""
+    dry_run: _builtins.bool
+    """These three are as in ApplyConfigRequest."""
+    why: _builtins.str
+    accept: _builtins.str
+    @_builtins.property
+    def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These services are handed to lb.toml. If this is empty, all entries of the owner are."""
+
+    def __init__(
+        self,
+        *,
+        services: _abc.Iterable[_builtins.str] | None = ...,
+        owner: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+        why: _builtins.str = ...,
+        accept: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_accept", b"_accept", "accept", b"accept"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_accept", b"_accept", "accept", b"accept", "dry_run", b"dry_run", "owner", b"owner", "services", b"services", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__accept: _TypeAlias = _typing.Literal["accept"]  # noqa: Y015
+    _WhichOneofArgType__accept: _TypeAlias = _typing.Literal["_accept", b"_accept"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__accept) -> _WhichOneofReturnType__accept | None: ...
+
+Global___AdoptConfigRequest: _TypeAlias = AdoptConfigRequest  # noqa: Y015
+
+@_typing.final
 class EditServiceRequest(_message.Message):
     """This request changes part of one service, whoever owns it, and leaves the rest of it as it is at that moment."""
 
@@ -213,7 +251,7 @@ class ConfigChanged(_message.Message):
     token: _builtins.str
     """If this is set, nothing was changed because of the warnings. Send the request again with this as `accept`."""
     owner: _builtins.str
-    """After EditService and RemoveNode, this is the owner in whose name the change was made."""
+    """After EditService, RemoveNode and AdoptConfig, this is the owner in whose name the change was made."""
     @_builtins.property
     def differences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """This has one line for each difference, and is empty if the change was already in effect."""

@@ -1430,6 +1430,7 @@ class Change(_message.Message):
     REMOVE_FIELD_NUMBER: _builtins.int
     WHOLE_FIELD_NUMBER: _builtins.int
     BASE_FIELD_NUMBER: _builtins.int
+    TAKES_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     whole: _builtins.bool
     """If set, all other entries of the owner are removed."""
@@ -1449,6 +1450,10 @@ class Change(_message.Message):
     def remove(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Each is a label such as "service web"."""
 
+    @_builtins.property
+    def takes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The entries with these labels are taken from their present owners. Versions before 0.9 do not know this field."""
+
     def __init__(
         self,
         *,
@@ -1460,10 +1465,11 @@ class Change(_message.Message):
         remove: _abc.Iterable[_builtins.str] | None = ...,
         whole: _builtins.bool = ...,
         base: _builtins.int = ...,
+        takes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["health", b"health"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "floating", b"floating", "health", b"health", "nodes", b"nodes", "owner", b"owner", "remove", b"remove", "services", b"services", "whole", b"whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "floating", b"floating", "health", b"health", "nodes", b"nodes", "owner", b"owner", "remove", b"remove", "services", b"services", "takes", b"takes", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -14,7 +14,7 @@ from gale.config.writing import to_toml
 from gale.core.changes.file_edits import EditRefusedError, FileEdit, FileVersion, merge_file
 from gale.core.changes.owners import effects, preview_change, undo
 from gale.core.changes.validation import Reserved
-from gale.core.config.config_change import FILE, Change
+from gale.core.config.config_change import FILE, OPERATOR, Change
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state.commands import Announce, Configure
 from gale.core.state.outcome import Rejected
@@ -186,7 +186,8 @@ def test_an_export_repeats_other_owners_without_following_them(cluster: Cluster)
     assert not cluster.reload(A, lambda _: cluster.exported())
     assert not cluster.set({"name": "api", "port": 92}, whole=True)
     assert cluster.reload(A, adding(SHOP)) == ("service shop: added",)
-    with pytest.raises(ValueError, match="service api: belongs to operator"):
+    assert cluster.state.owners[OPERATOR].by_name["api"].port == 92
+    with pytest.raises(EditRefusedError, match="service api: port is 93 in the file and 92 in the cluster"):
         cluster.reload(A, changing("port = 90", "port = 93"))
 
 
