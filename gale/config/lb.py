@@ -202,7 +202,7 @@ class LoadBalancerQuorum(Table, frozen=True):
     managed: bool = False
     """With `true`, the cluster manages its list of load balancers, and `addresses` names only this one and its first
     contacts. That needs TLS, and excludes `private_interface.wireguard`. `gale-ctl` sets this key when it makes or
-    joins a cluster.
+    joins a cluster. A reload can then add to `addresses`, so that all machines can have the same file.
     """
 
 

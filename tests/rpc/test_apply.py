@@ -115,6 +115,7 @@ async def test_a_service_is_handed_to_the_file_once_every_load_balancer_can_foll
     await announce("0.8.0")
     assert "belongs to operator, and load balancer" in await ctl(box, "config adopt", code=1)
     await announce("0.9.0")
+    assert "service web: owner operator -> lb.toml\ndry run" in await ctl(box, "config adopt --dry-run")
     assert "service web: owner operator -> lb.toml\ncommitted" in await ctl(box, "config adopt")
     assert "nothing changes" in await ctl(box, "config adopt web")
     assert "belongs to lb.toml" in await ctl(box, "service remove web", code=1)

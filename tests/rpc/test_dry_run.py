@@ -30,7 +30,8 @@ HARMLESS = {
     *("cluster init", "cluster join", "cluster token create", "node join", "tls init", "tls issue", "wireguard key"),
     "node rekey",  # The node keeps its old key until the new one works.
 }
-TESTED_APART = {"cluster recover", "cluster reset", "restore"}  # They need a lost quorum, root, or a backup.
+# These need a lost quorum, root, a newer partner, or a backup.
+TESTED_APART = {"cluster recover", "cluster reset", "config adopt", "restore"}
 DRY_RUNS = {
     "address move": (f"{PUBLIC} {OTHER}", f"to be {OTHER}"),
     "apply": ("/dev/null", "service api"),
@@ -41,7 +42,6 @@ DRY_RUNS = {
     "cluster token revoke": ("0123abcd", "0123abcd"),
     "cluster transfer": (OTHER, f"to be {OTHER}"),
     "cluster undrain": (OTHER, "already in effect"),
-    "config adopt": ("", "service api: owner operator -> lb.toml"),
     "config undo": ("", "service api"),
     "flows kill": ("--all", "flows that match: 1"),
     "member add": (f"api {C}", C),

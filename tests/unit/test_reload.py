@@ -262,3 +262,16 @@ def test_every_outcome_of_a_reload_is_logged_as_one_line() -> None:
         ("info", None),
         ("info", "node.weight"),
     ]
+
+
+def test_a_managed_cluster_can_have_one_file_because_a_reload_accepts_more_first_contacts() -> None:
+    def config(*hosts: int, managed: bool = True) -> LbConfig:
+        quorum = {"managed": managed, "addresses": [f"10.0.0.{host}" for host in hosts]}
+        tls = {name: f"/etc/gale/{name}" for name in ("ca", "cert", "key")}
+        return edited(load_lb, LB_TABLES, {"load_balancer_quorum": quorum, "tls": tls})
+
+    key = ("load_balancer_quorum.addresses",)
+    outcome = reload_lb(config(1), config(1, 2))
+    assert (outcome.config.quorum, outcome.changed) == (config(1, 2).quorum, key)
+    assert reload_lb(config(1, 2), config(1)).fixed == key, "it may have lost this machine's own address"
+    assert reload_lb(config(1, managed=False), config(1, 2, managed=False)).fixed == key

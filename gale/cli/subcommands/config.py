@@ -164,7 +164,7 @@ def owner_lines(others: Iterable[Part], copies: Container[str] | None = None) ->
         where = "" if copies is None else ", and only copied in the file" if is_copied else ", and not in the file"
         yield escape(f"owned by {owner}{where}: {join_some(entries, OWNED_SHOWN)}")
     if copies is not None and any(owner == OPERATOR for owner, _ in groups):
-        yield f"to make lb.toml the owner of what {OPERATOR} owns, run gale-ctl config adopt"
+        yield f"gale-ctl config adopt hands the entries of {OPERATOR} to lb.toml"
 
 
 async def preview_reload(session: Session, file: Path) -> Preview:
