@@ -17,6 +17,7 @@ from gale.core.status.facts import Problem
 from gale.core.status.names import short_names, with_names, without_replaced
 from gale.core.status.nodes import NodeRow
 from gale.core.status.repeats import Repeated, group_repeats
+from gale.core.status.server_events import fold_server_events
 from gale.core.status.services import ServiceRows
 from gale.core.status.terms import IGNORED, SHOWN_STATES, node_state, shown_role, shown_state, urgency
 from gale.linux.bpf.headers import Verdict, verdicts
@@ -159,7 +160,8 @@ class PageData:
             known, groups = self._grouped.get(with_clients, ((), []))
             if known is not events:
                 redacted = (redact_event(event, with_clients=with_clients) for event in events)
-                groups = (await run_steps(group_repeats(redacted)))[-EVENTS_MAX:]
+                folded = await run_steps(fold_server_events(redacted))
+                groups = (await run_steps(group_repeats(folded)))[-EVENTS_MAX:]
                 self._grouped[with_clients] = events, groups
         return groups
 

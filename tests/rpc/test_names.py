@@ -1,10 +1,16 @@
 """Tests that gale-ctl and the page use the same names and states, and that JSON keeps its values."""
 
+import asyncio
 import json
 from collections.abc import AsyncIterator
+from dataclasses import replace
 
 import pytest
 
+from gale.cli.command import Session
+from gale.cli.subcommands.events import fetch, follow_for_people
+from gale.core.state.cluster_state import Transition
+from gale.rpc.client import operator_link
 from gale.web.http import Request
 from gale.web.site import Site
 from tests.rpc.box import ADDRESS, GONE, Box, load_balancer, node
@@ -32,6 +38,46 @@ async def test_people_see_no_raft_address_and_no_routing(box: Box) -> None:
         shown = (await ctl(box, command, code=(0, 1))).replace("checks_before_routing", "")
         assert "lb-" in shown or "healthy" in shown, shown
         assert not [word for word in (ADDRESS, GONE, "routing", " docs/") if word in shown], shown
+
+
+def record(box: Box, *events: str) -> None:
+    """Append events of the form "SUBJECT|BEFORE|AFTER|CAUSE" to the state."""
+    state = box.consensus.state
+    numbered = enumerate(events, state.last_event + 1)
+    more = (Transition(number, state.clock_ms, *event.split("|")) for number, event in numbered)
+    box.consensus.state = replace(state, transitions=(*state.transitions, *more))
+
+
+DIES = "member db|routing|failed|its check for sql says down", "node db|routing|failed|checks missed at lb-0"
+DIED = "Node db has failed: it missed its checks at lb-0."
+
+
+async def test_a_failed_server_is_one_event_for_people_and_two_in_json(box: Box) -> None:
+    record(box, *DIES)
+    assert [line.split(maxsplit=2)[2] for line in (await ctl(box, "events")).splitlines() if " db " in line] == [DIED]
+    assert [event["subject"] for event in json.loads(await ctl(box, "events --last 2 -o json"))] == [
+        "member db",
+        "node db",
+    ]
+    page = json.loads(b"".join((await Site(box.operator, {}).answer(Request("GET", "/page.json"))).pieces))
+    assert [row["text"] for row in page["wording"]["events"] if " db " in row["text"]] == [DIED]
+    assert [row["subject"] for row in page["events"][:2]] == ["node db", "member db"]
+
+
+async def test_following_folds_a_failed_server_but_not_a_failed_service(
+    box: Box, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gale.cli.subcommands.events.FOLLOW_S", 0.01)
+    monkeypatch.setattr("gale.core.status.server_events.FAILS_WITHIN_MS", 50)
+    printed: list[str] = []
+    monkeypatch.setattr(Session, "print", lambda _, result: printed.extend(result.render()))
+    async with operator_link(box.api) as link:
+        session = Session(link, 3)
+        following = asyncio.create_task(follow_for_people(session, await fetch(session, 0, 0), 1, 0, {}))
+        record(box, *DIES, "member web|routing|failed|its check for api says down")
+        await eventually(lambda: len(printed) >= 3)
+        following.cancel()
+    assert [line.partition(" ")[2] for line in printed[1:]] == [DIED, "Member web has failed: its check for api fails."]
 
 
 async def test_repeats_are_counted_for_people_and_listed_in_json(box: Box) -> None:

@@ -2,9 +2,10 @@
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Iterable, Mapping
-from datetime import datetime
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from datetime import UTC, datetime
 from functools import partial
+from math import inf
 from typing import Any
 
 import click
@@ -17,6 +18,7 @@ from gale.cli.times import TIME_FORMS, time_ms
 from gale.core.state.cluster_state import MAX_TRANSITIONS, Transition
 from gale.core.status.events import describe_event
 from gale.core.status.repeats import Repeated, group_repeats, operator_of
+from gale.core.status.server_events import ServerEvents, fold_server_events
 from gale.core.steps import at_once
 from gale.errors import RemoteError
 from gale.rpc.to_dict import to_dict
@@ -44,8 +46,9 @@ async def events(session: Session, follow: bool, last: int | None, since_ms: int
     and address. The cluster keeps the last 1000 events. With --follow, each event is one line, also in JSON.
     A time without a zone, also in the table, is in this machine's zone.
 
-    The table shows an event that repeats within ten minutes only once, at its latest time and with a count. JSON and
-    --follow have every single event.
+    When a whole server fails or returns, you see one event for it, and not another for each of its services. So
+    --follow waits for six seconds before it prints a failure in only some services. The table shows an event that
+    repeats within ten minutes only once, at its latest time and with a count. JSON has every single event.
 
     \b
     Examples:
@@ -54,21 +57,50 @@ async def events(session: Session, follow: bool, last: int | None, since_ms: int
     """
     if last is None:
         last = LAST if since_ms is None else 0
-    is_grouped = session.is_for_people and not follow
-    fetched = await fetch(session, 0, 0 if is_grouped else last)
+    fetched = await fetch(session, 0, 0 if session.is_for_people else last)
     if since_ms is not None and not last and fetched and fetched[0]["sequence"] > 1 and _ms(fetched[0]) > since_ms:
         click.echo(
             f"gale-ctl: the cluster keeps the last thousand events, and none before {fetched[0]['time']}", err=True
         )
     names = (await session.wording()).names
-    if follow:
+    if follow and session.is_for_people:
+        await follow_for_people(session, fetched, last, since_ms or 0, names)
+    elif follow:
         async for event in follow_events(session, fetched):
             if _ms(event) >= (since_ms or 0):
-                if event["subject"].startswith("load balancer "):  # It may be a new one.
-                    names = (await session.wording()).names or names
-                session.print(CommandResult(event, partial(lines, event, names)))
-    latest = [event for event in fetched if _ms(event) >= (since_ms or 0)]
-    return CommandResult(latest, lambda: [event_table(at_once(group_repeats(map(_transition, latest)))[-last:], names)])
+                session.print(CommandResult(event, list))
+
+    def table() -> Iterable[Table]:
+        folded = at_once(fold_server_events(map(_transition, fetched)))
+        groups = at_once(group_repeats(event for event in folded if event.time_ms >= (since_ms or 0)))
+        yield event_table(groups[-last:], names)
+
+    return CommandResult([event for event in fetched if _ms(event) >= (since_ms or 0)], table)
+
+
+async def follow_for_people(
+    session: Session, fetched: list[dict[str, Any]], last: int, since_ms: int, names: Mapping[str, str]
+) -> None:
+    """Print the `last` of these events and then each new one, with a server's events folded as in the table."""
+    folder, now_s = ServerEvents(), asyncio.get_running_loop().time
+    ahead_ms = -inf  # The cluster's time is at least this far ahead of `now_s`.
+
+    def show(shown: Iterable[Transition]) -> None:
+        for event in shown:
+            if event.time_ms >= since_ms:
+                session.print(CommandResult(None, partial(lines, event, names)))
+
+    def show_due() -> None:
+        show(folder.due(1_000 * now_s() + ahead_ms))
+
+    show(at_once(fold_server_events(map(_transition, fetched), folder))[-last:])
+    known = len(fetched)
+    async for new in follow_events(session, fetched, show_due):
+        if (known := known - 1) < 0:
+            if new["subject"].startswith("load balancer "):  # It may be a new one.
+                names = (await session.wording()).names or names
+            ahead_ms = max(ahead_ms, _ms(new) - 1_000 * now_s())
+            show(folder.add(_transition(new)))
 
 
 def _ms(event: dict[str, Any]) -> int:
@@ -84,7 +116,9 @@ async def fetch(session: Session, after: int, most: int) -> list[dict[str, Any]]
     ]
 
 
-async def follow_events(session: Session, new: list[dict[str, Any]]) -> AsyncIterator[dict[str, Any]]:
+async def follow_events(
+    session: Session, new: list[dict[str, Any]], after_poll: Callable[[], None] = lambda: None
+) -> AsyncIterator[dict[str, Any]]:
     """Yield these latest events, and then each new one. Calls that fail are retried."""
     printed_error = ""
     after = 0
@@ -103,6 +137,7 @@ async def follow_events(session: Session, new: list[dict[str, Any]]) -> AsyncIte
             if not (is_renumbered and _transition(event).identity in seen):
                 seen.append(_transition(event).identity)
                 yield event
+        after_poll()
         await asyncio.sleep(FOLLOW_S)
         try:
             # Events from a time without a quorum get other numbers when it is back, or are discarded.
@@ -131,8 +166,9 @@ def event_table(groups: Iterable[Repeated], names: Mapping[str, str]) -> Table:
     return table
 
 
-def lines(event: dict[str, Any], names: Mapping[str, str]) -> Iterable[str]:
-    yield f"{event['time']} {_sentence(_transition(event), names)}"
+def lines(event: Transition, names: Mapping[str, str]) -> Iterable[str]:
+    time = datetime.fromtimestamp(event.time_ms / 1_000, UTC)
+    yield f"{time.isoformat(timespec='milliseconds')} {_sentence(event, names)}"
 
 
 def _transition(event: dict[str, Any]) -> Transition:
