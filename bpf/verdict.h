@@ -103,7 +103,7 @@
     /* If there are many, the clients' router has an outdated MAC address. Check `ip neigh` there. */                  \
     VERDICT(TO_HOLDER, REDIRECT, "l4: sent to the load balancer that holds the floating address")                      \
     VERDICT(ADDRESS_ANSWERED, REPLY, "ARP request or neighbour solicitation for a floating address held here")         \
-    /* Nothing, because the holder answers. If no load balancer counts `address_answered`, the address has no holder.  \
+    /* Nothing, because the active load balancer answers. If none counts `address_answered`, none is active.           \
      * ARP requests and neighbour solicitations for the address count here too. */                                     \
     VERDICT(NOT_HELD, DROP, "the floating address is not held here, and the packet belongs to no known flow")          \
     /* Nothing, unless it lasts for more than two seconds. With BGP, it then means that no lease is being renewed. */  \
@@ -115,7 +115,7 @@
     /* Nothing, if there are few. */                                                                                   \
     VERDICT(PROXY_REFUSED, DROP, "l4: a client's segment or fragment could have replaced the PROXY header")            \
     /* Nothing, unless `gale-ctl address list` shows a [conflict](docs/HIGH-AVAILABILITY.md#address-conflicts). The    \
-     * sender is usually the holder, and the kernel would log its packet as a martian. */                              \
+     * sender is usually the active load balancer, and the kernel would log its packet as a martian. */                \
     VERDICT(ADDRESS_CLAIMED, DROP, "another machine sent ARP from a floating address; gale has recorded the claim")    \
     /* Nothing, if it happens only around a failover. */                                                               \
     VERDICT(WRONG_CONNECTION, DROP, "l4: a node's segment is for another connection than the flow at its port")        \

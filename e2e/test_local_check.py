@@ -178,7 +178,7 @@ def test_a_cluster_without_services_or_a_source_only_moves_the_address(lab: Lab,
     await_status(lab, "in_doubt", *names)
     proxies.start(*names)
     status = await_status(lab, "none")
-    assert "lead to their holders' own programs" in status["verdict"]
+    assert "reach the active machine's own programs" in status["verdict"]
     assert not status["problems"]
     for name in names:
         until(lambda name=name: mismatch(web_page(lab, name, "/readyz").strip(), "ready"), 10, 0.1)

@@ -92,7 +92,7 @@ groups:
           runbook: docs/TROUBLESHOOTING.md#flows-are-not-replicated
           summary: "The replication of flows to {{ $labels.peer }} is behind"
           description: >-
-            If the holder of a floating address dies now, the connections that have not been replicated may break. Run
+            If the active load balancer dies now, the connections that have not been replicated may break. Run
             "gale-ctl address list" to see the delay.
 
       - alert: GaleServiceWithoutNodes

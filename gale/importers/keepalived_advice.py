@@ -35,7 +35,7 @@ _ADVICE = by_keyword(
             vrrp_notify_fifo_script, lvs_notify_fifo, lvs_notify_fifo_script""",
         (Effect.DIFFERS, "gale runs no such script: add it to gale-lb.service with systemctl edit"): """startup_script,
             startup_script_timeout, shutdown_script, shutdown_script_timeout""",
-        (Effect.DIFFERS, "programs on the holder can always be reached at a floating address"): "no_accept",
+        (Effect.DIFFERS, "programs on the active machine can always be reached at a floating address"): "no_accept",
         (Effect.DIFFERS, "gale serves as long as one node is healthy"): "quorum, hysteresis",
         (Effect.DIFFERS, "gale's affinity works on single addresses, not on networks"): "persistence_granularity",
         (Effect.DIFFERS, LOWER_THRESHOLD): "lthreshold",

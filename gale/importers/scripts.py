@@ -94,7 +94,7 @@ def warnings(words: Words, machine: Machine) -> Iterator[str]:
         remedy = f": {_POLKIT}" if tool == "systemctl" else ""
         yield f"it uses {tool}, which needs root and fails under gale-lb.service{remedy}"
     if tool := _uses(_SEES_ADDRESSES, source):
-        yield f"it uses {tool}, but gale puts a floating address on lo of every load balancer, not only the holder's"
+        yield f"it uses {tool}, but gale puts a floating address on lo of every load balancer, also of a standby"
     if any(machine.program(path) is None for path in _programs(words, machine)):
         yield (
             "the import cannot read it on this machine: make sure that it does not look for the floating address,"

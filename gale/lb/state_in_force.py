@@ -45,7 +45,7 @@ REPORT_MS = 1_500
 """A load balancer that returns leaves this long for a survivor's report, so as not to decide on an outdated state."""
 CLAIMS_S = 1.2 * ROUND_MS / 1_000  # Within this time, every peer that answers for an address has reported its claim.
 PARTS_MAX = 1_000  # Servers may keep changing during a report. After so many commands, ordinary votes take over.
-NOT_STORED = Condition("disk", "the verdicts that it has reached without a quorum would not survive a restart")
+NOT_STORED = Condition("disk", "the decisions that it has made without a quorum would not survive a restart")
 
 
 class Stage(Enum):

@@ -33,7 +33,7 @@ def require_segment(held: Sequence[str], interface: str, insists: bool) -> list[
     }
     if find_owner(held, list(names.values()), ROUNDS):
         return []
-    finding = f"the holder of the floating address {held[0]} does not answer on {interface}"
+    finding = f"the floating address {held[0]} does not answer on {interface}"
     remedy = "connect this machine to the same Ethernet segment or VLAN as the other load balancers"
     own = [ip_interface((entry.address, entry.prefix)) for entry in dumps.addresses() if entry.interface in names]
     if any(ip_address(address) in entry.network for address in held for entry in own):

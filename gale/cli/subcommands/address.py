@@ -1,6 +1,6 @@
 """Implements `gale-ctl address`, `cluster drain` and `cluster undrain`, which manage floating addresses."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -36,15 +36,15 @@ def address() -> None:
 @address.command("list")
 @query()
 async def address_list(session: Session) -> CommandResult:
-    """List the floating addresses and their holders.
+    """List the floating addresses, and which load balancer is active for each.
 
-    The holder is the load balancer that answers for an address. The table shows since when it has done so, and how much
-    longer its lease allows it to. Without a quorum, that may be another machine than the one to which the address is
-    assigned. In -o json, "answering" has the former and "holder" the latter.
+    The active load balancer answers for the address. The table shows since when it has done so, and how much longer its
+    lease allows it to. Without a quorum, that may be another machine than the one to which the address is assigned. In
+    -o json, "answering" has the former and "holder" the latter. With BGP, the table shows who holds the source address.
 
-    The lines below the table say what shows that each address works, and what speaks against each load balancer as its
-    holder. They also show the delay with which the holder's flows reach each other load balancer. New TCP connections
-    should arrive at once. If they do not, see the warnings in gale-ctl status.
+    The lines below the table say what shows that each address works, and what speaks against moving it to each load
+    balancer. They also show the delay with which the active machine's flows reach each of the others. New TCP
+    connections should arrive at once. If they do not, see the warnings in gale-ctl status.
 
     Exit code 1 means that no load balancer answers for one of the addresses.
     """
@@ -68,8 +68,9 @@ async def move(session: Session, address: str, to: str, why: str) -> CommandResu
     """Move a floating address to another load balancer.
 
     Open connections continue. The address stays on LOAD_BALANCER until that one fails or is drained, whatever `prefer`
-    says in the configuration. Only a holder can test an address, so one that does not work there leaves again some
-    seconds after this command has succeeded. The command is refused if the address would not work there.
+    says in the configuration. A load balancer can test an address only while it holds it, so one that does not work
+    there leaves again some seconds after this command has succeeded. The command is refused if the address is
+    known not to work there.
 
     \b
     Example:
@@ -88,7 +89,7 @@ async def drain(session: Session, load_balancer: str, why: str) -> CommandResult
     """Move a load balancer's floating addresses to the others.
 
     Use this before maintenance. Open connections continue. Until you run `cluster undrain`, the load balancer holds an
-    address only if no other one can serve it. So an address that turns out not to work on its new holder can return
+    address only if no other one can serve it. So an address that turns out not to work on the new machine can return
     some seconds later. LOAD_BALANCER is its name or IP address, as `gale-ctl status` shows them.
 
     Exit code 1 means that no other load balancer can take one of the addresses, or has confirmed that it has the flows.
@@ -187,8 +188,10 @@ def _holder(status: Mapping[str, Any]) -> str:
     return "\n".join(status["answering"] if status["candidacy"] else [status["holder"]]) or f"[bold red]{nobody}[/]"
 
 
-def address_table(addresses: Iterable[Mapping[str, Any]], wording: Wording) -> Table:
-    table = Table("address", "holder", "since", "lease", "source", "", box=None)
+def address_table(addresses: Sequence[Mapping[str, Any]], wording: Wording) -> Table:
+    # Every load balancer that announces a routed address is active for it, and only the source address moves.
+    heading = "held by" if any(status["routed"] for status in addresses) else "active"
+    table = Table("address", heading, "since", "lease", "source", "", box=None)
     for status in addresses:
         holder = _holder(status)
         since = status["since"] if holder == status["holder"] else ""

@@ -42,7 +42,7 @@ def _ipv4(context: click.Context, parameter: click.Parameter, value: str | None)
     metavar="IP",
     callback=_ipv4,
     help="IPv4 address that clients will connect to: an unused one, or one that keepalived has on this machine. It"
-    " moves to another load balancer when its holder fails. It is required, unless it comes from the backup.",
+    " moves to another load balancer when the active one fails. It is required, unless it comes from the backup.",
 )
 @click.option(
     "--source",

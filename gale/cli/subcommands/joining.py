@@ -46,9 +46,9 @@ def join(address: str, token_text: str, interface: str | None, debug: bool) -> N
     /etc/gale/lb.toml, starts gale-lb under systemd, and waits until it takes part in the cluster. Without systemd, it
     prints the command that starts gale-lb. The other machines need no change, and no connection breaks.
 
-    It first checks that the holder of the floating address answers ARP or neighbour discovery on this machine's
-    interface. If not, it refuses the machine and changes nothing. It cannot check `ranges`, routed addresses, or an
-    address whose active machine is down.
+    It first checks that the floating address answers ARP or neighbour discovery on this machine's interface. If not, it
+    refuses the machine and changes nothing. It cannot check `ranges`, routed addresses, or an address whose active
+    machine is down.
 
     If the command is interrupted, run it again. It keeps the key and the lb.toml that it has written.
 

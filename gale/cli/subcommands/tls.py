@@ -145,7 +145,7 @@ def issue_(
 @click.argument("file", type=click.Path(path_type=Path))
 @offline
 def show(file: Path) -> CommandResult:
-    """Show a certificate's holder and expiry date.
+    """Show whose certificate this is, and when it expires.
 
     Exit code 1 means that the certificate has expired.
 

@@ -372,9 +372,10 @@ class Service:
     gale-lb finds idle connections by scanning the flow table, so nothing is reset while it is stopped. A reset can be
     late by a few seconds or by a tenth of the timeout, but normally by no more than a minute.
 
-    When a floating address moves, the idle time of its TCP connections may start again. A restart of its holder delays
-    their resets by up to 15 minutes, and so does a gap of more than two seconds in its lease. After a failover, a UDP
-    flow may be balanced again if it is older than the timeout, or older than three minutes without this key. With
+    When a floating address moves, the idle time of its TCP connections may start again. A restart of the active load
+    balancer delays their resets by up to 15 minutes, and so does a gap of more than two seconds in its lease. After a
+    failover, a UDP flow may be balanced again if it is older than the timeout, or older than three minutes without this
+    key. With
     `balance = "hash"`, it normally keeps its member.
 
     Default: `"0s"`. gale then sends no reset, but may forget an [idle connection](docs/SERVICES.md#idle-connections) or

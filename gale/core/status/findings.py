@@ -51,7 +51,7 @@ def _address_problems(cluster: ClusterFacts) -> Iterator[Problem]:
         elif address.answered_elsewhere:
             text = f"A machine that cannot be asked from here answers for {subject}."
         else:
-            cause = f"its holder {address.holder} has no lease" if address.holder else "it has no holder"
+            cause = f"{address.holder} has no lease for it" if address.holder else "it is assigned to none"
             text = f"No load balancer answers for {subject}: {cause}."
             if not cluster.quorum:
                 text = f"No reachable load balancer answers for {subject}."

@@ -72,7 +72,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         is_harmless=True,
     ),
     "address on interface": ProblemKind(
-        "Another program has put a floating address on an interface, so gale prefers this load balancer as its holder.",
+        "Another program has put a floating address on an interface, so gale prefers this load balancer for it.",
         "When you are ready to switch, stop and disable keepalived, last on this machine. Without keepalived, remove"
         " the address from the network settings.",
         "docs/PAIR.md",
@@ -256,7 +256,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     ),
     "not listed": LOST_OWN_ADDRESS,
     "public address": ProblemKind(
-        "A router or neighbour answers the holder's own address, but not the floating address.",
+        "A router or neighbour answers the active load balancer's own address, but not the floating address.",
         "Let that machine's switch port or cloud interface use the floating address.",
         "docs/HIGH-AVAILABILITY.md#silent-links",
         is_local=True,
@@ -319,7 +319,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         is_harmless=True,
     ),
     "source address": ProblemKind(
-        "Servers answer the holder's own address, but none answers the floating source address.",
+        "Servers answer the active load balancer's own address, but none answers the floating source address.",
         "Let that machine's switch port or cloud interface use the source address, and let the servers accept it.",
         "docs/HIGH-AVAILABILITY.md#choosing-the-active-machine",
         is_local=True,

@@ -53,7 +53,7 @@ def judge(cluster: ClusterFacts, unreached: Sequence[str] = (), others: Sequence
     elif impact is not Impact.NONE:
         text = f"Some clients may not be served, because of {count}."
     elif cluster.addresses and not cluster.services:
-        text = f"Running with {count}. There is no service, so floating addresses lead to their holders' own programs."
+        text = f"Running with {count}. There is no service, so clients reach the active machine's own programs."
     elif not cluster.services:
         text = f"Running with {count}, but without a service: add one with gale-ctl service set."
     elif unreached and any(entry.routed and unreached[0] in entry.service_addresses for entry in cluster.addresses):

@@ -21,7 +21,7 @@ MOVE_WAITS = Condition(
     cleared_event="a floating address no longer waits to move",
     log_changes=False,
 )
-REMEDY = "check the API port between the load balancers, or stop gale-lb on the holder to move without the flows"
+REMEDY = "check the API port between the load balancers, or stop gale-lb on the active one to move without the flows"
 
 
 @dataclass(slots=True)

@@ -145,7 +145,7 @@ function showOverview(shown) {
     ({ traffic, address }) => (shown.missing_traffic.includes(address) ? ["no figures", "faint"]
       : [[formatBits(traffic.in_bytes === null ? null : traffic.in_bytes + traffic.out_bytes) || "–"], [traffic.open === null ? "" : `${formatCount(traffic.open)} open`, "faint"]]),
   ]);
-  setContent($("unheld"), [shown.unheld_addresses.length ? `No holder is known for ${some(shown.unheld_addresses)}.` : "", "bad"]);
+  setContent($("unheld"), [shown.unheld_addresses.length ? `No load balancer is known to be active for ${some(shown.unheld_addresses)}.` : "", "bad"]);
   const all = shown.services, nat = all.filter((service) => service.mode === "l4");
   facts($("totals"), [
     ["traffic in", [formatBits(sum(all, "in_bytes")) || "–", "in"]],

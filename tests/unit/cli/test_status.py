@@ -163,7 +163,10 @@ def test_failed_members_of_older_load_balancers_are_found_among_the_nodes(node) 
     ("event", "sentence"),
     [
         (f"load balancer {A}|dead|alive|the leader found it", "is reachable again: the leader has contact with it."),
-        (f"address {VIP}|{A}|{B}|it stops", f"moved from {A} to {B}: gale-lb is stopping on the previous holder."),
+        (
+            f"address {VIP}|{A}|{B}|it stops",
+            f"moved from {A} to {B}: gale-lb is stopping on the previously active machine.",
+        ),
         (
             "service web|none|added|revision 8, of operator: launch",
             "web was added: an operator made revision 8: launch.",

@@ -315,3 +315,15 @@ def test_the_sample_configurations_are_complete(tmp_path: Path) -> None:
     for sample in samples:
         (tmp_path / "lb.toml").write_text(sample)
         assert len(load_lb(tmp_path / "lb.toml").quorum) == 3
+
+
+HOLDER = re.compile(r"""(?<![\w`".#-])holders?(?![\w`"])""", re.IGNORECASE)
+"""This matches the noun, but not a quoted name of JSON, metrics or the code."""
+
+
+def test_people_read_active_instead_of_holder() -> None:
+    """The reference has all help texts, descriptions of keys, remedies and alerts."""
+    assert HOLDER.findall("""Holders have the field "holder", or `holder`.""") == ["Holders"]
+    files = [file for file in DOCS.rglob("*.md") if file.name != "GETTING-STARTED.md"]
+    lines = (f"{file.name}: {line}" for file in files for line in file.read_text().splitlines())
+    assert list(filter(HOLDER.search, lines)) == []

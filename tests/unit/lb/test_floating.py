@@ -19,11 +19,12 @@ from gale.core.floating.without_quorum import (
     UNTIL_REPLACED_MS,
     UNTIL_REPLACED_QUIETLY_MS,
 )
-from gale.core.state.commands import Announce, Assign, Barrier, MoveAddress, Release, SetAlive
+from gale.core.state.commands import Announce, Assign, Barrier, DrainLoadBalancer, MoveAddress, Release, SetAlive
 from gale.errors import DataplaneError, RemoteError
 from gale.lb.controller import Controller
 from gale.lb.floating.confirmations import FORGET_MS, FlowConfirmations
 from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.load_balancer import service_status
 from gale.lb.reconciler import INTERFACE_FAULT
 from gale.types import MirrorToken, Replication
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane, MemorySharing
@@ -398,3 +399,17 @@ async def test_a_standby_without_the_flows_is_unready_but_never_when_needed_or_f
     assert not not_ready_reasons(box.floating.conditions())
     assert bool(warning_texts(box.floating.conditions())) == (way_out == "time")
     box.floating.close()
+
+
+async def test_systemd_shows_the_role() -> None:
+    box = await Box().begin()
+    box.dataplane.attachments = {}
+
+    def role(*leased: str) -> str:
+        return service_status(box.controller, leased).partition(";")[0]
+
+    assert (role(TWO.name), role()) == ("active", "not ready")
+    box.dataplane.attachments = {"eth0": "tc"}
+    assert role() == "standby"
+    await box.consensus.propose(DrainLoadBalancer(0, ME, True))
+    assert role() == "drained"
