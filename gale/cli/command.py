@@ -103,7 +103,7 @@ class Session:
             raise
 
     async def _quorum_advice(self, method: str, error: RemoteError, was_repeated: bool) -> str:
-        """Say what to do if a call has failed for lack of a quorum. Otherwise return an empty string."""
+        """Say what to do if a call has failed because the cluster cannot commit. Otherwise return an empty string."""
         if (
             method == "RecoverCluster"
             or error.kind not in (ErrorKind.OTHER, ErrorKind.NO_QUORUM)
@@ -113,13 +113,28 @@ class Session:
         own = await self._local_status()
         if own and "removed" in own.problems:
             return "this load balancer was removed from the cluster: run the command on another one"
-        if not was_repeated or (error.kind is ErrorKind.OTHER and (own is None or own.quorum)):
+        advice = await self._why_no_commit() if own else ""
+        lacks_quorum = error.kind is ErrorKind.NO_QUORUM or (own is not None and not own.quorum)
+        if not (lacks_quorum or advice):
             return ""
-        late = "" if method.startswith(("Get", "Preview")) else ", but a change may still take effect when it returns"
-        return (
-            f"there is no quorum{late}: start or reconnect the other load balancers (see gale-ctl status), or run"
-            " gale-ctl cluster recover --temporary to work without them until they return"
-        )
+        outcome = ", but a change may still take effect later" if was_repeated else ", so nothing was changed"
+        outcome = "" if method.startswith(("Get", "Preview")) else outcome
+        fault = "there is no quorum" if lacks_quorum else "the cluster cannot commit"
+        return f"{fault}{outcome}. {advice or 'See gale-ctl status.'}"
+
+    async def _why_no_commit(self) -> str:
+        """Ask once for the cluster's status, and return its explanation of a failed commit, if it has one."""
+        from gale.core.status.verdict import why_no_commit  # Most commands need not spend the time to import these.
+        from gale.rpc.verdict import facts_of
+
+        try:
+            cluster, listed = await asyncio.gather(
+                self._link.ask("GetClusterStatus", pb.GetClusterStatusRequest(), self.timeout_s),
+                self._link.ask("GetAddresses", pb.GetAddressesRequest(), self.timeout_s),
+            )
+        except RemoteError:
+            return ""
+        return why_no_commit(facts_of(to_dict(cluster), (), [to_dict(address) for address in listed.addresses]))
 
     async def _local_status(self) -> pb.LocalStatus | None:
         """Ask once for the load balancer's own status, and return None if it does not answer."""

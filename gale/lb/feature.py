@@ -33,7 +33,13 @@ class Feature:
         """These are the errors of the last step, and of the last run of each job."""
 
     def add_job(
-        self, work: Callable[[], Run], every_ms: Interval | None, *, early: bool = False, kind: Condition | None = None
+        self,
+        work: Callable[[], Run],
+        every_ms: Interval | None,
+        *,
+        early: bool = False,
+        kind: Condition | None = None,
+        retry_s: float | None = None,
     ) -> Job:
         """Declare work that is run at the first step, and then `every_ms` after each run. The Job has the details.
 
@@ -50,7 +56,9 @@ class Feature:
             else:
                 self.failures.report(failure.because(error, subject=subject))
 
-        job = Job(work, every_ms=every_ms, ended=report, clock=lambda: self._clock.monotonic_ms() / 1_000)
+        job = Job(
+            work, every_ms=every_ms, retry_s=retry_s, ended=report, clock=lambda: self._clock.monotonic_ms() / 1_000
+        )
         self._jobs.append(job)
         if early:
             self._early_jobs.append(job)

@@ -45,7 +45,9 @@ REPORT_MS = 1_500
 """A load balancer that returns leaves this long for a survivor's report, so as not to decide on an outdated state."""
 CLAIMS_S = 1.2 * ROUND_MS / 1_000  # Within this time, every peer that answers for an address has reported its claim.
 PARTS_MAX = 1_000  # Servers may keep changing during a report. After so many commands, ordinary votes take over.
-NOT_STORED = Condition("disk", "the decisions that it has made without a quorum would not survive a restart")
+NOT_STORED = Condition(
+    "disk", "its disk cannot be written, so its latest view of the servers would not survive a restart"
+)
 
 
 class Stage(Enum):
@@ -103,7 +105,7 @@ class StateInForce(Feature):
         self.add_job(self._look_for_clients, 0)
         self.add_job(self._follow_quorum, 0)
         self.add_job(self._hand_over_if_due, 0)
-        self._saving = self.add_job(self._save, None, kind=NOT_STORED)
+        self._saving = self.add_job(self._save, None, kind=NOT_STORED, retry_s=2.0)
 
     @property
     def state(self) -> ClusterState:

@@ -13,6 +13,7 @@ from gale.cli.subcommands.events import fetch, follow_events
 from gale.core.state.cluster_state import Phase
 from gale.core.state.commands import Announce
 from gale.errors import RemoteError
+from gale.lb.replica_monitor import DISK_FAULT
 from gale.node.drain import wait_until_drained
 from gale.rpc.client import ask, fetch_cluster_status, operator_link, set_drain
 from gale.rpc.v1 import api_pb2 as pb
@@ -249,13 +250,25 @@ CASES = (
 
 
 @pytest.mark.parametrize(("command", "was_sent"), [("cluster remove 127.0.0.1", False), ("node weight web 3", True)])
-async def test_without_a_quorum_a_command_says_what_to_do(box: Box, monkeypatch, command: str, was_sent: bool) -> None:
+async def test_without_a_quorum_a_command_says_what_to_do(monkeypatch, command: str, was_sent: bool) -> None:
     monkeypatch.setattr("gale.cli.command.PATIENCE_S", 0.01)
-    box.consensus.quorum = False
-    refusal = await ctl(box, command, code=1)
+    async with load_balancer(quorum=(ADDRESS, "127.0.0.2:9090")) as box, node(box.nodes):
+        await eventually(lambda: box.phase() is Phase.ROUTING)
+        box.consensus.quorum = False
+        refusal = await ctl(box, command, code=1)
+        box.consensus.quorum = True
     assert refusal.startswith("gale-ctl: there is no quorum")
     assert "gale-ctl cluster recover" in refusal
     assert ("may still take effect" in refusal) == was_sent
+
+
+async def test_a_refusal_names_a_full_disk(box: Box, monkeypatch) -> None:
+    monkeypatch.setattr("gale.cli.command.PATIENCE_S", 0.01)
+    box.consensus.quorum = False
+    box.controller.conditions.report(DISK_FAULT.because("its disk cannot be written"))
+    refusal = await ctl(box, "node weight web 3", code=1)
+    assert "its disk cannot be written. Free some space" in refusal
+    assert "recover" not in refusal
 
 
 async def test_gale_ctl_prints_the_outcome_or_one_line(box: Box) -> None:

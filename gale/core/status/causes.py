@@ -7,12 +7,13 @@ here only if the cause would bring the consequence about even if nothing else we
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from gale.core.status.facts import ClusterFacts, Problem
+from gale.core.status.facts import BLOCKS_COMMITS, ClusterFacts, Problem
 
 # The verdict finds these problems itself. All other codes are those of gale/core/status/problems.py.
 OWN_ADDRESS = "own address"
 UNPLUGGED = "unplugged"
 ABSENT = "absent load balancer"
+AWAITS_PEERS = "awaits peers"
 NO_QUORUM = "no quorum"
 NOT_READY = "not ready"
 NO_LEASE = "no lease"
@@ -100,6 +101,8 @@ RULES = (
     Rule(("no log", "backup"), (NOT_READY,), _same_machine),
     Rule(("no log", ABSENT), (NO_QUORUM,), _majority_is_missing),
     Rule(("slow_disk",), (NO_QUORUM,), lambda cluster, cause, consequence: cluster.spare_voters >= 0),
+    Rule(sorted(BLOCKS_COMMITS), (NO_QUORUM,), lambda cluster, cause, consequence: cluster.is_blocked),
+    Rule((AWAITS_PEERS,), (ABSENT,), lambda cluster, cause, consequence: consequence.where[0] in cluster.awaited),
     Rule((ABSENT,), (NO_LEASE, NOT_READY), _same_machine),
     Rule((NO_QUORUM,), (NO_LEASE,), _anywhere),
     Rule((NO_QUORUM,), (NOT_READY,), _never_attached),

@@ -8,6 +8,9 @@ from typing import NamedTuple
 
 from gale.core.status.terms import IGNORED, SLOW, UNREACHABLE, ServiceRow
 
+BLOCKS_COMMITS = frozenset({"disk", "slow_disk", "raft"})
+"""With these problems, a load balancer is in contact with the others, but cannot acknowledge a change."""
+
 
 class Impact(IntEnum):
     """The Impact of a problem says what it means for clients. Problems are listed in this order."""
@@ -84,6 +87,17 @@ class ClusterFacts:
         """Return how many more voters may fail before the majority is lost. It is negative if that has happened."""
         voters = [lb for lb in self.load_balancers if lb.role not in ("joining", "leaving")]
         return sum(lb.role not in (UNREACHABLE, IGNORED, "learner") for lb in voters) - len(voters) // 2 - 1
+
+    @property
+    def is_blocked(self) -> bool:
+        """Return whether a majority is running, but too many of them cannot acknowledge a change."""
+        return 0 <= self.spare_voters < sum(not BLOCKS_COMMITS.isdisjoint(lb.problems) for lb in self.reporting)
+
+    @cached_property
+    def awaited(self) -> list[str]:
+        """Return the unreachable load balancers, if none of those that answer has a log."""
+        has_log = self.quorum or self.recover_on or any(lb.role != "learner" for lb in self.reporting)
+        return [lb.name for lb in self.load_balancers if lb.role == UNREACHABLE and self.reporting and not has_log]
 
     @cached_property
     def all_float(self) -> bool:

@@ -26,6 +26,8 @@ def find_problems(cluster: ClusterFacts) -> Iterator[Problem]:
     yield from _route_problems(cluster)
     if not cluster.quorum:
         yield _no_quorum(cluster)
+    if cluster.awaited:
+        yield _awaits_peers(cluster)
     for lb in cluster.load_balancers:
         yield from _load_balancer_problems(cluster, lb)
         yield from (_reported_problem(cluster, lb, code, text) for code, text in sorted(lb.problems.items()))
@@ -86,8 +88,9 @@ def _service_problems(cluster: ClusterFacts) -> Iterator[Problem]:
     for service in cluster.services:
         if service.stays_on:
             text = f"Service {service.name} stays on its backup {join_some(service.stays_on, 3)}, as on_recovery says."
-            which = shlex.join((service.name, *service.stays_on))
-            step = f"To send clients back, run: gale-ctl member drain {which} && gale-ctl member undrain {which}"
+            name, backups = service.name, shlex.join(service.stays_on)
+            back = f"gale-ctl member drain {name} {backups} && gale-ctl member undrain {name} {backups}"
+            step = f"To send clients back, run: {back}"
             yield Problem(Impact.NONE, text, step if cluster.quorum else "You can send clients back with a quorum.")
         elif service.waits_for and not service.in_use:
             text = f"Service {service.name} waits for the checks of {join_some(service.waits_for, 3)}."
@@ -107,20 +110,33 @@ def _service_problems(cluster: ClusterFacts) -> Iterator[Problem]:
 
 
 def _no_quorum(cluster: ClusterFacts) -> Problem:
-    """Describe the missing quorum. It casts no doubt if absent machines or slow disks explain it, and one forwards."""
+    """Describe the missing quorum. It casts no doubt if absent or faulty machines explain it, and one forwards."""
     impact, text = Impact.IN_DOUBT, "There is NO QUORUM, so operators cannot change anything."
     if not any(lb.attachments for lb in cluster.load_balancers):
         text += " No reachable load balancer has begun to forward."
     elif forwarding := [lb.name for lb in cluster.reporting if _forwards(cluster, lb)]:
-        is_explained = cluster.spare_voters < 0 or any("slow_disk" in lb.problems for lb in cluster.reporting)
+        is_slow = any("slow_disk" in lb.problems for lb in cluster.reporting)
+        is_explained = cluster.spare_voters < 0 or is_slow or cluster.is_blocked
         impact = Impact.NONE if is_explained else impact
         alone = ", which has no partner" if cluster.is_alone else ""
         text += f" Forwarding and health checks continue on {', '.join(forwarding)}{alone}."
     if cluster.spare_voters >= 0:
         step = "Enough load balancers run. If this lasts, open the Raft port between them for both TCP and UDP."
     else:
-        step = f"Start the other load balancers. {_recovery_step(cluster)}"
+        step = f"Start or reconnect the other load balancers. {_recovery_step(cluster)}".strip()
     return Problem(impact, text, step, code=causes.NO_QUORUM)
+
+
+def _awaits_peers(cluster: ClusterFacts) -> Problem:
+    """Describe a load balancer without a log. It cannot know whether the cluster is new or it has lost its disk."""
+    return Problem(
+        Impact.IN_DOUBT,
+        f"This load balancer has no Raft log yet, and waits for {join_some(cluster.awaited, 6)}.",
+        "Start gale-lb there, or open gale's ports if it runs. A new cluster forms as soon as a majority is running,"
+        " and a machine that has lost its disk copies the log from the others. If their disks are lost too, see"
+        " docs/RECOVERY.md#all-load-balancers-are-lost.",
+        code=causes.AWAITS_PEERS,
+    )
 
 
 def _forwards(cluster: ClusterFacts, lb: LoadBalancerHealth) -> bool:
@@ -130,12 +146,14 @@ def _forwards(cluster: ClusterFacts, lb: LoadBalancerHealth) -> bool:
 def _recovery_step(cluster: ClusterFacts) -> str:
     if any(address.answered_elsewhere for address in cluster.addresses):  # A recovery would split the cluster.
         return "Another load balancer is still running, so repair the private network."
+    if cluster.awaited or cluster.is_blocked:  # Another problem has the remedy.
+        return ""
     if cluster.not_recoverable:
         return f"The cluster cannot be recovered from here, because {cluster.not_recoverable}."
-    place = f" on {cluster.recover_on}" if cluster.recover_on else ""
+    place = cluster.recover_on or "a survivor"
     return (
-        "To make changes meanwhile, use gale-ctl cluster recover --temporary."
-        f" If the majority or its logs are lost for good, run gale-ctl cluster recover{place}."
+        f"To make changes meanwhile, run gale-ctl cluster recover --temporary on {place}."
+        f" If the majority or its logs are lost for good, run gale-ctl cluster recover on {place}."
     )
 
 
@@ -156,7 +174,7 @@ def _load_balancer_problems(cluster: ClusterFacts, lb: LoadBalancerHealth) -> It
             risk = f" Meanwhile, {cluster.reporting[0].name} has no partner."
         replace = "If the machine is lost for good, replace it as docs/RECOVERY.md describes."
         step = replace if cluster.quorum else _recovery_step(cluster)
-        yield absent(f"{since}{cause}.{risk}", f"Check gale-lb there. {step}")
+        yield absent(f"{since}{cause}.{risk}", f"Check gale-lb there. {step}".strip())
     elif lb.role == SLOW:
         text = f"{subject} is slow or behind a firewall: it takes part in Raft, but its API is silent ({lb.reason})."
         step = "If this lasts, open gale's ports there as docs/NETWORKS.md lists them, and check that machine's load."

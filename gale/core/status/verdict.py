@@ -7,12 +7,13 @@ is not declared as harmless, and a load balancer that clients depend on but that
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from gale.core.status.causes import OUTSIDERS, root_causes
-from gale.core.status.facts import ClusterFacts, Impact, Problem
+from gale.core.status.causes import ABSENT, AWAITS_PEERS, NO_QUORUM, OUTSIDERS, root_causes
+from gale.core.status.facts import BLOCKS_COMMITS, ClusterFacts, Impact, Problem
 from gale.core.status.findings import find_problems
+from gale.core.status.terms import IGNORED
 from gale.core.text.listing import counted, join_some
 
-__all__ = ["Impact", "Problem", "Verdict", "judge"]
+__all__ = ["Impact", "Problem", "Verdict", "judge", "why_no_commit"]
 
 
 class Verdict(NamedTuple):
@@ -55,7 +56,7 @@ def judge(cluster: ClusterFacts, unreached: Sequence[str] = (), others: Sequence
     elif cluster.addresses and not cluster.services:
         text = f"Running with {count}. There is no service, so clients reach the active machine's own programs."
     elif not cluster.services:
-        text = f"Running with {count}, but without a service: add one with gale-ctl service set."
+        text = f"Running with {count}, but without a service: add one with gale-ctl service set NAME --port PORT."
     elif unreached and any(entry.routed and unreached[0] in entry.service_addresses for entry in cluster.addresses):
         text = (
             f"Ready with {count}, but no client was served at {join_some(unreached, 1)} in the last minute:"
@@ -66,6 +67,21 @@ def judge(cluster: ClusterFacts, unreached: Sequence[str] = (), others: Sequence
     else:
         text = f"Serving {len(cluster.services):,} of {all_services}, with {count}."
     return Verdict(impact, text, problems)
+
+
+def why_no_commit(cluster: ClusterFacts) -> str:
+    """Return what keeps the cluster from committing a change, and what to do. It is empty if nothing is known to."""
+    if cluster.quorum and not cluster.is_blocked:
+        return ""
+    problems = _merged(find_problems(cluster))
+    ignored = {lb.name for lb in cluster.load_balancers if lb.role == IGNORED}
+    codes = BLOCKS_COMMITS if cluster.is_blocked else {AWAITS_PEERS, "no log"}
+    causes = [
+        found for found in problems if found.code in codes or (found.code == ABSENT and found.where[0] in ignored)
+    ]
+    if not causes:
+        return next(problem.next_step for problem in problems if problem.code == NO_QUORUM)
+    return " ".join([*(cause.text for cause in causes), *dict.fromkeys(cause.next_step for cause in causes)])
 
 
 def _merged(problems: Iterable[Problem]) -> list[Problem]:

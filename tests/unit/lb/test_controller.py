@@ -8,6 +8,7 @@ from importlib import import_module
 from unittest.mock import Mock
 
 import pytest
+from structlog.testing import capture_logs
 
 from gale.core.balancing.round_robin import round_of, with_weights
 from gale.core.config.shared_config import Service
@@ -52,6 +53,18 @@ async def test_round_robin_gets_the_weights_of_the_members_that_take_flows() -> 
     assert turns() == {WEB.address: 1}
     await box.steps(70, (spare,))
     assert turns() == {spare.address: 1}
+
+
+async def test_a_load_balancer_logs_whom_it_waits_for() -> None:
+    box, others = Box(), ("10.0.0.2:9090", "10.0.0.3:9090")
+    box.controller.me = replace(box.controller.me, members=(ME, *others))
+    box.consensus.quorum = box.consensus.ready = False
+    with capture_logs() as lines:
+        await box.steps()
+        box.consensus.connected = frozenset({ME, others[0]})
+        await box.steps()
+    awaited = [line["event"].partition("no contact with ")[2] for line in lines if "waits for" in line["event"]]
+    assert awaited == [f"{others[0]}, {others[1]} yet", f"{others[1]} yet"]
 
 
 async def test_a_stable_cluster_appends_nothing_to_the_log() -> None:

@@ -221,3 +221,6 @@ async def test_a_damaged_or_unwritable_file_stops_no_decision(tmp_path: Path, ca
     assert lb.in_use == "bcd"
     assert "stored verdicts are ignored" in capsys.readouterr().out
     assert any("would not survive a restart" in problem.text for problem in lb.controller.local_status().conditions)
+    (tmp_path / "verdicts").rmdir()
+    await lb.elapse(4_000, "bcd")
+    assert "disk" not in lb.controller.local_status().problems, "a repaired disk is no longer named"

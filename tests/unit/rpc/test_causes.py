@@ -15,13 +15,13 @@ from gale.core.status import causes
 from gale.core.status.load_balancers import servers_lost
 from gale.core.status.problems import KNOWN_BY, PROBLEM_KINDS
 from gale.core.status.terms import ServiceRow
-from gale.core.status.verdict import Impact
+from gale.core.status.verdict import Impact, why_no_commit
 from gale.errors import RemoteError
 from gale.rpc.management.address_status import address_statuses
 from gale.rpc.management.cluster_verdict import cluster_verdict, describe_cluster
 from gale.rpc.management.status import local_status
 from gale.rpc.to_dict import to_dict
-from gale.rpc.verdict import shown_routes
+from gale.rpc.verdict import facts_of, shown_routes
 from gale.types import ConsensusStatus, LocalStatus
 from tests.support.terminal import on_terminal
 
@@ -222,6 +222,52 @@ def test_a_recovery_is_advised_only_where_it_would_be_accepted() -> None:
         assert "NO QUORUM" in said(judged)
         assert "cluster recover" not in said(judged)
         assert "checks continue" not in said(judged)
+
+
+def refusal(own, *others, dead=(), state=STATE):
+    answers = {other.address: local_status(other) for other in others} | dict.fromkeys(dead, DEAD)
+    return why_no_commit(facts_of(describe_cluster(state, own, answers), (), ()))
+
+
+def test_a_temporary_recovery_is_advised_on_the_machine_with_the_newest_log() -> None:
+    new = lb(B, quorum=False, raft={"learner": True, "last_entry": (0, 1)})
+    assert f"--temporary on {A}." in refusal(new, lb(A, quorum=False, raft={"birth": "first"}), state=ClusterState())
+
+
+def test_a_load_balancer_without_a_log_waits_for_the_others() -> None:
+    first = lb(A, quorum=False, attachments={}, raft={"learner": True, "last_entry": (0, 1)})
+    (problem,) = verdict(first, dead=[B, C], services=[], state=ClusterState()).problems
+    for text in (f"{problem.text} {problem.next_step}", refusal(first, dead=[B, C], state=ClusterState())):
+        assert f"waits for {B}, {C}." in text
+        assert "has lost its disk copies the log" in text
+        assert "recover" not in text
+    assert f"{B} is unreachable (no connection)" in str(problem.consequences)
+    beside_survivor = verdict(first, lb(B, quorum=False, raft={"birth": "first"}), dead=[C], state=ClusterState())
+    assert "waits for" not in said(beside_survivor)
+    assert f"cluster recover on {B}." in said(beside_survivor)
+
+
+@pytest.mark.parametrize("fault", ["disk", "slow_disk", "raft"])
+@pytest.mark.parametrize(("quorum", "dead"), [(False, []), (True, []), (False, [C])])
+def test_running_load_balancers_that_cannot_commit_are_named(fault: str, quorum: bool, dead: list[str]) -> None:
+    others = [lb(address, fault, quorum=quorum) for address in (B, C) if address not in dead]
+    own = lb(A, holds=True, quorum=quorum)
+    assert f"On {', '.join(other.address for other in others)}: <{fault}>." in refusal(own, *others, dead=dead)
+    for text in (refusal(own, *others, dead=dead), said(verdict(own, *others, dead=dead))):
+        assert PROBLEM_KINDS[fault].remedy in text
+        assert [word for word in ("recover", "reconnect", "Raft port") if word in text] == []
+
+
+def test_one_full_disk_of_three_explains_no_missing_quorum() -> None:
+    cut_off = lb(A, holds=True, quorum=False), lb(B, quorum=False), lb(C, "disk", quorum=False)
+    assert "Raft port" in refusal(*cut_off)
+    assert "Raft port" in said(verdict(*cut_off))
+    assert not refusal(lb(A), lb(B), lb(C, "disk"))
+
+
+def test_a_refusal_says_why_a_running_peer_is_ignored() -> None:
+    own = lb(A, quorum=False, raft={"ignored": {B: "its configuration differs"}})
+    assert refusal(own, lb(B, quorum=False)).startswith(f"Load balancer {B} is ignored: its configuration differs.")
 
 
 @pytest.mark.parametrize("command", ["cluster drain", "cluster transfer", "config undo", "member add"])
