@@ -43,7 +43,7 @@ class ClockedServer(Server):
             f"LD_PRELOAD={library} FAKETIME_TIMESTAMP_FILE={self.root}/clock FAKETIME_CACHE_DURATION=1"
             f" DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1 PYTHONPATH={self.root}:{ROOT}"
         )
-        super().start(re.sub(r"(?m)^  sudo ", f"  sudo env {variables} ", instructions))
+        super().start(re.sub(r"(?m)^  (sudo )?(?=\S)", f"  sudo env {variables} ", instructions))
 
     def type(self, line: str) -> str:
         if line.startswith("sudo timedatectl"):

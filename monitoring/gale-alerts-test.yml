@@ -162,14 +162,14 @@ tests:
               summary: "2 nodes are failed"
               description: >-
                 Run "gale-ctl node list" to see which nodes, and why. Remove a node that is gone for good with "gale-ctl
-                node remove".
+                node remove NODE".
           - exp_labels: { severity: warning, job: gale, phase: banned }
             exp_annotations:
               runbook: docs/TROUBLESHOOTING.md#a-node-gets-no-traffic
               summary: "1 nodes are banned"
               description: >-
                 Run "gale-ctl node list" to see which nodes, and why. Remove a node that is gone for good with "gale-ctl
-                node remove".
+                node remove NODE".
 
   - name: the kernel refuses every write
     interval: 30s
@@ -290,7 +290,7 @@ tests:
               summary: "a drops 20 packets a second as no_node"
               description: >-
                 That is more than one percent of its traffic. Run "gale-ctl counters" to see what this verdict means,
-                and "gale-ctl explain" to follow a particular packet.
+                and "gale-ctl explain CLIENT ADDRESS:PORT" to follow a particular packet.
 
   - name: one certificate expires in a week, and another has expired
     interval: 30s
@@ -313,13 +313,13 @@ tests:
               runbook: docs/SECURITY.md#renewing
               summary: "The certificate of a expires in 7d 0h 0m 0s"
               description: >-
-                Issue a new one with "gale-ctl tls issue". gale picks it up without a restart.
+                Issue a new one with "gale-ctl tls issue ROLE NAME". gale picks it up without a restart.
           - exp_labels: { severity: warning, job: gale, instance: b }
             exp_annotations:
               runbook: docs/SECURITY.md#renewing
               summary: "The certificate of b expires in -3m 20s"
               description: >-
-                Issue a new one with "gale-ctl tls issue". gale picks it up without a restart.
+                Issue a new one with "gale-ctl tls issue ROLE NAME". gale picks it up without a restart.
 
   - name: gale-lb keeps restarting, is short of open files, and refuses many connections
     interval: 30s

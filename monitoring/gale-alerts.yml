@@ -177,7 +177,7 @@ groups:
           summary: "{{ $value }} nodes are {{ $labels.phase }}"
           description: >-
             Run "gale-ctl node list" to see which nodes, and why. Remove a node that is gone for good with "gale-ctl
-            node remove".
+            node remove NODE".
 
       - alert: GaleMemberFailed
         # This rule has no `for`, because its timer would restart whenever the label `reason` changes.
@@ -289,7 +289,7 @@ groups:
           summary: '{{ $labels.instance }} drops {{ $value | printf "%.0f" }} packets a second as {{ $labels.verdict }}'
           description: >-
             That is more than one percent of its traffic. Run "gale-ctl counters" to see what this verdict means, and
-            "gale-ctl explain" to follow a particular packet.
+            "gale-ctl explain CLIENT ADDRESS:PORT" to follow a particular packet.
 
       - alert: GaleCertificateExpires
         expr: gale_certificate_expiry_timestamp_seconds - time() < 14 * 86400
@@ -298,7 +298,7 @@ groups:
           runbook: docs/SECURITY.md#renewing
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: >-
-            Issue a new one with "gale-ctl tls issue". gale picks it up without a restart.
+            Issue a new one with "gale-ctl tls issue ROLE NAME". gale picks it up without a restart.
 
       - alert: GaleCertificateExpired
         expr: gale_certificate_expiry_timestamp_seconds - time() < 86400

@@ -153,7 +153,7 @@ def test_a_single_container_is_operated_and_removed(host: Host, lab: Lab, engine
         # The kernel forwards while there is no container, and the next one takes its connections over.
         host.type("docker stop gale")
         assert host.inspect("State.ExitCode") == "0"
-        assert "run --rm gale gale-lb --detach removes them" in host.log()
+        assert "run --rm gale gale-lb --config /etc/gale/lb.toml --detach removes them" in host.log()
         host.type("docker compose down")
         assert not host.engine.run("ps", "--all", "--quiet").stdout
         time.sleep(3)

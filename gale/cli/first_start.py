@@ -1,11 +1,10 @@
 """Explains how to start a single load balancer to somebody whose file describes another cluster, as the sample does."""
 
 from contextlib import suppress
-from pathlib import Path
 
-from gale.cli.preflight import UNIT_FOLDERS, missing_interfaces
+from gale.cli.preflight import missing_interfaces
 from gale.cli.setup.network import own_addresses, place_towards
-from gale.cli.setup.unit import has_systemd, start_command
+from gale.cli.setup.unit import start_command
 from gale.config import LbConfig
 from gale.core.text.host_port import host_of
 from gale.dataplane.interface_lock import is_gale_lb_running
@@ -44,11 +43,12 @@ def single_load_balancer_advice(config: LbConfig) -> str:
     is_listed = not {str(own.ip) for _, own in own_addresses()}.isdisjoint(map(host_of, config.quorum))
     if is_listed and not missing_interfaces(config):
         return ""
-    file, start = "/etc/gale/lb.toml", "sudo systemctl enable gale-lb && sudo systemctl restart gale-lb"
+    sudo = installation().sudo
+    file, start = "/etc/gale/lb.toml", f"{sudo}systemctl enable gale-lb && {sudo}systemctl restart gale-lb"
     if installation().is_image:
         start = installation().start
-    elif not (has_systemd() and any(Path(folder, "gale-lb.service").exists() for folder in UNIT_FOLDERS)):
-        file, start = "lb.toml", f"sudo {start_command('lb')} --config lb.toml"
+    elif not installation().has_unit:
+        file, start = "lb.toml", f"{sudo}{start_command('lb')} --config lb.toml"
     return _ADVICE.format(count=len(config.quorum), file=file, interface=_likely_interface(), start=start)
 
 

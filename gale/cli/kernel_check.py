@@ -37,7 +37,7 @@ def check_kernel(config: LbConfig | None, may_compile: bool = True) -> KernelRep
     Without `may_compile`, programs that are not compiled yet are left out, because compiling may take a minute.
     """
     if os.geteuid() != 0:
-        return KernelReport("kernel: not tried, because only root may do that: sudo gale-lb --check")
+        return KernelReport("kernel: not tried, because only root may do that: repeat this command with sudo")
     floating = config is None or bool(config.shared.floating)
     routed = config is not None and any(address.routed for address in config.shared.floating)
     try:

@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import partial
 from os import geteuid
 from pathlib import Path
+from shlex import quote
 from typing import NoReturn
 
 import click
@@ -25,11 +26,10 @@ from gale.config import LbConfig, NodeConfig, TlsFiles
 from gale.core.text.host_port import host_of
 from gale.core.text.redaction import program_of
 from gale.errors import GaleError
-from gale.installation import installation
+from gale.installation import has_unit, installation
 from gale.manual import with_manual_paths
 
 USER = "gale"
-UNIT_FOLDERS = ("/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system")
 STATE_DIRECTORY = Path("/var/lib/gale")
 HIDDEN = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
 """The systemd units cannot see these directories, because of ProtectHome and PrivateTmp."""
@@ -135,7 +135,7 @@ def _route_obstacles(config: NodeConfig) -> Iterator[str]:
     if all(map(is_address, hosts)) and not any(map(has_route, hosts)):
         yield (
             f"load_balancer.addresses: there is no route to {' or '.join(hosts)}: list your own load balancers, or join"
-            " a cluster with gale-ctl node join"
+            " a cluster with gale-ctl node join LOAD_BALANCER --token TOKEN"
         )
 
 
@@ -232,7 +232,7 @@ def _unreadable(files: TlsFiles | None, user: str) -> Iterator[str]:
         elif _is_hidden(path):
             yield f"tls.{key}: {path}: the unit does not see this folder: use /etc/gale/tls"
         elif not _has_permission(user, "-r", path):
-            remedy = f"chown root:{user} {path} && chmod 640 {path}"
+            remedy = f"chown root:{user} {quote(str(path))} && chmod 640 {quote(str(path))}"
             yield f"tls.{key}: {path}: the unit runs as user {user}, who cannot read it: {remedy}"
 
 
@@ -243,9 +243,10 @@ def _state_obstacles(directory: Path, user: str) -> Iterator[str]:
     """
     if directory == STATE_DIRECTORY:
         if directory.exists() and not _has_permission(user, "-w", directory):
-            yield f"state.directory: {directory}: user {user} cannot write there: chown -R {user}:{user} {directory}"
+            remedy = f"chown -R {user}:{user} {quote(str(directory))}"
+            yield f"state.directory: {directory}: user {user} cannot write there: {remedy}"
     elif not _has_permission(user, "-w", directory):
-        remedy = f"install -d -o {user} -g {user} -m 700 {directory}"
+        remedy = f"install -d -o {user} -g {user} -m 700 {quote(str(directory))}"
         yield f"state.directory: {directory}: the unit runs as user {user}, who cannot write there: {remedy}"
     elif not any(directory.is_relative_to(path) for path in _writable_for("gale-lb")):
         remedy = f"systemctl edit gale-lb, [Service], ReadWritePaths={directory}"
@@ -254,8 +255,7 @@ def _state_obstacles(directory: Path, user: str) -> Iterator[str]:
 
 def _user_of(unit: str) -> str:
     """Return the user that a systemd unit runs as. The result is empty unless the unit is installed and we are root."""
-    installed = any(Path(folder, f"{unit}.service").exists() for folder in UNIT_FOLDERS)
-    return USER if geteuid() == 0 and installed and _exists(USER) else ""
+    return USER if geteuid() == 0 and has_unit(unit) and _exists(USER) else ""
 
 
 def _exists(user: str) -> bool:

@@ -119,7 +119,7 @@ class NodeTls(TlsFiles, frozen=True):
 
     @property
     def remedy(self) -> str:
-        return "run gale-ctl node join here again, with a new token" if self.renew else ""
+        return "run gale-ctl node join LOAD_BALANCER --token TOKEN here again, with a new token" if self.renew else ""
 
 
 class NodeFile(Table, frozen=True):

@@ -106,7 +106,8 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
     private = public if public in egress.values() else next(filter(None, egress.values()), public)
     for server in (server for _, servers in usable for server in servers):
         if (name := egress.get(server.host)) and name != private:
-            advice = f"it is behind {name}, and the private interface is {private}: gale-lb --check says what it needs"
+            remedy = "gale-lb --config FILE --check says what it needs"
+            advice = f"it is behind {name}, and the private interface is {private}: {remedy}"
             notes.add(server.file, server.line, server.host, advice, Effect.DIFFERS)
     # In l2 and l3 the nodes have the services' addresses too, so those cannot be the private address.
     shared = {address for service in planner.services if service.mode != "l4" for address in service.addresses}

@@ -8,6 +8,7 @@ import math
 import os
 from collections.abc import Iterable
 from pathlib import Path
+from shlex import quote
 
 from gale.contracts import Backups
 from gale.core.backup import FILE_MIB, SUBJECT, in_use
@@ -62,7 +63,7 @@ class FirstRestore(Feature):
             self._finish()
         elif self._was_in_use:
             controller.reconciler.held_back = False
-            self._report("the cluster is in use: restore it with gale-ctl restore --force")
+            self._report(f"the cluster is in use: restore it with gale-ctl restore --force {quote(str(self._file))}")
 
     def _restore_if_due(self) -> Run:
         is_wanted = self._is_pending and self._restored_ms is None and not self._was_in_use
@@ -86,7 +87,7 @@ class FirstRestore(Feature):
             if isinstance(outcome, Rejected):
                 self._report(outcome.reason)
         except PermissionError:
-            self._report(f"gale-lb may not read it: run chown {os.geteuid()} {self._file}")
+            self._report(f"gale-lb may not read it: run chown {os.geteuid()} {quote(str(self._file))}")
         except (OSError, ValueError, ConsensusError) as error:
             self._report(str(error))
 

@@ -3,6 +3,8 @@
 The start and --check both use these functions, so they refuse the same files.
 """
 
+from shlex import quote
+
 from gale.config import LbConfig
 from gale.config.wireguard import WireGuardConfig, WireGuardLoadBalancer
 from gale.core.machine.readiness import KEEPS_ADDRESS
@@ -21,7 +23,7 @@ def own_member(wireguard: WireGuardConfig, private_key: str) -> WireGuardLoadBal
             return member
     raise ConfigError(
         f"load_balancer_quorum.addresses: none has the key of {wireguard.key_file}: gale-ctl wireguard key"
-        " prints the public one of this load balancer"
+        f" --file {quote(str(wireguard.key_file))} prints the public one of this load balancer"
     )
 
 
@@ -36,7 +38,8 @@ def own_credentials(config: LbConfig, ip: str | None) -> Credentials | None:
 
         who, _ = pair(tls.ca, tls.cert, tls.key)
         if who.role is not Role.LOAD_BALANCER:
-            raise HostError(f"{tls.cert}: is for {who}, and this is a load balancer: gale-ctl tls issue makes one")
+            remedy = "gale-ctl tls issue lb ADDRESS makes one"
+            raise HostError(f"{tls.cert}: is for {who}, and this is a load balancer: {remedy}")
         names = (who.name,)
     return credentials(
         tls, Role.LOAD_BALANCER, names, bool(tls and tls.optional), KEEPS_ADDRESS if config.managed else ""

@@ -56,7 +56,7 @@ class RemovalMonitor(Feature):
             REMOVED.because(
                 "this load balancer was removed from the cluster, so it takes no floating address and follows no"
                 " changes",
-                "run gale-ctl cluster reset here; after that, gale-ctl cluster join can add it again",
+                "run gale-ctl cluster reset here; after that, it can join again with a new token",
             )
         )
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from pathlib import Path
+from shlex import quote
 
 from gale.core.conditions import Condition, Severity
 from gale.core.state.cluster_state import ClusterState
@@ -49,7 +50,7 @@ class ReplicaMonitor(Feature):
         if kept := await on_disk(lambda: max(self._directory.glob("replaced-*.backup"), default=None)):
             message = (
                 f"its state differed from the cluster's and was replaced. {kept} has the former state: compare them"
-                " with gale-ctl restore --force --dry-run, and then move that file elsewhere"
+                f" with gale-ctl restore --force --dry-run {quote(str(kept))}, and then move that file elsewhere"
             )
             self._controller.conditions.report(STATE_REPLACED.because(message))
         else:

@@ -11,6 +11,7 @@ from gale.core.conditions import Condition, Severity
 from gale.core.machine.readiness import KEEPS_ADDRESS
 from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import SetRoster
+from gale.core.text.host_port import host_of
 from gale.errors import ConsensusError
 from gale.lb.controller import Controller
 from gale.lb.feature import Feature
@@ -88,8 +89,8 @@ class RosterKeeper(Feature):
                 continue  # The status shows it as unreachable, and it finishes by itself when it returns.
             yield UNFINISHED.because(
                 f"{address} is joining, and does not vote until it has caught up",
-                "wait for it; if that takes minutes, repeat gale-ctl cluster join there, or use gale-ctl cluster"
-                " remove",
+                "wait for it; if that takes minutes, repeat the join command there, or use gale-ctl cluster"
+                f" remove {host_of(address)}",
             )
         for address in roster.leaving:
             yield UNFINISHED.because(

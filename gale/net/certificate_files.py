@@ -91,7 +91,8 @@ def load(paths: tuple[Path, Path, Path]) -> LoadedCredentials:
     try:
         who = _identity(own)
     except CERTIFICATE_ERRORS as error:
-        raise HostError(f"{cert}: not a certificate of gale: {error}", remedy="gale-ctl tls issue makes one") from error
+        remedy = "gale-ctl tls issue ROLE NAME makes one"
+        raise HostError(f"{cert}: not a certificate of gale: {error}", remedy=remedy) from error
     valid_until, ends_first = _end_of_chain(ca, authorities, cert, chain)
     try:
         _require_matching_key(cert, own, key, pem[2])
@@ -147,7 +148,7 @@ def _end_of_chain(
     Raises HostError if a certificate in the chain is not valid now, or if the chain reaches no issuer.
     """
     last, now = chain[0], datetime.now(UTC)
-    _require_valid_now(cert, last, "gale-ctl tls issue makes a new one")
+    _require_valid_now(cert, last, "gale-ctl tls issue ROLE NAME makes a new one")
     ends = [(last.not_valid_after_utc, cert)]
     remaining = dict.fromkeys(chain[1:], cert) | dict.fromkeys(authorities, ca)
     while issuers := [candidate for candidate in remaining if _issued(last, candidate)]:
@@ -156,7 +157,8 @@ def _end_of_chain(
         last = max(
             issuers, key=lambda candidate: (candidate.not_valid_before_utc <= now, candidate.not_valid_after_utc)
         )
-        _require_valid_now(remaining[last], last, "replace the authority: gale-ctl tls init makes a new one")
+        remedy = "replace the authority: gale-ctl tls init --directory NEW makes a new one"
+        _require_valid_now(remaining[last], last, remedy)
         ends.append((last.not_valid_after_utc, remaining[last]))
         remaining = {candidate: path for candidate, path in remaining.items() if candidate not in issuers}
     if len(ends) == 1:

@@ -150,7 +150,8 @@ def credentials(
         raise
     if own.who.role is not role or own.who.name not in names:
         expected = " or ".join(f"{role} {name}" for name in names)
-        remedy = if_misnamed or (files.remedy if role is Role.NODE else "") or "gale-ctl tls issue makes one"
+        issue = f"gale-ctl tls issue {'node' if role is Role.NODE else 'lb'} NAME makes one"
+        remedy = if_misnamed or (files.remedy if role is Role.NODE else "") or issue
         raise HostError(f"{files.cert}: is for {own.who}, and this is {expected}", remedy=remedy)
     own.optional = optional
     return own

@@ -2,6 +2,7 @@
 
 from base64 import b64decode, b64encode
 from pathlib import Path
+from shlex import quote
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
@@ -25,11 +26,12 @@ def public_key(private_key: str) -> str:
 
 def read_key(path: Path) -> str:
     """Return the private key in a file. Raises ConfigError."""
+    make_key = f"gale-ctl wireguard key --file {quote(str(path))}"
     try:
         text = decode(read_bounded(path)).strip()
     except (OSError, ValueError) as error:
         why = getattr(error, "strerror", None) or "not text"
-        raise ConfigError(f"{path}: {why}: gale-ctl wireguard key --file {path} makes the key") from error
+        raise ConfigError(f"{path}: {why}: {make_key} makes the key") from error
     if not is_key(text):
-        raise ConfigError(f"{path}: not a WireGuard private key: gale-ctl wireguard key makes one")
+        raise ConfigError(f"{path}: not a WireGuard private key: move it away, and run {make_key}")
     return text

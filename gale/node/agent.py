@@ -176,7 +176,7 @@ class NodeAgent:
                 log.warning(
                     "no load balancer has answered since the start, and gale-node keeps trying",
                     remedy="list your own load balancers in load_balancer.addresses, each with [private_interface] in"
-                    " its lb.toml, or join a cluster with gale-ctl node join",
+                    " its lb.toml, or join a cluster with gale-ctl node join LOAD_BALANCER --token TOKEN",
                 )
 
     async def work_until_stopped(self) -> None:

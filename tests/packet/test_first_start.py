@@ -13,9 +13,12 @@ import pytest
 
 from gale.cli import first_start
 from gale.config import load_lb
+from gale.core.machine.installation import Installation
+from gale.linux.netlink import attach
 from gale.raft.disk import Disk
 from tests.packet import needs
 from tests.packet.network import CLIENT, PUBLIC, Network, namespace, network
+from tests.packet.network import NODE as NODE_IP
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = [needs.NAMESPACES, pytest.mark.usefixtures("bpf", "net"), pytest.mark.thorough("starts processes")]
@@ -93,7 +96,7 @@ def test_the_advice_leads_to_a_load_balancer_that_forwards(net: Network, tmp_pat
     (tmp_path / "lb.toml").write_text("\n".join(file).replace('"10.0.0.5", "10.0.0.6"', f'"{CLIENT}"'))
     with namespace(net.client):
         server, client = socket.create_server((CLIENT, 80)), socket.socket()
-    with server, client, running(shlex.split(command)[1:], tmp_path, "event=forwarding"):
+    with server, client, running(shlex.split(command.strip().removeprefix("sudo ")), tmp_path, "event=forwarding"):
         client.settimeout(STARTS_WITHIN_S)
         until(lambda: "a connection" if client.connect_ex((PUBLIC, 80)) else None, STARTS_WITHIN_S)
 
@@ -101,8 +104,7 @@ def test_the_advice_leads_to_a_load_balancer_that_forwards(net: Network, tmp_pat
 def test_the_advice_uses_an_installed_unit_and_spares_a_former_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(first_start, "has_systemd", lambda: True)
-    monkeypatch.setattr(first_start, "UNIT_FOLDERS", [SAMPLES.parent / "systemd"])
+    monkeypatch.setattr(first_start, "installation", lambda: Installation(has_unit=True))
     (tmp_path / "lb.toml").write_text((SAMPLES / "lb.toml").read_text().replace("/var/lib/gale", str(tmp_path)))
     config = load_lb(tmp_path / "lb.toml")
     assert re.search("(?s)as /etc/gale/lb.toml.*systemctl restart", first_start.single_load_balancer_advice(config))
@@ -117,3 +119,51 @@ def test_an_agent_logs_the_obstacles_and_keeps_trying(tmp_path: Path) -> None:
     assert (checked.returncode, "no route to 192.168.1.2 or" in obstacle) == (0, True)
     with running(NODE, tmp_path, obstacle, "no load balancer has answered since the start"):
         pass
+
+
+QUICK_START = """
+"$1" -m gale.cli.lb --config lb.toml 2>log &
+until grep -q event=forwarding log || ! kill -0 $!; do sleep 0.1; done
+kill -INT $! && wait $! && cd / && echo stopped && read -r command && PATH=/usr/sbin:/usr/bin sh -c "$command"
+"""
+
+
+@pytest.mark.parametrize("how", ["advice", "reset"])
+def test_the_forwarding_of_the_quick_start_can_be_ended(net: Network, tmp_path: Path, how: str) -> None:
+    """The file's path is relative and has a space. The command is typed in another folder, without gale in PATH."""
+    folder = tmp_path / "my site"
+    folder.mkdir()
+    service = f'[[service]]\nname = "web"\nport = 80\nnodes = ["{NODE_IP}"]\n'
+    interfaces = '[public_interface]\nnet_interface_public = "public"\nclients_port = false\n'
+    (folder / "lb.toml").write_text(f'{interfaces}[private_interface]\nnet_interface_private = "private"\n{service}')
+    with namespace(net.node):
+        server = socket.create_server((NODE_IP, 80))
+
+    def is_served() -> bool:
+        with namespace(net.client), socket.socket() as client:
+            client.settimeout(2)
+            return client.connect_ex((PUBLIC, 80)) == 0
+
+    hide_etc = "if [ -d /etc/gale ]; then mount -t tmpfs none /etc/gale; fi;"
+    script = [
+        *ON_NEW_MACHINE,
+        "timeout",
+        str(3 * STARTS_WITHIN_S),
+        "sh",
+        "-c",
+        hide_etc + QUICK_START,
+        "sh",
+        sys.executable,
+    ]
+    with (
+        server,
+        subprocess.Popen(script, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as shell,
+    ):
+        assert shell.stdout
+        assert shell.stdout.readline() == "stopped\n", (folder / "log").read_text()
+        assert is_served()
+        (command,) = re.findall(r"\((.*) removes them\)", (folder / "log").read_text())
+        reset = shlex.join([sys.executable, "-m", "gale.cli.ctl", "cluster", "reset", "--yes"])
+        shell.communicate(f"{command if how == 'advice' else reset}\n")
+        assert (shell.returncode, is_served()) == (0, False)
+        assert not attach.filter_names("private")

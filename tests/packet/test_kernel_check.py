@@ -73,7 +73,7 @@ def test_another_user_learns_that_the_kernel_was_not_tried() -> None:
         report = check_kernel(None)
     finally:
         os.seteuid(0)
-    assert report == ("kernel: not tried, because only root may do that: sudo gale-lb --check", ())
+    assert report == ("kernel: not tried, because only root may do that: repeat this command with sudo", ())
 
 
 def test_nothing_is_mounted_pinned_or_attached(file: Path) -> None:

@@ -73,7 +73,7 @@ async def test_joining_again_repairs_the_node_and_keeps_its_settings(
 ) -> None:
     NODE.config.write_text(NODE.config.read_text(), encoding, newline="\r\n")
     NODE.config.chmod(0o644)
-    with pytest.raises(HostError, match=r"expired on .*: run gale-ctl node join here again"):
+    with pytest.raises(HostError, match=r"expired on .*: run gale-ctl node join .* here again"):
         credentials(load_node(NODE.config).tls, Role.NODE, ["web-1"])
     LoadBalancerList(("127.0.0.1:7070",), tmp_path / "state").learn("127.0.0.1:7070", "former", 9, ["127.0.0.8"])
     systemd.lines.insert(0, "no load balancer answers")

@@ -58,7 +58,7 @@ class Machine:
 
     def start(self, instructions: str) -> None:
         """Start the daemon with the command that gale-ctl has printed."""
-        (line,) = re.findall(r"(?m)^  sudo (.*)$", instructions)
+        (line,) = re.findall(r"(?m)^  (?:sudo )?(\S.*)$", instructions)
         with self.log.open("a") as log:
             prefix = ["env", "-C", str(self.release), f"PYTHONPATH={self.release}"] if self.release else []
             command = self.command([*prefix, *shlex.split(line)])

@@ -110,7 +110,7 @@ def test_watches_stay_open_while_every_pod_is_replaced(machines: list[Machine], 
             replace(holder, "gale-lb", operation("restart"))
             await_healthy(holder)
         client.assert_open(outside, first, second)
-    assert "sudo gale-pod gale-lb --detach" in holder.run(operation("log"))
+    assert "sudo gale-pod gale-lb --config /etc/gale/lb.toml --detach" in holder.run(operation("log"))
     client.assert_kubelets_work(*machines)
 
 

@@ -86,7 +86,7 @@ def lb_toml(
     return f"""\
 # gale-ctl has written this file, and will not change it again. /etc/gale/lb.toml.sample has examples.
 
-# Clients arrive here. Add services with gale-ctl service set, or as [[service]] below.
+# Clients arrive here. Add services with gale-ctl service set NAME --port PORT, or as [[service]] below.
 # Services that were added on another machine do not appear here. gale-ctl config export prints a file with all of them.
 [public_interface]
 net_interface_public = {json.dumps(public)}

@@ -65,7 +65,7 @@ class Saved:
         if not self.authority:
             return (
                 f"{LB.directory} had no saved authority, so this cluster has a new one: on each node with gale-node,"
-                " repeat gale-ctl node join, and give remote users new certificates"
+                " run gale-ctl node join LOAD_BALANCER --token TOKEN again, and give remote users new certificates"
             )
         known = {host_of(self.backup.origin.load_balancer)}
         kept = "the saved authority is kept, so the certificates of nodes and operators stay valid"
@@ -73,5 +73,5 @@ class Saved:
             return kept
         return (
             f"{kept}; but gale-node calls only the former load balancers' addresses: unless a new load balancer has one"
-            " of them, repeat gale-ctl node join on each node"
+            " of them, run gale-ctl node join LOAD_BALANCER --token TOKEN again on each node"
         )

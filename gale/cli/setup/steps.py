@@ -158,7 +158,7 @@ def start(files: MachineFiles, restart: bool = False) -> bool:
         return False
     if not unit.has_systemd():
         click.echo(f"This machine runs no systemd. Start gale-{files.role} with this command, also at every boot:\n")
-        click.echo(f"  sudo {unit.start_command(files.role)}\n")
+        click.echo(f"  {installation().sudo}{unit.start_command(files.role)}\n")
         return False
     unit.start(files.role, restart)
     return True

@@ -8,17 +8,15 @@ from contextlib import suppress
 from pathlib import Path
 
 import gale
-from gale.cli.preflight import HIDDEN, UNIT_FOLDERS, USER
+from gale.cli.preflight import HIDDEN, USER
 from gale.errors import HostError
 from gale.files import write_durably
+from gale.installation import UNIT_FOLDERS, has_unit, installation
+from gale.installation import has_systemd as has_systemd
 
 _PACKAGED = Path(gale.__file__).with_name("units")
 UNITS = _PACKAGED if _PACKAGED.is_dir() else _PACKAGED.parents[1] / "systemd"
 """This directory has the units. setup.py copies them into the package, and a clone has them beside it."""
-
-
-def has_systemd() -> bool:
-    return Path("/run/systemd/system").is_dir()
 
 
 def start_command(role: str) -> str:
@@ -42,6 +40,7 @@ def install(role: str) -> None:
             except OSError as error:
                 raise HostError(f"{path}: cannot be installed: {error}") from error
             _run("systemctl", "daemon-reload")
+    installation.cache_clear()
 
 
 def for_this_installation(unit: str, role: str) -> str:
@@ -95,7 +94,7 @@ def start(role: str, restart: bool = False) -> None:
 
 def stop(role: str) -> None:
     """Stop the daemon, and do not start it at boot any more. Raises HostError."""
-    if any(Path(folder, f"gale-{role}.service").exists() for folder in UNIT_FOLDERS):
+    if has_unit(f"gale-{role}"):
         _run("systemctl", "disable", "--quiet", "--now", f"gale-{role}.service")
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from pathlib import Path
+from shlex import quote
 
 import click
 
@@ -108,7 +109,7 @@ async def restore(session: Session, file: Path, force: bool, dry_run: bool, why:
             yield "and more differences: -o json lists them"
         yield "dry run: nothing was changed" if dry_run else f"restored as revision {answer.revision}"
         if answer.kept:
-            yield f"to undo it, run on the load balancer that answered: gale-ctl restore --force {answer.kept}"
+            yield f"to undo it, run on the load balancer that answered: gale-ctl restore --force {quote(answer.kept)}"
         yield from not_applied
 
     return CommandResult(

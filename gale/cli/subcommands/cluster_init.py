@@ -95,7 +95,9 @@ def init(
     if saved:
         state, origin = saved.backup.state, saved.backup.origin
         if not (old := main_floating(state, address)):
-            raise ConfigError(f"{from_backup}: has no floating IPv4 address: leave it out, and use gale-ctl restore")
+            raise ConfigError(
+                f"{from_backup}: has no floating IPv4 address: leave it out, and use gale-ctl restore FILE"
+            )
         address = address or old.public[0]
         source = source or (address if old.source[0] == old.public[0] else old.source[0])
         state = readdressed(state, old, address, source, origin.time_ms)
@@ -136,7 +138,8 @@ def init(
     click.echo(f"gale-lb is running{', and has restored the backup' if saved else ''}. {instructions(created)}")
     if not saved:
         click.echo("To add a service, run e.g.:\n")
-        click.echo("  sudo gale-ctl service set web --port 443 --node SERVER --node SERVER")
+        add = installation().while_running("gale-ctl service set web --port 443 --node SERVER --node SERVER")
+        click.echo(f"  {add}")
 
 
 def _place(

@@ -17,6 +17,7 @@ from gale.cli.setup.steps import ask_local, require_root
 from gale.config import load_lb
 from gale.core.machine.readiness import REMOVED
 from gale.core.text.host_port import host_of
+from gale.dataplane.host.records import attached_interfaces
 from gale.dataplane.interface_lock import is_gale_lb_running
 from gale.errors import ConfigError, GaleError, HostError, RemoteError
 from gale.installation import installation
@@ -47,7 +48,7 @@ def reset(dry_run: bool, yes: bool, debug: bool) -> None:
     """
     require_root(ARCHIVE)
     configure_for_cli()
-    roles = [files.role for files in (LB, NODE) if _paths(files)]
+    roles = [files.role for files in (LB, NODE) if _paths(files) or (files is LB and attached_interfaces())]
     if not roles:
         click.echo("this machine has no configuration and no state of gale")
         return
@@ -84,7 +85,7 @@ def _removal_advice() -> tuple[list[str], list[str]]:
     try:
         status = asyncio.run(ask_local(Session.cluster_status))
     except RemoteError:
-        advice = ["if other load balancers still list this one, run gale-ctl cluster remove on one of them"]
+        advice = ["if other load balancers still list this one, run gale-ctl cluster remove ADDRESS on one of them"]
         return advice, advice
     own, voters = status["asked"], status["voters"]
     is_removed = any(lb["address"] == own and REMOVED.code in lb["problems"] for lb in status["load_balancers"])
@@ -117,8 +118,10 @@ def _detach() -> None:
         config = load_lb(LB.config)
     except ConfigError as error:
         if LB.config.exists():
-            click.echo(f"warning: {error}; so programs that are still attached stay until a reboot", err=True)
-        return
-    load_balancer.remove(config)
-    if config.state_directory != STATE_DIRECTORY:
-        click.echo(f"warning: {config.state_directory}: is not the usual state directory, so it stays", err=True)
+            click.echo(f"warning: {error}; so a WireGuard interface would stay until a reboot", err=True)
+    else:
+        load_balancer.remove(config)
+        if config.state_directory != STATE_DIRECTORY:
+            click.echo(f"warning: {config.state_directory}: is not the usual state directory, so it stays", err=True)
+    for public, private in attached_interfaces():  # gale-lb may have run with another file, as in the quick start.
+        load_balancer.remove_programs(public, private)

@@ -53,7 +53,7 @@ def own_or_number(context: click.Context, parameter: click.Parameter, value: str
     if value.isascii() and value.isdecimal() and 1 <= int(value) <= WEIGHT_MAX:
         return int(value)
     if value == "0":
-        raise click.BadParameter(f"'0': write 1 to {WEIGHT_MAX}, or \"own\"; gale-ctl node drain takes a node out")
+        raise click.BadParameter(f"'0': write 1 to {WEIGHT_MAX}, or \"own\"; gale-ctl node drain NODE takes it out")
     raise click.BadParameter(f'{value!r}: write 1 to {WEIGHT_MAX}, or "own" for the weight in the node\'s node.toml')
 
 

@@ -13,6 +13,7 @@ from gale.cli.output import CommandResult
 from gale.cli.subcommands.node import duration_ms, why_option
 from gale.config.reading import JOIN_PORT
 from gale.core.admin.join_tokens import ROLES, digest_of
+from gale.core.machine.installation import Installation
 from gale.installation import installation
 from gale.net.joining import Token
 from gale.rpc.to_dict import to_dict
@@ -33,9 +34,9 @@ async def create_token(session: Session, role: str, for_ms: int, why: str) -> di
     answer = await session.ask("CreateJoinToken", request)
     text = replace(new, authority=answer.authority).text
     address = answer.address.removesuffix(f":{JOIN_PORT}")
-    join = f"join {address} --token {text}"
-    # A further load balancer is probably installed like this one. The image is not for nodes.
-    command = installation().while_stopped(f"gale-ctl cluster {join}") if role == "lb" else f"sudo gale-ctl node {join}"
+    # A further load balancer probably uses the image if this one does. The image is not for nodes.
+    elsewhere = Installation(installation().engine if role == "lb" else "")
+    command = elsewhere.while_stopped(f"gale-ctl {'cluster' if role == 'lb' else 'node'} join {address} --token {text}")
     return {**to_dict(answer.token), "token": text, "command": command}
 
 

@@ -152,7 +152,9 @@ def why_not_removable(state: ClusterState, name: str) -> str:
         return ""
     if node.info.agentless:
         return f"node {name} still passes its checks: run gale-ctl node drain {name} --wait first"
-    return f"node {name} still checks in, and would join again: stop its gale-node first, or use gale-ctl node ban"
+    return (
+        f"node {name} still checks in, and would join again: stop its gale-node first, or use gale-ctl node ban {name}"
+    )
 
 
 def _remove_node(draft: StateBuilder, command: c.RemoveNode) -> str:

@@ -180,7 +180,8 @@ def _lost_keys(old: Service, new: Service) -> Iterator[str]:
     if old != new:
         kept = table_of(new)
         if keys := [key for key in table_of(old) if key not in kept and key not in _WARNED_ELSEWHERE]:
-            yield f"service {old.name} loses its {', '.join(keys)}: gale-ctl service change keeps the other keys"
+            instead = f"gale-ctl service change {old.name} KEY=VALUE keeps the other keys"
+            yield f"service {old.name} loses its {', '.join(keys)}: {instead}"
 
 
 def _ports(service: Service) -> set[int]:

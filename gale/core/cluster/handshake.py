@@ -15,7 +15,7 @@ from gale.core.config.shared_config import SharedConfig, differences
 
 OTHER_LOG = (
     "it has the log of another cluster, and either log may be the only copy of your services: save both with gale-ctl"
-    " backup --local, and follow docs/RECOVERY.md#two-different-logs"
+    " backup --local FILE, and follow docs/RECOVERY.md#two-different-logs"
 )
 
 

@@ -154,7 +154,7 @@ def failure_tolerance_warning(roster: Roster) -> str:
         return ""
     return (
         "if one of these two load balancers fails, the other keeps serving, but has no quorum, so it refuses"
-        " operators' changes; to avoid that, add a third with gale-ctl cluster join"
+        " operators' changes; to avoid that, add a third with the command that gale-ctl cluster token create prints"
     )
 
 

@@ -164,7 +164,7 @@ def judge(candidate: Candidate, reaches: Sequence[Reach]) -> Standing:
         (recent and recent.of_source, Impairment.SOURCE_FAILS, "no server answered the floating source there"),
         (recent, Impairment.ADDRESS_FAILS, "no neighbour answered the floating address there"),
         (lacks_link, Impairment.FEWER_LINKS, LACKS_LINK),
-        (failure, Impairment.FAILED_LONG_AGO, "the address failed there earlier; gale-ctl address move tries it again"),
+        (failure, Impairment.FAILED_LONG_AGO, "the address failed there earlier; you can still move it there"),
         (candidate.is_drained, Impairment.DRAINED, "it is drained"),
         # A holder without contact may be the only one that clients reach, so this never takes an address away.
         (

@@ -46,7 +46,7 @@ SHORTAGES = {
 COUNTED_CAUSES = {
     **SHORTAGES,
     "no_node": "it has no healthy node: gale-ctl node list shows why",
-    "no_neighbour": "this machine has no route to its nodes, or they do not answer ARP: see gale-ctl node show",
+    "no_neighbour": "this machine has no route to its nodes, or they do not answer ARP: see gale-ctl node show NODE",
     "not_on_link": "its nodes are behind a router, which mode l2 cannot pass: use l3 or l4",
     "no_address6": "its nodes have no IPv6 address: give them one",
 }

@@ -37,7 +37,7 @@ class NodeRows:
         if not_serving := self._reasons.nodes.get(name):
             health = f"{'does not pass its check' if node.info.agentless else 'does not serve'}: {not_serving}"
         elif not (health or node.info.agentless) and node.phase in (Phase.FAILED, Phase.LEFT):
-            health = "no heartbeats arrive: systemctl status gale-node on that machine says why"
+            health = "no heartbeats arrive: the log of gale-node on that machine says why"
         reasons = (
             health,
             "open connections go on" if node.keeps_flows else "",

@@ -97,7 +97,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     ),
     "bypass": ProblemKind(
         "A service's new connections go to another program on the load balancer.",
-        "Check its members with gale-ctl service show. When they are healthy, remove the service's bypass key, if any.",
+        "Check its members with gale-ctl service show NAME. When they are healthy, remove its bypass key, if any.",
         "docs/MIGRATING.md#switching-over",
         is_harmless=True,
     ),
@@ -173,7 +173,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     "floating addresses": ProblemKind(
         "gale-lb cannot renew or announce a floating address.",
         f"On that machine, see {READ_LOG}.",
-        with_partner="Move its addresses away with gale-ctl cluster drain.",
+        with_partner="Move its addresses away with gale-ctl cluster drain LOAD_BALANCER.",
         is_local=True,
     ),
     "filter order": ProblemKind(
@@ -274,7 +274,7 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
     ),
     "refused clients": ProblemKind(
         "A limit of a service has been refusing many different clients for a minute, or has admitted nobody.",
-        "gale-ctl service show names the clients. Unless they are attackers, apply the remedy in the message.",
+        "gale-ctl service show NAME lists the clients. Unless they are attackers, apply the remedy in the message.",
         "docs/LIMITS.md#trying-a-limit",
         is_local=True,
     ),

@@ -93,7 +93,7 @@ def why_not_admitted(members: Mapping[str, MeshNode], info: NodeInfo) -> str:
     name, address = info.id, info.address
     own = members.get(name)
     if own and not own.key:
-        return "an operator has expelled it: gale-ctl node invite lets it join again"
+        return f"an operator has expelled it: gale-ctl node invite {name} lets it join again"
     if own and own.address != address:
         return f"node {name} was invited as {own.address}, but {address} claims to be that node"
     if own and info.address6 not in ("", address6(address)):

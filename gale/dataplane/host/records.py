@@ -19,6 +19,7 @@ address in hexadecimal, because file names there cannot contain dots.
 | tc_KIND_HEX           | KIND/INTERFACE             | any other filter, or a qdisc if KIND is "clsact"   |
 """
 
+import os
 import socket
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -41,6 +42,13 @@ from gale.linux.netlink import attach
 
 _QDISC_RECORDS = {PRIVATE_PROGRAM: "clsact", HANDOVER_PROGRAM: "handover"}
 """A qdisc that was added for one of these filters has a record with a fixed name."""
+
+
+def attached_interfaces() -> list[tuple[str, str]]:
+    """Return the public and the private interface of each gale-lb that has left programs in this network namespace."""
+    names = [name for _, name in socket.if_nameindex()]
+    found = {name: Pins(name).read_record("filter") for name in names if os.path.exists(Pins(name).folder)}
+    return [(public, private if private in names else public) for public, private in found.items()]
 
 
 class PinnedUndoLog:

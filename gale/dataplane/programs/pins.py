@@ -21,6 +21,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from shlex import quote
 
 import structlog
 
@@ -241,9 +242,8 @@ class Pins:
     def _mount(self) -> None:
         if _LIBC.mount(b"bpf", str(self._root).encode(), b"bpf", 0, None) < 0:
             why = os.strerror(ctypes.get_errno())
-            raise HostError(
-                f"{self._root}: no BPF file system, and none can be mounted ({why}): mount -t bpf bpf there"
-            )
+            remedy = f"run mount -t bpf bpf {quote(str(self._root))}"
+            raise HostError(f"{self._root}: no BPF file system, and none can be mounted ({why}): {remedy}")
         log.info("mounted a BPF file system", at=str(self._root))
 
     def _maps_of_program(self, number: int, stack: ExitStack) -> dict[str, int]:

@@ -31,9 +31,10 @@ def require_capabilities(status: Path = Path("/proc/self/status"), folders: Sequ
             raise HostError(line)
         return
     if missing := [name for name in NEEDED if not _has(name, status)]:
+        by_unit = f", or by its unit: {installation().start}" if installation().has_unit else ""
         raise HostError(
             f"gale-lb loads programs into the kernel and needs root, or {', '.join(NEEDED)}: {', '.join(missing)}"
-            " is missing; run it with sudo, or by its unit: systemctl start gale-lb"
+            f" is missing; run it with sudo{by_unit}"
         )
     if _has_user_namespace(status):
         raise HostError(

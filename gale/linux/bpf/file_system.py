@@ -4,6 +4,7 @@ import ctypes
 import errno
 import os
 from pathlib import Path
+from shlex import quote
 
 from gale.errors import HostError
 
@@ -34,4 +35,5 @@ def why_unmountable(path: Path) -> str:
     code = ctypes.get_errno()
     if code == errno.ENODEV:
         return "this kernel lacks the BPF file system: boot one that was built with CONFIG_BPF_SYSCALL"
-    return f"{path}: no BPF file system, and none can be mounted ({os.strerror(code)}): mount -t bpf bpf there"
+    remedy = f"run mount -t bpf bpf {quote(str(path))}"
+    return f"{path}: no BPF file system, and none can be mounted ({os.strerror(code)}): {remedy}"

@@ -519,7 +519,7 @@ def test_certificates_are_three_files_or_none(tmp_path: Path, load: Callable[[Pa
         ("lb", "lb 192.168.1.9", "is for lb 192.168.1.9, and this is lb 192.168.1.2 or lb 192.168.1.3"),
         ("lb", "operator anna", "is for operator anna, and this is lb 192.168.1.2 or"),
         ("node", "node web-1", "valid; node web-1"),
-        ("node", "node web-2", "is for node web-2, and this is node web-1: gale-ctl tls issue makes one"),
+        ("node", "node web-2", "is for node web-2, and this is node web-1: gale-ctl tls issue node NAME makes"),
         ("node", "lb 192.168.1.2", "is for lb 192.168.1.2, and this is node web-1"),
         ("node", "", "own.crt: cannot be read: No such file"),
     ],

@@ -12,8 +12,8 @@ from gale.core.state.on_failure import MACHINE
 
 SILENT = "its gale-node is silent"
 AWAITED = (
-    "its gale-node has not reported since the backup was restored; if it runs, repeat gale-ctl node join there or"
-    " correct its node.toml, and if the server is gone, use gale-ctl node remove"
+    "its gale-node has not reported since the backup was restored; if it runs, let it join again or"
+    " correct its node.toml, and if the server is gone, use gale-ctl node remove NODE"
 )
 ABSENT = "no gale-node of this name has checked in"
 UNRESOLVED = "its host name has no address"

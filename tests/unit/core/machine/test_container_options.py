@@ -1,6 +1,7 @@
 """Tests the line that names a container's missing options, and that compose.yaml and the static pod have them."""
 
 import re
+import shlex
 from pathlib import Path
 
 import pytest
@@ -110,3 +111,10 @@ def test_commands_suit_the_installation(engine: str, running: str, stopped: str,
     assert installation.while_running("gale-ctl status") == f"{running} gale-ctl status"
     assert installation.while_stopped("gale-ctl cluster reset") == f"{stopped} gale-ctl cluster reset"
     assert installation.log == log
+
+
+def test_commands_suit_a_virtual_environment_without_sudo_and_systemd() -> None:
+    installation = Installation(folder="/my clone/.venv/bin", sudo="", has_unit=False)
+    detach = ["/my clone/.venv/bin/gale-lb", "--config", "/my site/lb.toml", "--detach"]
+    assert shlex.split(installation.detach("/my site/lb.toml")) == detach
+    assert installation.log == installation.progress == "the output of gale-lb"
