@@ -16,7 +16,7 @@ FAILS_WITHIN_MS = 6_000
 """A node's failure explains those of its members in this time before it. `events --follow` delays them for as long."""
 RETURNS_WITHIN_MS = 20_000
 """A member that returns later than this after its node has a fault of its own."""
-_CHECK = re.compile(r"its check for (.*?) says (up|down)\b")
+_CHECK = re.compile(r"its check for (.*?) says (?:up|down)\b")
 
 
 @dataclass(slots=True)
@@ -64,16 +64,15 @@ class ServerEvents:
         return [event]
 
     def _add_of_member(self, name: str, event: Transition) -> list[Transition]:
-        server, check = self._servers.get(name), _CHECK.match(event.cause)
-        services = set(re.split(", | and ", check[1])) if check else set()
-        if check and check[2] == "down":
+        server, services = self._servers.get(name), _services(event)
+        if services and event.after == Phase.FAILED:
             # A failure after the node's return is a new one.
             earlier = self._release(name) if server and server.has_failed and server.until_ms < inf else []
             server = self._servers.setdefault(name, _Server(until_ms=event.time_ms + FAILS_WITHIN_MS))
             server.held.append(event)
             server.failing |= services
             return earlier
-        if not (server and server.has_failed and check):
+        if not (server and server.has_failed and services):
             return [*self._release(name), event]
         is_folded = services <= server.failing
         server.held += [event] * is_folded
@@ -83,7 +82,17 @@ class ServerEvents:
         return [] if is_folded else [event]
 
     def _release(self, name: str) -> list[Transition]:
-        return self._servers.pop(name, _Server()).held
+        """Return the failures from which members have not recovered, and any recoveries that correct these."""
+        server = self._servers.pop(name, _Server())
+        failures = [event for event in server.held if event.after == Phase.FAILED and _services(event) & server.failing]
+        named = set[str]().union(*map(_services, failures))
+        recoveries = [event for event in server.held if event.after != Phase.FAILED and _services(event) & named]
+        return sorted(failures + recoveries, key=server.held.index)
+
+
+def _services(event: Transition) -> set[str]:
+    check = _CHECK.match(event.cause)
+    return set(re.split(", | and ", check[1])) if check else set()
 
 
 def fold_server_events(events: Iterable[Transition], folder: ServerEvents | None = None) -> Steps[list[Transition]]:
