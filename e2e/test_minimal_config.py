@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from e2e.containers.doc_commands import quick_start
 from gale_lab.cluster import Lab
 from tests.support.commands import run
 from tests.support.connections import UNANSWERED, await_served_by, responding_nodes
@@ -18,12 +19,11 @@ from tests.support.waiting import STARTS_WITHIN_S, until
 # lb-0 runs but is not used here. Nothing has been started on the other load balancers' machines.
 OPTIONS = BARE
 pytestmark = pytest.mark.thorough("starts gale-lb")
-README = Path(__file__).parents[1] / "README.md"
 
 
 def minimal_config(lab: Lab) -> str:
     """Return the README's configuration, with the interface and the node addresses of this lab."""
-    (text,) = re.findall(r"```toml\n(.*?)```", README.read_text(), re.DOTALL)
+    text = quick_start()
     nodes = iter([str(node.private) for node in lab.topology.node_instances])
     text = re.sub(r"10\.0\.0\.\d", lambda _: next(nodes), text)
     assert next(nodes, None) is None
@@ -42,12 +42,14 @@ def listening(lab: Lab, name: str) -> Sequence[str]:
     return [line.split()[4] for line in output.splitlines()]
 
 
-def unlike_the_readme(machine: Machine) -> str | None:
-    """Return the status if its words differ from those in the README, apart from the machine's name and address."""
-    (shown,) = re.findall(r"```text\n(.*?)```", README.read_text(), re.DOTALL)
-    expected = shown.replace("lb-0", socket.gethostname().partition(".")[0]).replace("10.0.0.2", machine.ip)
+def unlike_one_healthy_service(machine: Machine) -> str | None:
+    """Return the status if it shows anything but the quick start's service and an active machine."""
+    expected = (
+        "Serving 1 of 1 service, with no problems. service address members web *:80 2 healthy"
+        f" load balancer address role {socket.gethostname().partition('.')[0]} {machine.ip} active"
+    )
     status = machine.ctl.run("status", code=None).stdout
-    return None if status.split() == expected.split() else f"the README's status, instead of {status}"
+    return None if status.split() == expected.split() else f"{expected}, instead of {status}"
 
 
 def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, machines: list[Machine]) -> None:
@@ -57,7 +59,7 @@ def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, machines: l
     machine.boot(text)
     machine.await_routing()
     assert responding_nodes(lab, (machine.ip, 80), 40).keys() == {"node-0", "node-1"}
-    until(lambda: unlike_the_readme(machine), STARTS_WITHIN_S, pause_s=0.3)
+    until(lambda: unlike_one_healthy_service(machine), STARTS_WITHIN_S, pause_s=0.3)
     endpoints = listening(lab, machine.name)
     assert endpoints
     assert all(endpoint.startswith("127.0.0.1:") for endpoint in endpoints), endpoints

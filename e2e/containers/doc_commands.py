@@ -10,6 +10,7 @@ from pathlib import Path
 
 from e2e.containers.base import ROOT
 
+README = ROOT / "README.md"
 GETTING_STARTED = ROOT / "docs/GETTING-STARTED.md"
 CLIENTS = ROOT / "docs/HIGH-AVAILABILITY.md"
 _MARKED = re.compile(r"<!-- type on (.+?) -->\n(?:<!-- run -->\n)?```\n(.*?)```", re.DOTALL)
@@ -27,3 +28,14 @@ class Block:
 def blocks(document: Path) -> Iterator[Block]:
     for where, text in _MARKED.findall(document.read_text()):
         yield Block(tuple(where.split(", ")) if _SEVERAL in where else (where,), text)
+
+
+def readme_block(section: str, language: str = "") -> str:
+    """Return the first code block in this language below a heading of the README."""
+    below = README.read_text().partition(f"\n## {section}\n")[2]
+    return next(text for kind, text in re.findall(r"```(\w*)\n(.*?)```", below, re.DOTALL) if kind == language)
+
+
+def quick_start() -> str:
+    """Return the lb.toml of the README's quick start."""
+    return readme_block("Quick start", "toml")

@@ -6,12 +6,13 @@ import pytest
 
 from e2e.containers.base import ROOT, SUITES, make_base
 from e2e.containers.clone import CLONE, copy_clone
-from e2e.containers.doc_commands import blocks
+from e2e.containers.doc_commands import README, blocks
 from e2e.containers.machines import Machine, network
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(5400)]
 COMMANDS = ("gale-lb", "gale-node", "gale-ctl", "gale-lab", "gale-kubernetes")
 LINKS = "ls /usr/local/bin"
+DEMO, TESTS = next(blocks(README)).text.splitlines()
 
 
 @pytest.fixture(params=[*SUITES, "forky"])
@@ -35,14 +36,12 @@ def type_in_clone(machine: Machine, text: str) -> str:
 
 
 def test_the_demo_passes(machine: Machine) -> None:
-    demo, _ = blocks(ROOT / "README.md")
-    assert "The demo has passed" in type_in_clone(machine, demo.text)
+    assert "The demo has passed" in type_in_clone(machine, DEMO)
     assert machine.run(LINKS) == ""
 
 
 def test_the_tests_of_the_readme_pass(machine: Machine) -> None:
-    _, tests = blocks(ROOT / "README.md")
-    assert " passed, 0 failed" in type_in_clone(machine, tests.text)
+    assert " passed, 0 failed" in type_in_clone(machine, TESTS)
     assert machine.run(LINKS) == ""
 
 

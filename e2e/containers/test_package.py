@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from e2e.containers.base import ROOT, make_base
+from e2e.containers.base import make_base
+from e2e.containers.doc_commands import quick_start
 from e2e.containers.machines import Machine, in_network, network
 from tests.support.waiting import until
 
@@ -194,7 +195,7 @@ def test_what_an_operator_expects_is_installed(lb: Machine) -> None:
 def test_the_ten_lines_of_the_readme_with_a_server_and_a_client_on_the_load_balancer(
     suite: str, package: Path, node: Machine
 ) -> None:
-    (lines,) = re.findall(r"```toml\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    lines = quick_start()
     alone = Machine("lb-1", 11, make_base(suite))
     own, other = alone.addresses["eth1"], node.addresses["eth1"]
 

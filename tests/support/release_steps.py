@@ -294,7 +294,7 @@ STEPS = {
     "containers-units": _containers("imported_checks imported_scripts units", "systemd/ gale/importers/", 75),
     "containers-migrating": _containers("migrating_guide", "gale/importers/ docs/MIGRATING.md"),
     "containers-package": _containers("package upgrade", f"{_PACKAGE} docs/UPGRADING.md"),
-    "containers-guide": _containers("getting_started", "docs/GETTING-STARTED.md gale/cli/setup/"),
+    "containers-guide": _containers("getting_started readme", "README.md docs/GETTING-STARTED.md gale/cli/setup/"),
     "containers-operating": _containers("operating_guide security_guide", "docs/OPERATING.md docs/SECURITY.md"),
     "containers-recovery": _containers("recovery_guide", "docs/RECOVERY.md gale/cli/setup/"),
     "containers-pipx": _containers("pipx", f"{_BUILD} systemd/ docs/INSTALLING.md"),

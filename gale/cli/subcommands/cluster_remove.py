@@ -25,6 +25,9 @@ async def remove(session: Session, load_balancer: str, why: str) -> CommandResul
     removed. The command is refused if the others would have no quorum. It works only in a cluster that was made by
     `gale-ctl cluster init`.
 
+    Before another machine gets the removed address, delete it from load_balancer_quorum.addresses in the other files.
+    A load balancer that was down while all the others were replaced has to be removed, and to join again.
+
     Exit code 1 means that it no longer votes, but has not finished handing over. The cluster completes the removal by
     itself as soon as another load balancer can take over.
 

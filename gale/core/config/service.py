@@ -238,7 +238,11 @@ class Service:
     Default: the floating addresses of the service's owner, or else those of `lb.toml`, or else the own addresses.
     """
     protocols: tuple[str, ...] = key(list_of(string), ("tcp",))
-    """This is a list with `"tcp"`, `"udp"` or both."""
+    """This is a list with `"tcp"`, `"udp"` or both.
+
+    A UDP request may get any number of answers, but they must come from the port that was asked. Most TFTP servers
+    answer from another one, and dnsmasq needs `--tftp-single-port`.
+    """
     mode: str = key(one_of("l2", "l3", "l4"), "l4")
     """The [mode](docs/CONCEPTS.md#modes) is `"l2"`, `"l3"` or `"l4"`."""
     tunnel: str = key(one_of("ipv4", "ipv6"), "ipv4")
@@ -393,6 +397,10 @@ class Service:
     """The service gets only the connections with these [TLS server names](docs/SERVICES.md#routing-by-server-name),
     such as `"shop.example.com"` and `"*.example.com"`. That needs mode `l4` and TCP, and applies at each of its ports.
     A service without names gets all UDP at a shared port, and those of `l2` and `l3` cannot share one.
+
+    An exact name wins over a wildcard, and a longer wildcard over a shorter one. `*.example.com` covers names at any
+    depth, but not `example.com` itself. If nothing matches and every service has names, the client gets a reset, and
+    `gale-ctl counters` lists the name.
 
     Case and a trailing dot make no difference. Write international names in Punycode. Two services cannot have the same
     name at one address and port, and the names of different owners may not even overlap at a port.

@@ -97,7 +97,11 @@ def test_the_deadlines_of_the_gate_add_up_to_two_hours_at_most():
 
 
 def test_a_change_to_the_readme_makes_only_the_steps_due_that_read_it():
-    assert [name for name, step in STEPS.items() if "README.md".startswith(step.inputs)] == ["gate-package", "docs"]
+    assert [name for name, step in STEPS.items() if "README.md".startswith(step.inputs)] == [
+        "gate-package",
+        "docs",
+        "containers-guide",
+    ]
 
 
 @pytest.mark.thorough("it reads much of the test code")
