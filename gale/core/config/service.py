@@ -770,6 +770,9 @@ class FloatingAddress:
     ranges: tuple[str, ...] = key(list_of(address_range, RANGES_MAX), (), since=(0, 4))
     """An address in one of these ranges floats too, as long as a service uses it. There may be 16, such as
     `"203.0.113.64/26"` or `"2001:db8::10-2001:db8::ff"`.
+
+    With `arp_per_second = 10`, announcing 250 addresses takes at least 25 seconds, and clients may wait much longer.
+    After a planned move, leave the former active machine running until all are announced.
     """
 
     def validated(self) -> "FloatingAddress":
