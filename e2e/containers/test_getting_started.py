@@ -6,7 +6,6 @@ The machines have the names and addresses of those pages, and install the packag
 import json
 import re
 import shutil
-import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -17,7 +16,8 @@ import pytest
 
 from e2e.containers.base import make_base
 from e2e.containers.doc_commands import CLIENTS, GETTING_STARTED, Block, blocks
-from e2e.containers.machines import Machine, alike_machines, in_network
+from e2e.containers.machines import Machine, alike_machines
+from e2e.containers.web_servers import SERVERS, SERVES_WITHIN_S, WEB_SERVER, asked, unanswered
 from e2e.old_certificates import issued_300_days_ago
 from gale.files import write_durably
 from gale.net.certificates import Pair
@@ -26,12 +26,9 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.release, pytest.mark.timeout(5400)]
 NETWORKS = {"eth0": ("private", "192.168.1"), "eth1": ("public", "203.0.113")}
 NUMBERS = {"lb-0": 2, "lb-1": 3, "lb-2": 4, "web-1": 21, "web-2": 22, "web-3": 23}
-SERVERS = ("web-1", "web-2", "web-3")
 LOAD_BALANCERS = ("lb-0", "lb-1", "lb-2")
 BUILT = "admin, in the clone"
 """By the fixture `package`."""
-WEB_SERVER = "hostname >/srv/index.html; systemd-run --quiet --unit=web python3 -m http.server 80 --directory /srv"
-SERVES_WITHIN_S = 90.0
 STATUS = "sudo gale-ctl status\n"
 ADDRESS = "203.0.113.20"
 VIDEO = '\n[[service]]\nname = "video"\nport = 80\nmode = "l3"\n'
@@ -61,18 +58,6 @@ def typed(machine: Machine, text: str) -> str:
     except RuntimeError as error:
         error.add_note(machine.run("journalctl --no-pager --unit=gale-lb --lines=40"))
         raise
-
-
-def asked(text: str) -> "subprocess.CompletedProcess[str]":
-    """By a client on the public network."""
-    curl = text.replace("curl ", "curl --silent --show-error --fail --max-time 2 ")
-    return subprocess.run(in_network("bash", "-ec", curl), check=False, capture_output=True, text=True)
-
-
-def unanswered(text: str) -> str | None:
-    done = asked(text)
-    answers = done.stdout.split()
-    return None if answers and set(answers) <= set(SERVERS) and not done.returncode else done.stdout + done.stderr
 
 
 class Typist:

@@ -11,8 +11,8 @@ from e2e.containers.base import make_base
 from e2e.containers.clone import CLONE, copy_clone
 from e2e.containers.doc_commands import GETTING_STARTED, blocks, quick_start, readme_block
 from e2e.containers.machines import Machine, alike_machines
-from e2e.containers.test_getting_started import NUMBERS, SERVES_WITHIN_S, WEB_SERVER, unanswered
-from e2e.containers.tutorial_cluster import NETWORKS, OPERATOR
+from e2e.containers.tutorial_cluster import NETWORKS, NUMBERS, OPERATOR
+from e2e.containers.web_servers import SERVES_WITHIN_S, WEB_SERVER, unanswered
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]

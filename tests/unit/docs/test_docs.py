@@ -324,6 +324,6 @@ HOLDER = re.compile(r"""(?<![\w`".#-])holders?(?![\w`"])""", re.IGNORECASE)
 def test_people_read_active_instead_of_holder() -> None:
     """The reference has all help texts, descriptions of keys, remedies and alerts."""
     assert HOLDER.findall("""Holders have the field "holder", or `holder`.""") == ["Holders"]
-    files = [file for file in DOCS.rglob("*.md") if file.name != "GETTING-STARTED.md"]
+    files = [ROOT / "README.md", *DOCS.rglob("*.md")]
     lines = (f"{file.name}: {line}" for file in files for line in file.read_text().splitlines())
     assert list(filter(HOLDER.search, lines)) == []

@@ -11,7 +11,7 @@ from gale.core.changes.owners import merged, owner_of, undo, with_file_defaults
 from gale.core.config.config_change import FILE, OPERATOR, Change
 from gale.core.state.commands import Configure
 from gale.core.state.outcome import Rejected
-from tests.unit.core.changes.test_file_edits import FIRST, FLOATING, SHOP, Cluster, adding, changing, read
+from tests.unit.edited_files import FIRST, FLOATING, SHOP, Cluster, adding, changing, read
 from tests.unit.states import A, B
 
 API = {"name": "api", "port": 90, "nodes": ["10.1.0.5"]}
