@@ -84,12 +84,7 @@ class TlsFiles(Table, frozen=True):
     uses no TLS.
     """
     cert: Path
-    """This PEM file has this machine's certificate.
-
-    A certificate from another tool works if it has the URI `gale:ROLE:NAME` among its subject alternative names, such
-    as `gale:lb:192.168.1.2` or `gale:node:web-1`. That of a load balancer must be valid for both server and client use,
-    and must name its addresses. All others must be for client use only.
-    """
+    """This PEM file has this machine's certificate."""
     key: Path
     """This PEM file has this machine's key."""
 

@@ -102,6 +102,10 @@ def issue_(
     node.name in its node.toml. Operators, who may change the cluster, and readers, who may only query it, can have any
     name.
 
+    A PEM certificate from another tool works too, if it has the URI `gale:ROLE:NAME` among its subject alternative
+    names, such as `gale:lb:192.168.1.2` or `gale:node:web-1`. That of a load balancer must be valid for both server and
+    client use, and must name its addresses. All others must be for client use only.
+
     \b
     Examples:
       gale-ctl tls issue lb 192.168.1.2 --directory ca
