@@ -41,6 +41,7 @@ def test_the_quick_start_is_undone_and_leads_to_a_pair_with_one_file(machines: d
     first.write(
         f"{HOME}/lb.toml", quick_start().replace("10.0.0.5", "192.168.1.21").replace("10.0.0.6", "192.168.1.22")
     )
+    first.run(f"chown {OPERATOR} {HOME}/lb.toml")
     first.run(f"systemd-run --unit=quick-start --working-directory={HOME} gale-lb --config lb.toml")
     until(partial(unanswered, "curl http://192.168.1.2/"), 3 * SERVES_WITHIN_S)  # It compiles its programs first.
     first.run("systemctl stop quick-start")
