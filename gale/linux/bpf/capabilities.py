@@ -8,7 +8,7 @@ from gale.core.machine.container_options import CAPABILITIES, PARTS_OF_SYS_ADMIN
 from gale.errors import HostError
 from gale.installation import installation
 from gale.linux import container
-from gale.linux.bpf.syscall import require_bpf
+from gale.linux.bpf.syscall import IN_USER_NAMESPACE, has_user_namespace, require_bpf
 
 NEEDED = {"CAP_NET_ADMIN": 12, "CAP_NET_RAW": 13, "CAP_PERFMON": 38, "CAP_BPF": 39}
 """gale-lb needs these capabilities. The numbers are their bits in linux/capability.h.
@@ -18,7 +18,6 @@ change neighbour settings. CAP_NET_RAW lets it send the packets of client_resets
 """
 
 _BITS = {**NEEDED, "CAP_NET_BIND_SERVICE": 10, "CAP_SYS_ADMIN": 21}
-_ALL_USERS = ["0", "0", "4294967295"]  # This is the uid_map outside any user namespace.
 
 
 def require_capabilities(status: Path = Path("/proc/self/status"), folders: Sequence[Path] = ()) -> None:
@@ -30,16 +29,13 @@ def require_capabilities(status: Path = Path("/proc/self/status"), folders: Sequ
         if line := refusal(_container_facts(status, folders)):
             raise HostError(line)
         return
+    if has_user_namespace(status.parent):  # Neither root nor a capability would help there.
+        raise HostError(IN_USER_NAMESPACE)
     if missing := [name for name in NEEDED if not _has(name, status)]:
         by_unit = f", or by its unit: {installation().start}" if installation().has_unit else ""
         raise HostError(
             f"gale-lb loads programs into the kernel and needs root, or {', '.join(NEEDED)}: {', '.join(missing)}"
             f" is missing; run it with sudo{by_unit}"
-        )
-    if _has_user_namespace(status):
-        raise HostError(
-            "this is an unprivileged container (a user namespace), where CAP_BPF and CAP_PERFMON do not count and the"
-            " kernel loads no programs: run gale-lb on the host, in a virtual machine or in a privileged container"
         )
     if _is_bpf_refused():
         raise HostError(
@@ -55,7 +51,7 @@ def _container_facts(status: Path, folders: Sequence[Path]) -> ContainerFacts:
     return ContainerFacts(
         is_pod=installation().is_pod,
         is_root=os.geteuid() == 0,
-        has_user_namespace=_has_user_namespace(status),
+        has_user_namespace=has_user_namespace(status.parent),
         missing_capabilities=missing,
         is_bpf_refused="BPF" not in missing and _is_bpf_refused(),
         has_host_network=container.has_host_network(),
@@ -66,11 +62,6 @@ def _container_facts(status: Path, folders: Sequence[Path]) -> ContainerFacts:
 def _has(capability: str, status: Path) -> bool:
     (effective,) = (line.split()[1] for line in status.read_text().splitlines() if line.startswith("CapEff:"))
     return bool(int(effective, 16) >> _BITS[capability] & 1)
-
-
-def _has_user_namespace(status: Path) -> bool:
-    users = status.with_name("uid_map")
-    return users.exists() and users.read_text().split() != _ALL_USERS
 
 
 def _is_bpf_refused() -> bool:

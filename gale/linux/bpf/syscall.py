@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import lru_cache
+from pathlib import Path
 from typing import Any
 
 from gale.errors import HostError
@@ -44,6 +45,11 @@ MAP_LOOKUP_AND_DELETE_BATCH = 25
 MAP_UPDATE_BATCH = 26
 PROG_BIND_MAP = 35
 
+IN_USER_NAMESPACE = (
+    "this is an unprivileged container (a user namespace), where CAP_BPF and CAP_PERFMON do not count and the"
+    " kernel loads no programs: run gale-lb on the host, in a virtual machine or in a privileged container"
+)
+_ALL_USERS = ["0", "0", "4294967295"]  # This is the uid_map outside any user namespace.
 _MAP_TYPE_ARRAY = 2
 _MAP_INFO = struct.Struct("=6I16s")
 """This is the start of struct bpf_map_info: type, id, key size, value size, max_entries, flags and name."""
@@ -93,19 +99,32 @@ def try_bpf(command: int, attribute: bytes) -> tuple[int, int, bytes]:
     return result, ctypes.get_errno() if result < 0 else 0, buffer.raw
 
 
+def has_user_namespace(process: Path = Path("/proc/self")) -> bool:
+    users = process / "uid_map"
+    return users.exists() and users.read_text().split() != _ALL_USERS
+
+
 def require_bpf() -> None:
     """Raise HostError unless this process may use BPF. To find out, it creates the smallest possible map."""
     try:
         descriptor, _ = bpf(MAP_CREATE, struct.pack("=4I", _MAP_TYPE_ARRAY, 4, 4, 1))
     except OSError as error:
         if error.errno == errno.EPERM:
-            raise HostError(
-                "BPF is not permitted: run as root, or with CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN"
-            ) from error
+            raise HostError(_why_not_permitted()) from error
         raise HostError(
             f"BPF does not work on this kernel ({error.strerror}): boot one that was built with CONFIG_BPF_SYSCALL"
         ) from error
     os.close(descriptor)
+
+
+def _why_not_permitted() -> str:
+    if has_user_namespace():
+        return IN_USER_NAMESPACE
+    if os.geteuid() == 0:
+        return (
+            "BPF is not permitted even for root: allow CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN in this container or unit"
+        )
+    return "BPF is not permitted: run as root, or with CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN"
 
 
 @dataclass(frozen=True, slots=True)
