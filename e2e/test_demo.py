@@ -52,7 +52,7 @@ def test_what_a_killed_demo_left_is_cleaned_up_by_the_next() -> None:
     assert lab.leftovers()
     with subprocess.Popen(DEMO, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as again:
         assert again.stdout is not None
-        assert any("All nodes get traffic" in line for line in again.stdout)
+        assert any("All servers are healthy" in line for line in again.stdout)
         again.send_signal(signal.SIGINT)
         again.communicate(timeout=WAIT_S)
     assert again.returncode == 130

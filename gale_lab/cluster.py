@@ -4,9 +4,10 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 from gale.config import load_lb, load_node
@@ -168,15 +169,17 @@ class Lab:
             if process := self.running(instance.name).get("server"):
                 processes.set_priority(process.pid, nice)
 
-    def wait_routing(self, within_s: float, check: Callable[[], None] = lambda: None) -> None:
+    def wait_routing(
+        self, within_s: float, check: Callable[[], None] = lambda: None, feed: StatusFeed | None = None
+    ) -> None:
         """Wait until every started load balancer sends traffic to every node, and any floating address has a holder.
 
-        `check` is called often, and may raise an exception to abort the wait.
+        `check` is called often, and may raise an exception to abort the wait. A running `feed` saves starting one.
         """
         topology = self.topology
         servers = self.servers
         deadline = time.monotonic() + within_s
-        with self.watch() as watch:
+        with nullcontext(feed) if feed else self.watch() as watch:
             while True:
                 check()
                 nodes = [node.name for node in (*topology.node_instances, *topology.lbs[: self.options.colocated])]
@@ -405,15 +408,16 @@ class Lab:
             if kind not in running:
                 log = self.store.log(instance.name if kind in ("lb", "agent") else f"{instance.name}-server")
                 started = record.processes.setdefault(instance.name, {})
-                started[kind] = processes.spawn(
-                    instance.namespace,
-                    processes.with_host_name(instance.name, command) if kind == "lb" else command,
-                    log,
-                    record.environments.get(instance.name),
-                )
+                started[kind] = self._spawn(instance, kind, command, log, record.environments.get(instance.name))
                 if kind == "lb" and not self._defers_priority:
                     processes.raise_priority(started[kind].pid)
                 self.store.write(record)
+
+    def _spawn(
+        self, instance: Instance, kind: str, command: Sequence[str], log: Path, environment: Mapping[str, str] | None
+    ) -> Process:
+        named = processes.with_host_name(instance.name, command) if kind == "lb" else command
+        return processes.spawn(instance.namespace, named, log, environment)
 
     def _remove(self) -> None:
         """Kill the lab's processes, and remove its pinned maps, namespaces and directory."""

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable
 from dataclasses import asdict, astuple
 from functools import wraps
-from itertools import count
 from typing import Any
 
 import click
@@ -17,20 +16,16 @@ from rich.table import Table
 
 from gale import __version__
 from gale.cli.errors import OneLineGroup, debug_option, one_line_errors
-from gale.cli.lab_screen import LiveScreen, PlainScreen
+from gale.cli.lab_screen import open_screen, print_report
 from gale.errors import LabError
-from gale.linux.bpf.syscall import require_bpf
+from gale.linux.bpf.syscall import IN_USER_NAMESPACE, has_user_namespace, require_bpf
 from gale_lab.cluster import InstanceStatus, Lab
-from gale_lab.demo.demo import CLIENT, WATCHED_S, Demo, Figure
+from gale_lab.demo.demo import OPTIONS, STARTS_WITHIN_S, WATCHED_S, Pace, play
 from gale_lab.faults import Faults
 from gale_lab.options import MODES, TUNNELS, LabOptions
 from gale_lab.site import switch
-from gale_lab.topology import MTU
 
 PREFIX = "gale"
-ROUTES_WITHIN_S = 180.0
-PROGRESS_EVERY_S = 15.0
-DEMO_TRAFFIC_S = 86_400.0
 
 
 class InterruptedByError(LabError):
@@ -90,6 +85,9 @@ interface_option = click.option(
     show_default=True,
     help="Interface of the machine. Only the load balancers of a --site have a management interface.",
 )
+watched_option = click.option(
+    "--watched", "watched_s", metavar="SECONDS", default=WATCHED_S, show_default=True, help="Time between two steps."
+)
 
 
 @click.group(cls=OneLineGroup, context_settings={"help_option_names": ["-h", "--help"]})
@@ -116,6 +114,8 @@ def main(context: click.Context, prefix: str) -> None:
       sudo gale-lab exec lb-0 -- gale-ctl cluster status
       sudo gale-lab down
     """
+    if has_user_namespace():
+        raise LabError(f"{IN_USER_NAMESPACE}; scripts/demo works here too")
     if os.geteuid() != 0:
         raise LabError("network namespaces need root: sudo gale-lab …")
     context.obj = Lab(prefix)
@@ -210,7 +210,7 @@ def up(lab: Lab, debug: bool, **options: Any) -> None:
     start_s = time.monotonic()
     lab.up(LabOptions(**options))
     try:
-        lab.wait_routing(ROUTES_WITHIN_S, ending.check)
+        lab.wait_routing(STARTS_WITHIN_S, ending.check)
     except InterruptedByError:
         lab.down()
         raise
@@ -403,14 +403,7 @@ def down(lab: Lab, debug: bool) -> None:
 
 @command()
 @click.option("--once", is_flag=True, help="Play one round, instead of repeating until you press Ctrl-C.")
-@click.option(
-    "--watched",
-    "watched_s",
-    metavar="SECONDS",
-    default=WATCHED_S,
-    show_default=True,
-    help="Time between two steps.",
-)
+@watched_option
 def demo(lab: Lab, once: bool, watched_s: float, debug: bool) -> None:
     """Watch a cluster survive failures under traffic.
 
@@ -423,47 +416,11 @@ def demo(lab: Lab, once: bool, watched_s: float, debug: bool) -> None:
         if lab.down():
             click.echo("Removed the lab that was there.")
         try:
-            figures = play(lab, once, watched_s, ending)
+            with open_screen() as screen:
+                figures = play(lab, OPTIONS, Pace(watched_s), screen, ending.check, once=once)
         finally:
             lab.down()
-    width = max(len(figure.what) for figure in figures)
-    click.echo()
-    for figure in figures:
-        click.echo(f"{figure.what:<{width}}  {figure.value}")
-    click.echo("\nThe demo has passed, and the lab is removed.")
-
-
-def play(lab: Lab, once: bool, watched_s: float, ending: StopSignals) -> list[Figure]:
-    """Build the demo's lab and play its rounds. Return the figures for the final report."""
-    console = Console()
-    live = console.is_terminal and not console.is_dumb_terminal and "NO_COLOR" not in os.environ
-    start_s = reported_s = time.monotonic()
-
-    def while_starting() -> None:
-        nonlocal reported_s
-        ending.check()
-        if time.monotonic() - reported_s > PROGRESS_EVERY_S:
-            reported_s = time.monotonic()
-            screen.say("Still starting. The first start compiles the BPF programs, which can take a minute.")
-
-    with LiveScreen(console) if live else PlainScreen() as screen:
-        options = LabOptions(floating=True, far_mtu=MTU)
-        screen.say(f"Starting gale in namespaces: {options.load_balancers} load balancers, {options.nodes} nodes.")
-        lab.up(options)
-        lab.wait_routing(ROUTES_WITHIN_S, while_starting)
-        screen.say(f"All nodes get traffic, {time.monotonic() - start_s:.1f} s after the start.")
-        with (
-            lab.watch() as watch,
-            lab.traffic(duration_s=DEMO_TRAFFIC_S, client=CLIENT) as traffic,
-        ):
-            acts = Demo(lab, traffic, watch, screen, ending.check, watched_s)
-            acts.first_answers()
-            first = time.monotonic() - start_s
-            screen.say(f"The first requests are answered, {first:.1f} s after the start.")
-            figures = [Figure("first requests forwarded after", f"{first:.1f} s")]
-            for number in [0] if once else count():
-                played = acts.round(number)
-            return [*figures, *played, *acts.totals()]
+    print_report(figures)
 
 
 if __name__ == "__main__":

@@ -2,54 +2,52 @@
 
 from collections.abc import Sequence
 
-from rich.columns import Columns
-from rich.console import Group, RenderableType
-from rich.panel import Panel
-from rich.table import Column, Table
+from rich.console import Group
 from rich.text import Text
 
-from gale.core.status.terms import shown_state
-from gale_lab.demo.scene import Scene
+from gale_lab.demo.scene import Row, Scene
 
-PHASE_STYLES = {"routing": "green", "joining": "yellow", "draining": "yellow", "failed": "red", "banned": "red"}
-STORY_LINES = 8
+STYLES = {"active": "bold green", "healthy": "green", "standby": "", "failed": "bold red", "no power": "bold red"}
+STORY_LINES = 3
+BAR = "█"
+BAR_WIDTH = 28
 
 
-def board(scene: Scene | None, story: Sequence[str], elapsed_s: float) -> RenderableType:
-    """Return the demo's panel: tables of the load balancers and nodes, the totals, and the latest messages."""
-    messages = Text("\n".join(story[-STORY_LINES:]))
+def board(scene: Scene | None, story: Sequence[str]) -> Group:
+    """Return the demo's screen. It follows a request from the clients to the servers, and ends with the latest news."""
+    messages = [Text(message) for message in story[-STORY_LINES:]]
     if scene is None:
-        return Panel(messages, title=f"gale · {elapsed_s:.0f} s", title_align="left")
-    failed = Text(f"{scene.failed} failed", style="red" if scene.failed else "green")
-    totals = Text.assemble(f"{scene.rate:.0f} requests per second · {scene.answered} answered · ", failed)
-    tables = Columns([_lbs(scene), _nodes(scene)], padding=(0, 2))  # On a narrow terminal, the tables are stacked.
-    return Panel(Group(tables, totals, Text(), messages), title=f"gale · {elapsed_s:.0f} s", title_align="left")
+        return Group(*messages)
+    requests = f"{scene.rate:3.0f} requests a second: {scene.answered} answered, "
+    kept = Text.assemble(f"{scene.kept} open connections: ", _losses(scene.broken, "broken"))
+    return Group(
+        Text(scene.act.title, style="bold yellow"),
+        Text(),
+        Text.assemble((f"{'clients':<15}", "dim"), requests, _losses(scene.failed, "failed")),
+        Text.assemble(" " * 15, kept if scene.kept else ""),
+        *_table("load balancer", "role", scene.lbs, scene.rate),
+        *_table("server", "state", scene.nodes, scene.rate),
+        Text(),
+        *messages,
+    )
 
 
 def line(scene: Scene) -> str:
     """Return the scene as one line, for output that is not a terminal."""
-    nodes = ", ".join(
-        f"{node.name} {'/'.join(map(shown_state, node.phases))} {node.rate:.0f}/s" for node in scene.nodes
-    )
-    return f"{scene.rate:.0f} requests/s, {scene.failed} failed so far; {scene.leadership}; {nodes}"
+    lbs = ", ".join(f"{lb.name} {lb.state}" for lb in scene.lbs)
+    nodes = ", ".join(f"{node.name} {node.state} {node.rate:.0f}/s" for node in scene.nodes)
+    return f"{scene.rate:.0f} requests/s, {scene.failed} failed so far; {lbs}; {nodes}"
 
 
-def _table(*headings: str) -> Table:
-    return Table(*(Column(heading, no_wrap=True) for heading in headings), box=None)
+def _losses(count: int, word: str) -> Text:
+    return Text(f"{count} {word}", style="bold red" if count else "bold green")
 
 
-def _lbs(scene: Scene) -> Table:
-    table = _table("load balancer", "for clients", "role", "requests/s", "failed")
-    for row in scene.lbs:
-        role = Text(row.role or "no answer", style={"leader": "bold green", None: "red"}.get(row.role, ""))
-        table.add_row(row.name, row.endpoint, role, f"{row.rate:.0f}", str(row.failed))
-    return table
-
-
-def _nodes(scene: Scene) -> Table:
-    table = _table("node", "state", "requests/s", "")
-    for row in scene.nodes:
-        phase = Text("/".join(map(shown_state, row.phases)), style=PHASE_STYLES.get(row.phases[0], ""))
-        share = row.rate / scene.rate if scene.rate else 0
-        table.add_row(row.name, phase, f"{row.rate:.0f}", Text("█" * round(16 * share), style="blue"))
-    return table
+def _table(kind: str, heading: str, rows: Sequence[Row], rate: float) -> list[Text]:
+    """Return lines whose columns have fixed widths, so that nothing jumps when a state changes."""
+    lines = [Text(), Text(f"{kind:<15}{heading:<15}requests a second", style="dim")]
+    for row in rows:
+        bar = BAR * round(BAR_WIDTH * row.rate / (rate or 1))
+        state = f"{row.state:<15}", STYLES.get(row.state, "yellow")
+        lines.append(Text.assemble(f"{row.name:<15}", state, f"{row.rate:3.0f} ", (bar, "blue")))
+    return lines

@@ -5,19 +5,25 @@ First a node fails and returns. Then the same happens to the load balancer that 
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import count
 from typing import Protocol
 
 from gale.errors import LabError
 from gale_lab import view
 from gale_lab.clients.feed import StatusFeed, TrafficFeed
-from gale_lab.clients.request_stats import RequestCounts, sum_of
+from gale_lab.clients.request_stats import sum_of
 from gale_lab.cluster import Lab
 from gale_lab.demo.incidents import Window, kinds, shares, unexpected_failures
-from gale_lab.demo.scene import Scene, observe
+from gale_lab.demo.scene import Act, Scene, observe
 from gale_lab.faults import Faults
-from gale_lab.topology import Instance, api_server
+from gale_lab.options import LabOptions
+from gale_lab.topology import MTU, Instance, api_server
 
+OPTIONS = LabOptions(floating=True, far_mtu=MTU)
+STARTS_WITHIN_S = 180.0
+PROGRESS_EVERY_S = 15.0
+TRAFFIC_S = 86_400.0
 STEP_WITHIN_S = 60.0  # This is far more than any step takes, so that the demo passes on a slow machine.
 CLIENT = "far"  # This client is behind routers, as real clients are.
 OPEN_CONNECTIONS = 100  # Each of them sends one request per second.
@@ -49,6 +55,42 @@ class Figure:
     value: str
 
 
+@dataclass(frozen=True, slots=True)
+class Pace:
+    """A Pace has the seconds between two steps, the requests a second, and the seconds between two status requests."""
+
+    watched_s: float = WATCHED_S
+    rate: float = 100.0
+    status_s: float = 0.1
+
+
+def play(
+    lab: Lab, options: LabOptions, pace: Pace, screen: DemoScreen, check: Callable[[], None], *, once: bool = True
+) -> list[Figure]:
+    """Build the demo's lab and play its rounds. Return the figures for the final report. The caller removes the lab."""
+    start_s = reported_s = time.monotonic()
+
+    def while_starting() -> None:
+        nonlocal reported_s
+        check()
+        if time.monotonic() - reported_s > PROGRESS_EVERY_S:
+            reported_s = time.monotonic()
+            screen.say("Still starting. Compiling and loading the BPF programs can take a minute.")
+
+    screen.say(f"Starting gale in namespaces: {options.load_balancers} load balancers, {options.nodes} servers.")
+    lab.up(options)
+    with lab.watch(pace.status_s) as watch:
+        lab.wait_routing(STARTS_WITHIN_S, while_starting, watch)
+        screen.say(f"All servers are healthy, {time.monotonic() - start_s:.1f} s after the start.")
+        with lab.traffic(rate=pace.rate, duration_s=TRAFFIC_S, client=CLIENT) as traffic:
+            acts = Demo(lab, traffic, watch, screen, check, pace.watched_s)
+            acts.first_answers()
+            first = Figure("first requests forwarded after", f"{time.monotonic() - start_s:.1f} s")
+            for number in [0] if once else count():
+                played = acts.round(number)
+            return [first, *played, *acts.totals()]
+
+
 class Demo:
     """A Demo plays rounds of failures in a running lab.
 
@@ -77,6 +119,8 @@ class Demo:
         # The traffic is shown for this long between two steps.
         self._watched_s = watched_s
         self._shown_s = 0.0
+        self._act: Act | None = None
+        self._kept: TrafficFeed | None = None
         self._windows: list[Window] = []
         self._faults = Faults(lab)
 
@@ -99,6 +143,7 @@ class Demo:
     def round(self, number: int) -> list[Figure]:
         """Play one round. `number` selects the node to kill."""
         node = self._topology.node_instances[number % self._topology.nodes]
+        self._kept = None
         self._show_healthy_cluster()
         figures = [*self._kill_node(node), *self._restart_node(node)]
         holder = self._holder()
@@ -115,7 +160,9 @@ class Demo:
                 return None if answered >= OPEN_CONNECTIONS else f"{answered} of {OPEN_CONNECTIONS} have an answer"
 
             self._until(missing, f"{OPEN_CONNECTIONS} open connections")
-            self._watch_traffic(time.monotonic())
+            self._kept = kept
+            self._begin(f"Clients open {OPEN_CONNECTIONS} connections, and keep using them")
+            self._watch_traffic()
             cut_s = time.monotonic()
             figures += [*self._power_off_holder(holder), *self._power_on_lb(holder)]
             figures.append(self._count_broken(kept, holder, cut_s))
@@ -136,20 +183,18 @@ class Demo:
 
     # Steps
 
+    def _begin(self, title: str, down: str = "") -> None:
+        self._act = Act(title, down)
+        self._screen.say(f"{title}.")
+
     def _show_healthy_cluster(self) -> None:
-        address = self._topology.endpoints[0]
-        holder = self._holder().name
-        self._screen.say(
-            f"{self._leader().name} is the leader. Clients behind a router connect to {address}, which {holder} holds."
-        )
-        counts = self._watch_traffic(time.monotonic())
-        self._screen.say(
-            f"{counts.ok} answered in {self._watched_s:g} s, {counts.failed} failed; {shares(counts.nodes)}."
-        )
+        self._screen.say(f"Clients behind a router connect to {self._topology.endpoints[0]}.")
+        self._begin(f"All machines work: {self._holder().name} is active, and the others stand by")
+        self._watch_traffic()
 
     def _kill_node(self, node: Instance) -> list[Figure]:
         """Kill a node, and measure how long the load balancers take to remove it."""
-        self._screen.say(f"Killing {node.name} with SIGKILL: its agent and its HTTP server.")
+        self._begin(f"A server crashes: {node.name} is killed", down=node.name)
         killed = time.monotonic()
         self._lab.kill(node.name)
         removed = self._until(
@@ -158,12 +203,12 @@ class Demo:
         )
         self._windows.append(Window(killed - IN_FLIGHT_S, removed + NOTICED_S))
         took = f"{removed - killed:.2f} s"
-        self._screen.say(f"Every load balancer has removed {node.name}, {took} after its death.")
-        since = self._watch_traffic(removed + NOTICED_S)
+        self._screen.say(f"Every load balancer has removed {node.name}, {took} after the crash.")
+        self._watch_traffic()
         lost = self._traffic.between(killed - SHOW_S).failures
         if lost["refused"]:
             raise LabError(f"{lost['refused']} requests were refused, though other nodes could have taken them")
-        self._screen.say(f"Failed until then: {kinds(lost)}. Since: {since.ok} answered, {shares(since.nodes)}.")
+        self._screen.say(f"Requests that failed because of the crash: {kinds(lost)}.")
         return [
             Figure(f"{node.name} killed: removed everywhere after", took),
             Figure("requests that failed until then", kinds(lost)),
@@ -171,7 +216,7 @@ class Demo:
 
     def _restart_node(self, node: Instance) -> list[Figure]:
         """Start a killed node, and measure how long it takes to receive traffic again."""
-        self._screen.say(f"Starting {node.name} again.")
+        self._begin(f"The server returns: {node.name} starts again")
         started = time.monotonic()
         self._lab.start(node.name)
         back = self._until(
@@ -180,20 +225,18 @@ class Demo:
             starting=node,
         )
         took = f"{back - started:.2f} s"
-        self._screen.say(f"{node.name} gets traffic again from every load balancer after {took}.")
+        self._screen.say(f"{node.name} is healthy and gets traffic again after {took}.")
         self._until(
             lambda: None if self._traffic.between(back + NOTICED_S).nodes[node.name] else "no request reached it",
             f"{node.name} answers again",
         )
-        seen = self._watch_traffic(back + NOTICED_S)
-        self._screen.say(f"{seen.ok} answered since, {seen.failed} failed; {shares(seen.nodes)}.")
+        self._watch_traffic()
         return [Figure(f"{node.name} started: gets traffic everywhere after", took)]
 
     def _power_off_holder(self, lb: Instance) -> list[Figure]:
-        """Simulate a power failure of the holder, by cutting its links and killing gale-lb, and time the takeover."""
+        """Simulate a power failure of the active load balancer: cut its links, kill it, and time the takeover."""
         leads = self._leader() == lb
-        what = "which holds the clients' address" + (" and leads" if leads else "")
-        self._screen.say(f"Cutting the power of {lb.name}, {what}. {OPEN_CONNECTIONS} connections are open.")
+        self._begin(f"The active load balancer dies: {lb.name} loses its power", down=lb.name)
         others = [api_server(other) for other in self._topology.lbs if other != lb]
         killed = time.monotonic()
         self._faults.isolate(lb.name)
@@ -212,13 +255,13 @@ class Demo:
         )
         self._windows.append(Window(killed - IN_FLIGHT_S, held + TCP_RETRANSMIT_S))
         took = f"{held - killed:.2f} s"
-        self._screen.say(f"{self._holder(others).name} holds the address, {took} after the power was cut.")
-        self._watch_traffic(held)
-        return [Figure(f"{lb.name} lost its power, {what}: another one took it after", took)]
+        self._screen.say(f"{self._holder(others).name} has taken over the address, {took} after the power cut.")
+        self._watch_traffic()
+        return [Figure(f"{lb.name} lost its power: a standby took over after", took)]
 
     def _power_on_lb(self, lb: Instance) -> list[Figure]:
         """Reconnect and start a load balancer, and measure how long it takes to catch up with the others."""
-        self._screen.say(f"Restoring the power of {lb.name}, and starting its gale-lb.")
+        self._begin(f"The load balancer returns: {lb.name} starts again")
         started = time.monotonic()
         self._faults.repair()
         self._lab.start(lb.name)
@@ -233,8 +276,7 @@ class Demo:
         )
         took = f"{caught_up - started:.2f} s"
         self._screen.say(f"{lb.name} has caught up with the others after {took}.")
-        seen = self._watch_traffic(started)
-        self._screen.say(f"{seen.ok} answered since its start, {seen.failed} failed.")
+        self._watch_traffic()
         return [Figure(f"{lb.name} started: caught up with the others after", took)]
 
     def _count_broken(self, kept: TrafficFeed, lb: Instance, since_s: float) -> Figure:
@@ -265,7 +307,7 @@ class Demo:
         return leaders[0]
 
     def _holder(self, servers: Sequence[str] = ()) -> Instance:
-        """Wait until the clients' address has a holder according to `servers` (by default all), and return it."""
+        """Wait until one load balancer is active according to `servers` (by default all), and return it."""
         holders: list[Instance] = []
 
         def missing() -> str | None:
@@ -273,15 +315,14 @@ class Demo:
             holders[:] = [lb for lb in self._topology.lbs if lb.private == view.holder(reports)]
             return None if holders else "no load balancer holds the clients' address"
 
-        self._until(missing, "one holder")
+        self._until(missing, "one active load balancer")
         return holders[0]
 
-    def _watch_traffic(self, since_s: float) -> RequestCounts:
-        """Show the traffic for a while between two steps, and return the results of the requests since `since_s`."""
+    def _watch_traffic(self) -> None:
+        """Show the traffic for a while between two steps."""
         end = time.monotonic() + self._watched_s
         while time.monotonic() < end:
             self._poll()
-        return self._traffic.between(since_s)
 
     def _until(self, missing: Callable[[], str | None], what: str, starting: Instance | None = None) -> float:
         """Wait until `missing` returns None, and return the current time.
@@ -303,10 +344,12 @@ class Demo:
         if not (self._traffic.running and self._watch.running):
             raise LabError("the traffic generator or the status watcher has stopped")
         now = time.monotonic()
-        if self._watch.latest and now - self._shown_s >= SHOW_S:
+        if self._act and now - self._shown_s >= SHOW_S:
             self._shown_s = now
             traffic = self._traffic
-            self._screen.show(
-                observe(now, self._topology, traffic.samples.copy(), traffic.totals, self._watch.latest.copy())
-            )
+            reports = self._watch.latest.copy()
+            scene = observe(now, self._act, self._topology, traffic.samples.copy(), traffic.totals, reports)
+            if self._kept:
+                scene = replace(scene, kept=OPEN_CONNECTIONS, broken=sum_of(self._kept.totals.values()).failed)
+            self._screen.show(scene)
         time.sleep(POLL_S)

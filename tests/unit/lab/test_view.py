@@ -1,12 +1,14 @@
 """Tests the conclusions that the lab draws from the load balancers' status reports."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
+from rich.console import Console
 
 from gale_lab.clients.request_stats import RequestCounts, Sample
-from gale_lab.demo.board import line
-from gale_lab.demo.scene import observe
+from gale_lab.demo.board import board, line
+from gale_lab.demo.scene import Act, Row, observe
 from gale_lab.topology import Topology
 from gale_lab.view import (
     StatusReport,
@@ -27,6 +29,7 @@ def report(server: str, *, leads: str | None = "10.77.2.10:9090", generation: in
     status: dict[str, Any] = {
         "leader": leads,
         "quorum": leads is not None,
+        "applied_index": 40,
         "load_balancers": [
             {
                 "address": own,
@@ -108,29 +111,35 @@ def test_the_scene_has_rates_of_the_last_second_and_totals_of_the_run() -> None:
     for sample in (old, new):
         for end, counted in sample.endpoints.items():
             totals[end].add(counted)
-    scene = observe(
-        10.0, topology, [old, new], totals, reports(silent(SERVERS[2]), report(SERVERS[1], node_0="failed"))
-    )
-    assert scene.leadership == "lb-0 leads"
-    assert [lb.rate for lb in scene.lbs] == [0, 20, 0]
-    assert [lb.role for lb in scene.lbs] == ["leader", "follower", None]
-    assert [(node.phases, node.rate) for node in scene.nodes] == [(("failed", "routing"), 0), (("routing",), 20)]
+    latest = reports(holding(SERVERS[0], 0), silent(SERVERS[2]), report(SERVERS[1], node_0="failed"))
+    scene = observe(10.0, Act("Title"), topology, [old, new], totals, latest)
+    assert scene.lbs == (Row("lb-0", "active", 20), Row("lb-1", "standby", 0), Row("lb-2", "no answer", 0))
     assert (scene.answered, scene.failed) == (11, 0)
-    assert line(scene) == ("20 requests/s, 0 failed so far; lb-0 leads; node-0 failed/healthy 0/s, node-1 healthy 20/s")
+    assert line(scene) == (
+        "20 requests/s, 0 failed so far; lb-0 active, lb-1 standby, lb-2 no answer;"
+        " node-0 failed/healthy 0/s, node-1 healthy 20/s"
+    )
+    rows = Console(width=80).render_lines(board(replace(scene, kept=100, broken=2), ["News."]), pad=False)
+    shown = {" ".join("".join(segment.text for segment in row).split()) for row in rows}
+    assert shown >= {"Title", "100 open connections: 2 broken", "lb-1 standby 0", f"lb-0 active 20 {'█' * 28}", "News."}
+
+
+def holding(server: str, number: int) -> StatusReport:
+    """Return a report in which the load balancer with this number is active."""
+    active = {"address": SERVERS[number].replace(":5555", ":9090"), "addresses": ["10.77.1.50"]}
+    return StatusReport(1.0, server, {**report(server).status, "load_balancers": [active]}, None)
 
 
 @pytest.mark.parametrize(
-    ("answers", "leadership"),
+    ("answers", "roles"),
     [
-        ([], "no load balancer answers its API"),
-        ([silent(server) for server in SERVERS], "no load balancer answers its API"),
-        ([report(server, leads=None) for server in SERVERS], "no quorum, no leader"),
-        ([report(SERVERS[0]), report(SERVERS[1], leads="10.77.2.11:9090")], "load balancers name different leaders"),
-        ([silent(SERVERS[0]), report(SERVERS[1])], "lb-0 leads"),
+        ([], ["no power", "no answer", "no answer"]),
+        ([holding(server, 0) for server in SERVERS], ["no power", "standby", "standby"]),
+        ([holding(SERVERS[0], 0), holding(SERVERS[1], 2), holding(SERVERS[2], 2)], ["no power", "standby", "active"]),
     ],
 )
-def test_the_scene_says_why_nobody_can_be_named_as_leader(answers: list[StatusReport], leadership: str) -> None:
-    scene = observe(10.0, Topology("gale", 3, 2), [], {}, {answer.server: answer for answer in answers})
-    assert scene.leadership == leadership
-    assert f"; {leadership}; node-0 " in line(scene)
-    assert all(node.phases for node in scene.nodes)
+def test_the_scene_ignores_the_last_report_of_a_dead_machine(answers: list[StatusReport], roles: list[str]) -> None:
+    latest = {answer.server: answer for answer in answers}
+    scene = observe(10.0, Act("", down="lb-0"), Topology("gale", 3, 2), [], {}, latest)
+    assert [lb.state for lb in scene.lbs] == roles
+    assert all(node.state for node in scene.nodes)
