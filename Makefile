@@ -1,5 +1,5 @@
 # These are shortcuts for scripts and tools; `make help` lists them. None is needed to install, run or test gale.
-.PHONY: help install demo test test-all release-check check unit rpc raft sim packet e2e faults chaos kernel-e2e e2e-monitoring deb release e2e-package e2e-containers bench bench-control bench-packet bench-peers fuzz docs reference proto lock
+.PHONY: help install demo test test-all release-check check unit rpc raft sim packet e2e faults chaos kernel-e2e e2e-monitoring deb release e2e-package e2e-containers bench bench-control bench-packet bench-peers fuzz docs reference recording proto lock
 
 # Many images set this variable, and every program in a lab would then compile gale's modules at its start.
 unexport PYTHONDONTWRITEBYTECODE
@@ -74,6 +74,9 @@ docs: ## Build the documentation as a site, build/site/index.html.
 
 reference: ## Generate the lists in docs/reference/ from the code.
 	.venv/bin/python -m docgen
+
+recording: ## Record the real demo as docs/demo.svg. It needs root, and a machine that is otherwise idle.
+	.venv/bin/python -m docgen.recording
 
 proto: ## Generate gale/rpc/v1/ from proto/.
 	scripts/proto
