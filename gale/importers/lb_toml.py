@@ -17,7 +17,11 @@ GALE_PORTS = {"node_port": 7070, "api_port": 5555, "load_balancer_port": 9090}
 
 
 def lb_toml(plan: ImportPlan) -> str:
-    """Return the text of the file. A comment names the origin of each service."""
+    """Return the text of the file. A comment names the origin of each service.
+
+    Every [table] comes before the first [[table]]. docs/PAIR.md appends everything from there on to the file of
+    `cluster init`, which has the single tables already.
+    """
     private = {"net_interface_private": plan.private_interface, **_other_ports(plan.services)}
     names = [plan.public_interface, *plan.more_public] if plan.more_public else plan.public_interface
     public: dict[str, object] = {"net_interface_public": names, "clients_port": False}
@@ -26,11 +30,11 @@ def lb_toml(plan: ImportPlan) -> str:
         "node": [{"name": name, "address": address} for name, address in plan.nodes.items() if name != address],
         "floating_address": list(map(table_of, plan.floating)),
     }
-    if plan.private_address:
-        rest["load_balancer_quorum"] = {"addresses": [{"ip": plan.private_address}]}
+    quorum = {"addresses": [{"ip": plan.private_address}]}
     blocks = [
         to_toml({"private_interface": private}) if plan.opens_control_plane else "",
         to_toml({"public_interface": public}),
+        to_toml({"load_balancer_quorum": quorum}) if plan.private_address else "",
         to_toml({"local_check": plan.local_check}) if plan.local_check else "",
         *_service_tables(plan),
         to_toml(rest),

@@ -3,8 +3,10 @@
 """
 
 import re
+import subprocess
 import tomllib
 from collections.abc import Sequence
+from ipaddress import IPv4Network
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 
@@ -14,8 +16,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gale.cli.lb import main as gale_lb
+from gale.cli.setup import files
 from gale.cli.subcommands import import_config
 from gale.config import load_lb
+from gale.config.lb import parse_lb
 from gale.importers import KINDS, recognise
 from gale.importers.lb_toml import lb_toml
 from gale.importers.machine import Machine
@@ -39,6 +43,7 @@ EXAMPLES = [
 """Each example has an input and the lb.toml that it becomes. The page shows one, and the folder has the others."""
 SAMPLES = {recognise("page", example["sample"]): example for example in EXAMPLES}
 MACHINE = Machine({}.get, {"eth0": ["192.168.1.2"]})
+SERVER_NETWORKS = ("10.0.0.0/8", "192.168.1.16/28")
 
 
 @pytest.fixture(autouse=True)
@@ -73,6 +78,28 @@ def test_each_sample_becomes_the_expected_file(example: dict[str, str], tmp_path
     toml, _ = written(recognise("page", example["sample"]), example["sample"])
     assert toml == example["toml"]
     require_accepted(toml, tmp_path)
+
+
+PAIR = Path(__file__).parents[3] / "docs" / "PAIR.md"
+GALES_PORTS = "".join(f"listen p{port}\n bind :{port}\n server a 10.9.0.5\n" for port in (5554, 5555, 7070, 9090))
+
+
+@pytest.mark.parametrize("sample", [*(example["sample"] for example in EXAMPLES), GALES_PORTS])
+@pytest.mark.parametrize("private", ["eth0", "eth1"])
+@pytest.mark.parametrize(("sources", "interface"), [((), ""), (("10.9.0.50",), ""), ((), "eth0")])
+def test_the_recipe_for_a_live_pair_appends_all_services_to_the_file_of_cluster_init(
+    sample: str, private: str, sources: tuple[str, ...], interface: str
+) -> None:
+    (script,) = re.findall(r"sed '(.*)' lb.toml \| sudo tee -a", PAIR.read_text())
+    routes = [(IPv4Network("0.0.0.0/0"), "eth0"), *((IPv4Network(net), private) for net in SERVER_NETWORKS)]
+    machine = Machine({}.get, {"eth0": ["192.168.1.2"], "eth1": ["10.9.0.2"]}, routes)
+    sample = sample.replace("lb_kind DR", "lb_kind NAT")  # Only mode l4 has a bypass, and HAProxy needs no other.
+    result = plan([imported(recognise("page", sample), sample)], machine, sources, interface)
+    appended = subprocess.run(["sed", script], input=lb_toml(result), capture_output=True, text=True, check=True).stdout
+    floating = {"public": ["192.168.1.77"], "source": ["192.168.1.77" if private == "eth0" else "10.9.0.77"]}
+    first = files.lb_toml("eth0", private, ["10.9.0.2:9090"], {"floating_address": [floating]}, {})
+    services = parse_lb(files.LB.config, first + appended).shared.services
+    assert {service.name: service.bypass for service in services} == {service.name: True for service in result.services}
 
 
 @pytest.mark.thorough("many imports")
