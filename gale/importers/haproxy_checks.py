@@ -14,7 +14,7 @@ from gale.importers.haproxy_lines import Line
 from gale.importers.model import Effect, Ledger, spans
 
 _KEPT = ("httpchk", "tcp-check", *haproxy_steps.PROTOCOL_OPTIONS)
-_PROTOCOLS = ("ldap-check", "spop-check", "external-check")
+_PROTOCOLS = ("spop-check", "external-check")
 _INTER_MS, _RISE, _FALL = 2_000, 2, 3  # These are the defaults of HAProxy.
 _STATUSES = range(200, 600)
 # Only regular expressions that are sure to be quick are evaluated: alternatives of digits and character classes.

@@ -10,7 +10,7 @@ from gale.core.config.check_steps import STEPS_MAX, Step
 from gale.core.config.keys import to_table
 from gale.importers.checks import from_pcre, make_step
 
-PROTOCOL_OPTIONS = ("redis-check", "mysql-check", "pgsql-check", "smtpchk", "ssl-hello-chk")
+PROTOCOL_OPTIONS = ("redis-check", "mysql-check", "pgsql-check", "smtpchk", "ssl-hello-chk", "ldap-check")
 # These arguments of `expect` only change what HAProxy logs.
 _FOR_THE_LOG = ("comment", "error-status", "tout-status", "on-success", "on-error", "status-code")
 # This is a ClientHello of TLS 1.2 with three cipher suites. An alert is as good an answer as a ServerHello.
@@ -20,6 +20,16 @@ _TLS_HELLO = Step(
     expect_regex=r"^[\x15\x16]",
     error="not a TLS record",
 )
+# This is an anonymous bind of LDAPv3, whose response must have the result code 0 (RFC 4511). A length takes one byte in
+# OpenLDAP's response, and five in that of Active Directory.
+_BER_LENGTH = r"(?:[\x00-\x7f]|[\x81-\x84].{1,4})"
+_LDAP_BIND = Step(
+    send_hex="300c020101600702010304008000",
+    until=r"(?s)^[^\x30]|\x0a\x01.",
+    expect_regex=rf"(?s)^\x30{_BER_LENGTH}\x02\x01\x01\x61{_BER_LENGTH}\x0a\x01\x00",
+    error="the anonymous LDAP bind has failed",
+)
+_LDAP_UNBIND = Step(send_hex="30050201024200")  # Without it, the server logs every check as a lost connection.
 _USUAL_REDIS = re.compile(
     r"(?:>(?i:AUTH) (?:(?P<user>[^\s\"']+) )?(?P<password>[^\s\"']+)\r\n\0<\+OK\0)?>(?i:PING)\r\n\0<\+PONG\0"
     r"(?:>(?i:INFO replication)\r\n\0<role:(?P<role>master|slave)\0)?(?:>(?i:QUIT)\r\n\0(?:<\+OK\0)?)?"
@@ -129,4 +139,6 @@ def keys_of_option(kind: str, arguments: Sequence[str]) -> dict[str, object] | N
             return {"protocol": "smtp"}
         case ["ssl-hello-chk"]:
             return keys_of_steps([_TLS_HELLO])
+        case ["ldap-check"]:
+            return keys_of_steps([_LDAP_BIND, _LDAP_UNBIND])
     return None

@@ -278,7 +278,7 @@ def test_idioms_against_a_fail_back(line: str, first: str, second: str, on_recov
         ),
         *("option tcpka", "default-server agent-check", "bind :2 namespace blue", "bind :::1"),
         *("http-check expect hdr name A", "http-check send body x", "http-check connect addr 10.0.0.9"),
-        *("http-check send hdr A %[srv_name]", "option ldap-check", "option external-check"),
+        *("http-check send hdr A %[srv_name]", "option spop-check", "option external-check"),
         *("server b 10.0.0.2", "server b 10.0.0.2 check check-ssl"),
     ],
 )

@@ -1,6 +1,8 @@
 """Tests that the importer keeps the timing of checks, and what a failed check does to open connections."""
 
+import asyncio
 import tomllib
+from contextlib import closing
 
 import pytest
 
@@ -9,6 +11,8 @@ from gale.core.config.keys import from_table
 from gale.importers.lb_toml import lb_toml
 from gale.importers.model import Effect
 from gale.importers.plan import ImportPlan
+from gale.net.probe import probe
+from tests.support.timeouts import WAIT_S
 from tests.unit.importing import checks, different, planned
 
 SHUTDOWN = "on-marked-down shutdown-sessions"
@@ -222,3 +226,30 @@ def test_a_udp_check_without_a_reply_gets_an_interval_and_a_note() -> None:
     assert dialogue(result) == {"udp": True, "steps": [{"send_hex": "00"}]}
     assert timings(result) == [(1_000, 0, 0, 5_000)]
     assert any("pings" in note.advice for note in result.notes)
+
+
+@pytest.mark.parametrize(
+    ("answer", "passes"),
+    [
+        ("300c 020101 6107 0a0100 04000400", True),  # OpenLDAP
+        ("308400000010 020101 618400000007 0a0100 04000400", True),  # Active Directory writes long lengths.
+        ("300c 020101 6107 0a0130 04000400", False),  # Anonymous binds are forbidden.
+        ("300c 020101 6107 0a0134 04000400", False),  # The server is unavailable.
+        ("300c 020100 7807 0a0100 04000400", False),  # This is not the response to a bind.
+        (b"HTTP/1.1 400 Bad Request".hex(), False),
+        ("", False),
+    ],
+)
+async def test_an_ldap_check_needs_a_successful_anonymous_bind(answer: str, passes: bool) -> None:
+    async def directory(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            if await reader.read(14) == bytes.fromhex("300c 020101 6007 020103 0400 8000"):
+                writer.write(bytes.fromhex(answer))
+
+    result = haproxy("option ldap-check\nserver a 10.0.0.1:389 check")
+    (check,) = checks(result)
+    assert check
+    assert not different(result)
+    async with await asyncio.start_server(directory, "127.0.0.1", 0) as server:
+        outcome = await probe(check.on(server.sockets[0].getsockname()[1]), WAIT_S, "127.0.0.1")
+    assert (not outcome.problem) == passes
