@@ -9,7 +9,7 @@ from gale.core.config.service import IDLE_TIMEOUT_MAX_MS, KEEP, RESET, Service
 from gale.importers import scheduling
 from gale.importers.addresses import is_ip, number, ports
 from gale.importers.checks import MAY_FIND_PRIMARY
-from gale.importers.keepalived_advice import keepalived_advice
+from gale.importers.keepalived_advice import KEYWORDS_WITH_ADVICE, keepalived_advice
 from gale.importers.keepalived_blocks import Block, BlockReader, ReadIncluded
 from gale.importers.keepalived_checks import DEFAULTS, check_of, inherit, is_checked_elsewhere
 from gale.importers.keepalived_vrrp import VrrpReader
@@ -19,6 +19,7 @@ MODES = {"NAT": "l4", "TUN": "l3", "DR": "l2"}
 _PROTOCOLS = ("tcp", "udp", "sctp")
 _SWITCH = {"": True, "true": True, "on": True, "yes": True, "false": False, "off": False, "no": False}
 _METHOD = ("lb_kind", "lvs_method")
+_NOT_FIRST = "keepalived ignores a keyword that does not begin its line, and so does the import: give it its own line"
 
 
 def read_keepalived(file: str, text: str, included: ReadIncluded, config_id: str) -> Imported:
@@ -34,6 +35,7 @@ def read_keepalived(file: str, text: str, included: ReadIncluded, config_id: str
     vrrp = VrrpReader(reader.top)
     for block in reader.top:
         _report_unhandled(block)
+        _report_later_keywords(block, set())
     notes = tuple(note for ledger in reader.ledgers for note in ledger.close())
     bound = (*(endpoint for service in services for endpoint in service.endpoints), *configuration.left_out)
     return Imported(services, tuple(vrrp.vips), notes, tuple(vrrp.trackers), tuple(vrrp.notifiers), bound)
@@ -244,3 +246,17 @@ def _report_unhandled(block: Block) -> None:
         block.note(advice, effect)
     for child in block.inner:
         _report_unhandled(child)
+
+
+def _report_later_keywords(block: Block, beside: set[str]) -> None:
+    """Add a note for each keyword that follows another one on its line, as in `delay_loop 6 lb_algo rr`.
+
+    `beside` has the keywords of the enclosing block. A line's second word is usually a name or a value, so only those
+    count there. Lists, such as those of addresses and routes, contain no keywords, and their entries are skipped.
+    """
+    inside = block.wanted[block.keyword] if block.inner else set()
+    for position, word in enumerate(block.words[1:]):
+        if word in beside or (position and (word in inside or word in KEYWORDS_WITH_ADVICE)):
+            block.ledger.note(block.line, word, _NOT_FIRST, Effect.DIFFERS)
+    for child in block.inner if inside else ():
+        _report_later_keywords(child, inside)

@@ -55,6 +55,7 @@ _ADVICE = by_keyword(
             warmup, log_all_failures, fast_recovery, max_auto_priority, dynamic_interfaces, process_names""",
     }
 )
+KEYWORDS_WITH_ADVICE = frozenset(_ADVICE)
 
 
 def keepalived_advice(keyword: str) -> Advice | None:

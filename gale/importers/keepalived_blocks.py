@@ -1,6 +1,7 @@
 """Parses keepalived.conf into nested blocks, following keepalived.conf(5)."""
 
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -33,7 +34,9 @@ class Block:
     ledger: Ledger
     line: int
     words: tuple[str, ...]
-    raw: str = ""  # This is the statement as it is written, with its quotes and backslashes.
+    raw: str  # This is the statement as it is written, with its quotes and backslashes.
+    # These are the keywords that the import has looked for in each kind of block. All blocks share this dictionary.
+    wanted: defaultdict[str, set[str]]
     inner: list["Block"] = field(default_factory=list)
     handled: bool = False  # This is set once the block is converted or noted. Several blocks can share one line.
 
@@ -46,6 +49,8 @@ class Block:
         return " ".join(self.words)
 
     def all(self, *keywords: str) -> list["Block"]:
+        """Return the inner blocks with one of these keywords."""
+        self.wanted[self.keyword].update(keywords)
         return [child for child in self.inner if child.keyword in keywords]
 
     def everything(self) -> Iterator["Block"]:
@@ -90,6 +95,7 @@ class BlockReader:
         self._read = 0
         self._added = 0
         self._substitutions = 0
+        self._wanted = defaultdict[str, set[str]](set)
         self._open: list[Block] = []
         self._last: Block | None = None
         self.top: list[Block] = []
@@ -162,7 +168,7 @@ class BlockReader:
         def end() -> None:
             if tokens:
                 words = tuple(token["quoted"] or token["single"] or token["word"] or " " for token in tokens)
-                self._last = Block(ledger, number, words, line[tokens[0].start() : tokens[-1].end()])
+                self._last = Block(ledger, number, words, line[tokens[0].start() : tokens[-1].end()], self._wanted)
                 (self._open[-1].inner if self._open else self.top).append(self._last)
                 tokens.clear()
 

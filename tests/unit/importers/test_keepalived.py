@@ -1,5 +1,7 @@
 """Tests that the importer reads keepalived.conf as keepalived does, and reports what gale has no equivalent for."""
 
+from itertools import pairwise
+
 import pytest
 
 from gale.core.config.check import OWN_PORT, PING, Check
@@ -247,3 +249,55 @@ def test_a_parameter_that_refers_to_itself_is_refused(value: str) -> None:
 def test_includes_cannot_multiply_without_end() -> None:
     with pytest.raises(ConfigError, match="more than 10000 files"):
         planned("keepalived", "include a\n" * 999, a="include b\n" * 999, b="")
+
+
+def later_keywords(text: str) -> list[tuple[int, str]]:
+    notes = imported("keepalived", text).notes
+    return [(note.lines[0], note.text) for note in notes if "does not begin its line" in note.advice]
+
+
+def test_every_keyword_that_is_moved_up_to_the_line_before_it_is_reported() -> None:
+    lines = [line.partition("#")[0].strip() for line in WEB.split("\n")]
+    joined = 0
+    for number, (first, second) in enumerate(pairwise(lines), 1):
+        if first[-1:].isalnum() and second[:1].isalpha() and number > 2:
+            text = "\n".join([*lines[: number - 1], f"{first} {second}", *lines[number + 1 :]])
+            assert later_keywords(text) == [(number, second.split()[0])]
+            joined += 1
+    assert joined >= 10
+
+
+def test_keywords_after_a_flag_and_before_a_brace_are_reported() -> None:
+    text = "virtual_server 10.1.0.1 80 protocol UDP {\nreal_server 10.0.0.1 80 {\ninhibit_on_failure weight 2\n}\n}"
+    assert later_keywords(text) == [(1, "protocol"), (3, "weight")]
+
+
+def test_names_and_options_are_not_taken_for_keywords() -> None:
+    text = """
+global_defs {
+    script_user user
+    lvs_sync_daemon eth0 vrrp_1
+}
+vrrp_script script {
+    script "/bin/check interval"
+    weight 2 reverse
+}
+vrrp_instance debug {
+    track_script {
+        script weight 2
+    }
+    virtual_ipaddress {
+        10.1.0.1 dev eth0 use_vmac
+    }
+    virtual_rules {
+        fwmark 1 table 2 priority 3
+    }
+}
+virtual_server fwmark 1 {
+}
+virtual_server 10.1.0.1 53 {
+    lb_kind TUN type gue port 5555
+    real_server 10.0.0.1 53 { DNS_CHECK { type A } }
+}
+"""
+    assert later_keywords(text) == later_keywords(WEB) == []
