@@ -14,7 +14,7 @@ from gale.core.backoff import backoff_s
 from gale.core.cluster.membership import MEMBERS_MAX
 from gale.core.state.cluster_state import Phase
 from gale.core.status.node_counters import CheckCounters
-from gale.errors import ErrorKind, RemoteError
+from gale.errors import ErrorKind, NoAnswerError, RemoteError, UnknownCallError
 from gale.net.prober import Prober
 from gale.net.tls import Credentials
 from gale.node.drain import POLL_S, first_of
@@ -33,6 +33,7 @@ GOODBYE_S = 3.0  # A load balancer gets this long to commit the goodbye.
 CHECKS_PER_ANSWER = 3  # A check that repeats the previous one only asks for a reply every third time.
 RETRY_MAX_S = 5.0
 LOGGED_FAILURES_MAX = 10
+PORT_ADVICE = "The port in load_balancer.addresses must be the node_port of lb.toml, which is 7070 by default"
 
 
 class LoadBalancerSession:
@@ -77,6 +78,7 @@ class LoadBalancerSession:
         self._last_status: tuple[str, str, str] | None = None
         self._proxy_ports: dict[str, int] = {}
         self._revision = ""  # This identifies the settings that the load balancer sent last.
+        self._has_answered = False  # A load balancer has answered here, so the address and the port are right.
         self._attempt = 0  # This counts the connections that have failed since the last reply.
         self._retry_max_s = RETRY_MAX_S
         self._logged_failures = set[str]()
@@ -162,7 +164,7 @@ class LoadBalancerSession:
         try:
             async with node_link(self._server) as link, AsyncExitStack() as cleanup:
                 config = await link.get_config(gale.__version__, CONNECT_S)
-                self._revision = config.revision
+                self._has_answered, self._revision = True, config.revision
                 if self._sockets and config.wants_sockets:  # A load balancer that starts waits for this stream.
                     await cleanup.enter_async_context(self._sockets.reporting(link, self._config.name))
                 self.has_list = bool(config.load_balancers)
@@ -178,13 +180,22 @@ class LoadBalancerSession:
                     await preparing
                 await self._send_checks(link, config.interval_ms / 1000, config.checks_timeout_ms / 1000)
         except RemoteError as error:
-            tls = self._config.tls
-            if tls and tls.remedy and error.kind in (ErrorKind.CERTIFICATE, ErrorKind.REVOKED):
-                return f"{error}; if the cluster was made anew or the certificate has expired, {tls.remedy}"
-            return str(error)
+            return self._describe(error)
         except TimeoutError:
             return "its answer is overdue"
         return ""
+
+    def _describe(self, error: RemoteError) -> str:
+        """Return the reason for a failed connection, with the advice that applies to a node."""
+        text, tls = str(error), self._config.tls
+        if tls and tls.remedy and error.kind in (ErrorKind.CERTIFICATE, ErrorKind.REVOKED):
+            text += f"; if the cluster was made anew or the certificate has expired, {tls.remedy}"
+        if isinstance(error, UnknownCallError):  # Every version knows the calls of a node.
+            text = f"{self.server}: this port does not accept heartbeats"
+        # A wrong port can look like a stopped daemon, a firewall or a problem with TLS, depending on what is there.
+        if isinstance(error, NoAnswerError | UnknownCallError) and not self._has_answered:
+            text += f"{'' if text.endswith('?') else '.'} {PORT_ADVICE}"
+        return text
 
     async def _prepare(self, config: pb.GetConfigResponse) -> None:
         services = self._config.services

@@ -1,6 +1,7 @@
 """Tests a real gale-node session and real API calls against an in-memory load balancer, over gRPC on loopback."""
 
 import asyncio
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -363,3 +364,34 @@ async def test_a_refused_check_ends_the_stream_with_the_reason() -> None:
 )
 def test_peer_address(peer: str, address: str) -> None:
     assert peer_address(peer) == address
+
+
+@pytest.mark.parametrize("greeting", [None, b"", b"SSH-2.0-OpenSSH\r\n", b"HTTP/1.1 400 Bad Request\r\n\r\n"])
+async def test_an_agent_at_a_closed_port_or_another_program_is_told_about_node_port(greeting: bytes | None) -> None:
+    def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(greeting or b"")
+        writer.close()
+
+    async with await asyncio.start_server(greet, "127.0.0.1", 0) as other:
+        port = other.sockets[0].getsockname()[1]
+        if greeting is None:
+            other.close()
+        async with node(f"127.0.0.1:{port}") as session:
+            await eventually(lambda: bool(session.failure))
+    assert "must be the node_port" in session.failure
+
+
+async def test_an_agent_at_the_api_port_is_told_about_node_port() -> None:
+    async with load_balancer() as box, node(box.api.address) as session:
+        await eventually(lambda: bool(session.failure))
+    assert "must be the node_port" in session.failure
+    assert "api_port" not in session.failure
+
+
+async def test_an_agent_does_not_doubt_a_port_that_has_answered() -> None:
+    async with AsyncExitStack() as stack:
+        async with load_balancer() as box:
+            session = await stack.enter_async_context(node(box.nodes))
+            await eventually(lambda: bool(session.phase))
+        await eventually(lambda: "no connection" in session.failure)
+    assert "node_port" not in session.failure
