@@ -12,8 +12,10 @@ from gale.config.reading import JOIN_PORT
 from gale.config.writing import to_toml
 from gale.core.text.host_port import host_of, split_host_port
 from gale.lb.founding import FOUNDER, START_BACKUP
+from gale.manual import with_manual_paths
 
 ETC = Path("/etc/gale")
+KEYS_PAGE = "The manual lists all keys in docs/reference/keys.md"
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +86,8 @@ def lb_toml(
     tables = dict(shared)
     announce = "".join(f"{key} = {json.dumps(value)}\n" for key, value in tables.pop("public_interface", {}).items())
     return f"""\
-# gale-ctl has written this file, and will not change it again. /etc/gale/lb.toml.sample has examples.
+# gale-ctl has written this file, and will not change it again.
+# {with_manual_paths(KEYS_PAGE)}
 
 # Clients arrive here. Add services with gale-ctl service set NAME --port PORT, or as [[service]] below.
 # Services that were added on another machine do not appear here. gale-ctl config export prints a file with all of them.
@@ -117,7 +120,7 @@ def node_toml(name: str, load_balancers: Sequence[str], node_port: int, join_por
     addresses = [f"{host_of(address)}:{node_port}" for address in load_balancers]
     return f"""\
 # gale-ctl node join has written this file. If you run it again, it changes only the load balancers' addresses.
-# /etc/gale/node.toml.sample and the manual have all keys.
+# {with_manual_paths(KEYS_PAGE)}
 
 # These addresses are only for the first contact. gale-node learns of other load balancers by itself.
 [load_balancer]

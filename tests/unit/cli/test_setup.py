@@ -1,5 +1,6 @@
 """Tests the files and units that `gale-ctl cluster init`, `cluster join` and `node join` write."""
 
+import re
 import shutil
 import sys
 from ipaddress import IPv4Interface
@@ -31,6 +32,13 @@ def test_the_first_file_is_short_and_has_no_service() -> None:
     config = parse_lb(LB.config, FIRST)
     assert (config.managed, config.shared.services, config.warnings) == (True, (), ())
     assert len([line for line in FIRST.splitlines() if line and not line.startswith("#")]) <= 16
+
+
+@pytest.mark.parametrize("text", [FIRST, node_toml("web-1", ["192.168.1.2:9090"], 7070, 5554)])
+def test_the_comments_name_only_files_that_this_installation_has(text: str) -> None:
+    (path,) = re.findall(r"(?m)^#.* (/\S+)", text)
+    assert path.endswith("/reference/keys.md")
+    assert Path(path).is_file()
 
 
 def test_a_service_that_is_added_to_the_first_file_is_the_only_one() -> None:
