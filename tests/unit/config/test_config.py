@@ -54,6 +54,14 @@ def test_the_shipped_files_load_without_a_warning() -> None:
     assert len(load_node(SHIPPED / "node.toml").load_balancers) == 3
 
 
+def test_the_shipped_files_check_the_port_to_which_clients_are_forwarded() -> None:
+    (service,) = load_lb(SHIPPED / "lb.toml").shared.services
+    probe = load_node(SHIPPED / "node.toml").probe
+    assert service.check
+    assert probe
+    assert service.check.on(service.target_port).tcp == probe.tcp == service.target_port
+
+
 def test_defaults(tmp_path: Path) -> None:
     lb = load_lb(written(tmp_path, LB))
     assert (lb.node_port, lb.api_port, lb.quorum[0]) == (7070, 5555, "192.168.1.2:9090")

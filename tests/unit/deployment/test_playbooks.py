@@ -14,6 +14,7 @@ import pytest
 import yaml
 
 from gale.config import load_lb, load_node
+from gale.core.config.check import TCP
 from gale.net.wireguard_keys import new_private_key
 
 ROLES = Path("ansible/playbooks/roles")
@@ -154,6 +155,7 @@ def test_the_templates_produce_valid_wireguard_configurations(hosts: str, role: 
         assert len(config.wireguard.members) == 2
     else:
         networks = [load_lb(tmp_path / f"{name}.toml").wireguard for name in ("lb-0", "lb-1")]
+        assert load_lb(tmp_path / "lb-0.toml").shared.services[0].check == TCP
         assert networks[0]
         assert networks[0] == networks[1]
         assert [member.endpoint for member in networks[0].members] == ["198.51.100.2:51820", "198.51.100.3:51820"]
