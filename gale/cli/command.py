@@ -7,7 +7,7 @@ import pwd
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 
 from gale.cli.errors import debug_option, one_line_errors, print_error
 from gale.cli.output import EXIT_UNHEALTHY, CommandResult, output_option, print_result, with_options
+from gale.cli.progress import progress
 from gale.cli.wording import Wording
 from gale.core.status.names import RAFT_ADDRESS, short_names
 from gale.core.text.host_port import host_of
@@ -94,7 +95,8 @@ class Session:
         if method in NOT_REPEATABLE:
             await self.cluster_status(strong=True)  # This waits for the end of an election.
         try:
-            return await patiently(call, self.patience_s, may_repeat)
+            with nullcontext() if self.watched else progress("waiting for gale-lb to answer"):
+                return await patiently(call, self.patience_s, may_repeat)
         except RemoteError as error:
             was_repeated = bool(self.patience_s) and may_repeat(error)
             needs_advice = was_repeated or error.kind is ErrorKind.NO_QUORUM

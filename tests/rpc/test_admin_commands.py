@@ -1,6 +1,7 @@
 """Tests admin commands and linearizable reads over real gRPC, including their one-line errors."""
 
 import asyncio
+import re
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -65,6 +66,8 @@ async def test_drain_wait_returns_when_the_flows_have_ended(box: Box) -> None:
     late = await wait("2s")
     assert late.returncode == 1
     assert late.stdout.endswith(f"node web: some flows have not ended in time\n{ADDRESS}: 1 flows left\n")
+    assert re.search(rf"(?m)^\[\d+ s\] draining web for up to 2 s: {ADDRESS}: 1 flows left\n", late.stderr)
+    assert "draining web" not in late.stdout
     waiting = asyncio.create_task(wait("20s"))
     await asyncio.sleep(0.5)
     assert not waiting.done()

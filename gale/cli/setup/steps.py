@@ -14,6 +14,7 @@ import click
 from gale.cli.command import SOCKET, TIMEOUT_S, Session, is_port, user
 from gale.cli.firewall_check import firewalld_warnings
 from gale.cli.preflight import STATE_DIRECTORY
+from gale.cli.progress import progress
 from gale.cli.setup import unit
 from gale.cli.setup.archive import lost_settings_warning
 from gale.cli.setup.files import ETC, LB, MachineFiles
@@ -108,7 +109,8 @@ def _trust_cluster(files: MachineFiles, address: str, token: Token) -> ssl.SSLCo
             f"{files.ca}: is not the authority in the token: check the token, or run gale-ctl cluster reset to join"
             " another cluster"
         )
-    return asyncio.run(patiently(lambda: pinned_context(address, token), PATIENCE_S))
+    with progress(f"connecting to {address}"):
+        return asyncio.run(patiently(lambda: pinned_context(address, token), PATIENCE_S))
 
 
 def ask_for_networks(address: str, token: Token, source: str) -> Reply:
@@ -173,7 +175,8 @@ async def ask_local(call: Callable[[Session], Awaitable[T]]) -> T:
 def once_ready(call: Callable[[Session], Awaitable[T]], within_s: float = READY_WITHIN_S) -> T:
     """Repeat a call to the gale-lb that has just been started until it succeeds. Raises HostError if it does not."""
     try:
-        return asyncio.run(patiently(lambda: ask_local(call), within_s, lambda error: isinstance(error, RemoteError)))
+        with progress(f"waiting up to {within_s:g} s for gale-lb to be ready"):
+            return asyncio.run(patiently(lambda: ask_local(call), within_s, lambda why: isinstance(why, RemoteError)))
     except RemoteError as error:
         remedy = f"see gale-ctl status and {installation().log}"
         raise HostError(f"gale-lb is not ready after {within_s:g} s ({error})", remedy=remedy) from error

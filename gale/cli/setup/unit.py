@@ -9,6 +9,7 @@ from pathlib import Path
 
 import gale
 from gale.cli.preflight import HIDDEN, USER
+from gale.cli.progress import progress
 from gale.errors import HostError
 from gale.files import write_durably
 from gale.installation import UNIT_FOLDERS, has_unit, installation
@@ -87,7 +88,8 @@ def start(role: str, restart: bool = False) -> None:
     """Start the daemon now and at every boot. With `restart`, stop a running one first. Raises HostError."""
     try:
         _run("systemctl", "enable", "--quiet", f"gale-{role}.service")
-        _run("systemctl", "restart" if restart else "start", f"gale-{role}.service")
+        with progress(f"starting gale-{role}"):
+            _run("systemctl", "restart" if restart else "start", f"gale-{role}.service")
     except HostError as error:
         raise HostError(f"gale-{role} is set up, but does not start: see journalctl -u gale-{role}") from error
 
@@ -95,7 +97,8 @@ def start(role: str, restart: bool = False) -> None:
 def stop(role: str) -> None:
     """Stop the daemon, and do not start it at boot any more. Raises HostError."""
     if has_unit(f"gale-{role}"):
-        _run("systemctl", "disable", "--quiet", "--now", f"gale-{role}.service")
+        with progress(f"stopping gale-{role}"):
+            _run("systemctl", "disable", "--quiet", "--now", f"gale-{role}.service")
 
 
 def _quoted(path: str) -> str:

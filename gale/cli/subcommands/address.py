@@ -12,6 +12,7 @@ from rich.table import Table
 from gale.cli.command import Session, complete_address, complete_load_balancer, query
 from gale.cli.confirm import previewed
 from gale.cli.output import CommandResult
+from gale.cli.progress import progress
 from gale.cli.subcommands.node import why_option
 from gale.cli.wording import Wording
 from gale.core.floating.flow_sharing import NEVER_MS
@@ -125,7 +126,8 @@ async def set_drain(session: Session, load_balancer: str, on: bool, why: str) ->
         if answer["addresses"]:
             raise _StillHeldError
 
-    with suppress(_StillHeldError):  # A load balancer that has just started can take an address a few seconds later.
+    # A load balancer that has just started can take an address a few seconds later.
+    with suppress(_StillHeldError), progress("waiting for another load balancer to take the addresses"):
         await patiently(attempt, session.patience_s, lambda error: isinstance(error, _StillHeldError))
     (name,) = await session.worded([answer["load_balancer"]])
 

@@ -13,9 +13,10 @@ from typing import Any
 
 import click
 
-from gale.cli.command import ClickFunction, Command, Session, complete_load_balancer, error_lines, node_argument
+from gale.cli.command import ClickFunction, Command, Part, Session, complete_load_balancer, error_lines, node_argument
 from gale.cli.confirm import previewed
 from gale.cli.output import CommandResult, with_options
+from gale.cli.progress import progress
 from gale.core.admin.admin_commands import WEIGHT_MAX
 from gale.core.config.keys import duration
 from gale.core.status.terms import shown_state
@@ -27,6 +28,7 @@ from gale.rpc.verdict import load_balancer_names
 
 HAND_OVER_S = 10.0
 POLL_S = 0.25
+DRAIN_LOG_AFTER_S = 1.0
 
 why_option = click.option(
     "--why", default="", help="Reason for the change. `gale-ctl events` shows it, together with your name."
@@ -101,9 +103,10 @@ async def drain(session: Session, name: str, why: str, wait: bool, within_ms: in
     The node keeps the flows that it has. The drain applies to all of its services, and stays in effect when the node
     fails or restarts. To drain it in one service only, use `member drain`.
 
-    With --wait, the command returns when no flows are left. That needs an answer from every load balancer, except from
-    one that is down and holds no floating address. In mode l4, flows end when the TCP connections have closed. A UDP
-    flow ends after three minutes without a packet, or after 30 seconds if it was never answered.
+    With --wait, the command returns when no flows are left, and shows their number on standard error until then.
+    That needs an answer from every load balancer, except from one that is down and holds no floating address. In mode
+    l4, flows end when the TCP connections have closed. A UDP flow ends after three minutes without a packet, or after
+    30 seconds if it was never answered.
 
     In modes l2 and l3, gale waits until the node's agent reports that its TCP connections have ended. Without the
     agent, it knows only connections whose clients send something. It then waits until those have been idle for a
@@ -123,18 +126,22 @@ async def drain(session: Session, name: str, why: str, wait: bool, within_ms: in
 async def wait_drained(session: Session, names: Sequence[str], within_s: float, service: str = "") -> CommandResult:
     """Wait until a node has no flows left, or until the time is up. With `service`, `names` are its members."""
     until_s = time.monotonic() + within_s
-    for name in names:  # A member that has no flows gets no new ones, so they can be waited for in turn.
-        while True:
-            parts = await fetch_draining(session, name, service)
-            answers = [part for part in parts if not part["error"]]
-            done = bool(answers) and all(part["excused"] or part["flows"] == 0 for part in parts)
-            if done or time.monotonic() >= until_s:
-                break
-            await asyncio.sleep(POLL_S)
-        if not done:
-            break
-    waited = ", ".join(names) if done else name
     wording = await session.wording()
+    with progress(f"draining {', '.join(names)}", DRAIN_LOG_AFTER_S) as shown:
+        for name in names:  # A member that has no flows gets no new ones, so they can be waited for in turn.
+            while True:
+                parts = await fetch_draining(session, name, service)
+                answers = [part for part in parts if not part["error"]]
+                awaited = [part for part in parts if not part["excused"] and part["flows"] != 0]
+                done = bool(answers) and not awaited
+                if done or time.monotonic() >= until_s:
+                    break
+                left = "; ".join(f"{wording(part['address'])}: {_flows_left(part)}" for part in awaited)
+                shown.text = f"draining {name} for up to {within_s:g} s: {left or 'no answer'}"
+                await asyncio.sleep(POLL_S)
+            if not done:
+                break
+    waited = ", ".join(names) if done else name
 
     def lines() -> Iterable[str]:
         subject = f"member {waited} of {service}" if service else f"node {waited}"
@@ -146,14 +153,19 @@ async def wait_drained(session: Session, names: Sequence[str], within_s: float, 
             yield f"{subject}: some flows have not ended in time"
         for part in answers:
             if part["flows"] != 0:
-                flows = "not counted yet" if part["flows"] is None else f"{part['flows']} flows left"
-                yield f"{wording(part['address'])}: {flows}"
+                yield f"{wording(part['address'])}: {_flows_left(part)}"
         for part in parts:
             if part["excused"]:
                 yield f"{wording(part['address'])}: not waited for, because it is down and forwards nothing"
         yield from error_lines(wording.parts([part for part in parts if not part["excused"]]))
 
     return CommandResult({"id": name, "ended": done, "load_balancers": parts}, lines, failed=not done)
+
+
+def _flows_left(part: Part) -> str:
+    if part["error"]:
+        return "no answer"
+    return "not counted yet" if part["flows"] is None else f"{part['flows']} flows left"
 
 
 async def fetch_draining(session: Session, name: str, service: str = "") -> list[dict[str, Any]]:

@@ -7,6 +7,7 @@ import socket
 import click
 
 from gale.cli.errors import debug_option, one_line_errors
+from gale.cli.progress import progress
 from gale.cli.setup import unit
 from gale.cli.setup.files import NODE, node_toml
 from gale.cli.setup.permissions import Use, write_file
@@ -69,7 +70,9 @@ def node_join(address: str, token_text: str, name: str | None, debug: bool) -> N
     if not unit.has_systemd() and unit.is_agent_running():
         raise HostError("gale-node still runs with its old settings", remedy="restart it")
     if start(NODE, restart=True):
-        click.echo(f"gale-node is running. {asyncio.run(patiently(lambda: _joined_status(name), JOINED_WITHIN_S))}")
+        with progress(f"waiting up to {JOINED_WITHIN_S:g} s for the cluster to accept this node"):
+            status = asyncio.run(patiently(lambda: _joined_status(name), JOINED_WITHIN_S))
+        click.echo(f"gale-node is running. {status}")
 
 
 def _existing_config(name: str | None) -> NodeConfig | None:

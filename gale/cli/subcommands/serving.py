@@ -5,6 +5,7 @@ import time
 from dataclasses import dataclass
 
 from gale.cli.command import Session
+from gale.cli.progress import progress
 from gale.core.text.listing import join_some
 from gale.errors import RemoteError
 from gale.rpc.v1 import api_pb2 as pb
@@ -27,16 +28,17 @@ class Serving:
 async def wait_until_serving(session: Session, name: str) -> Serving:
     """Wait until every member has passed or failed its first checks, and a load balancer answers for the address."""
     end_s = time.monotonic() + min(FIRST_CHECKS_S, session.patience_s)
-    while True:
-        try:
-            (service,) = (await session.ask("GetServices", pb.GetServicesRequest(name=name))).services
-            addresses = (await session.ask("GetAddresses", pb.GetAddressesRequest())).addresses
-        except RemoteError as error:  # The change is committed nevertheless.
-            return Serving(False, f"whether service {name} serves clients is unknown", (str(error),))
-        serving = describe(service, list(addresses))
-        if serving.is_settled or time.monotonic() >= end_s:
-            return serving
-        await asyncio.sleep(POLL_S)
+    with progress(f"waiting for the first checks of service {name}"):
+        while True:
+            try:
+                (service,) = (await session.ask("GetServices", pb.GetServicesRequest(name=name))).services
+                addresses = (await session.ask("GetAddresses", pb.GetAddressesRequest())).addresses
+            except RemoteError as error:  # The change is committed nevertheless.
+                return Serving(False, f"whether service {name} serves clients is unknown", (str(error),))
+            serving = describe(service, list(addresses))
+            if serving.is_settled or time.monotonic() >= end_s:
+                return serving
+            await asyncio.sleep(POLL_S)
 
 
 def describe(service: pb.ServiceStatus, floating: list[pb.AddressStatus]) -> Serving:
