@@ -16,6 +16,7 @@ from rich.table import Table
 from gale.cli.command import ClickFunction, Command, Session, action, complete_service, query
 from gale.cli.confirm import Confirmation, command_line, confirmed, dry_run_option, undo_lines, yes_option
 from gale.cli.output import CommandResult, with_options
+from gale.cli.progress import progress
 from gale.cli.subcommands.node import why_option
 from gale.cli.subcommands.serving import wait_until_serving
 from gale.config.limits import limited_toml
@@ -366,19 +367,20 @@ async def pending_load_balancers(session: Session) -> dict[str, str]:
     started_s = time.monotonic()
     first = None
     writing_s = 0.0  # A load balancer may fall silent after that, if new programs reset its link.
-    while True:
-        try:
-            status = await session.cluster_status()
-        except RemoteError as error:  # The change is committed nevertheless.
-            return {"the cluster": str(error)}
-        first = first or status
-        pending = {lb["address"]: reason for lb in status["load_balancers"] if (reason := _why_pending(lb, first))}
-        if WRITING in pending.values():
-            writing_s = time.monotonic() - started_s
-        limits_s = {WRITING: session.timeout_s, SILENT: min(writing_s + session.patience_s, session.timeout_s)}
-        if all(time.monotonic() - started_s >= limits_s.get(reason, 0) for reason in pending.values()):
-            return pending
-        await asyncio.sleep(POLL_S)
+    with progress("waiting for every load balancer to apply the change"):
+        while True:
+            try:
+                status = await session.cluster_status()
+            except RemoteError as error:  # The change is committed nevertheless.
+                return {"the cluster": str(error)}
+            first = first or status
+            pending = {lb["address"]: reason for lb in status["load_balancers"] if (reason := _why_pending(lb, first))}
+            if WRITING in pending.values():
+                writing_s = time.monotonic() - started_s
+            limits_s = {WRITING: session.timeout_s, SILENT: min(writing_s + session.patience_s, session.timeout_s)}
+            if all(time.monotonic() - started_s >= limits_s.get(reason, 0) for reason in pending.values()):
+                return pending
+            await asyncio.sleep(POLL_S)
 
 
 def _why_pending(lb: Mapping[str, Any], committed: Mapping[str, Any]) -> str:
