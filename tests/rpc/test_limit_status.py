@@ -200,6 +200,16 @@ async def test_explain_names_the_limit(keys: dict, verdict: str, fields: dict, r
     assert (message.opening, message.limit, message.owner_is_full) == (True, answer.limit, answer.owner_is_full)
 
 
+async def test_explain_names_a_limit_that_the_client_is_within_only_at_this_moment() -> None:
+    async with pair() as (asked, other):
+        reports(other, refused={RATE: 5}, clients={RATE: (GREEDY,)})
+        opened = Explanation("opened", "redirect", "new flow", service="db", node=asked.consensus.state.nodes[A].number)
+        for client in (GREEDY, MODEST):
+            asked.dataplane.explanations = {PacketQuery(client, 40_000, "203.0.113.10", 5432): opened}
+            explained = await ctl(asked, "explain", f"{client}:40000", "203.0.113.10:5432")
+            assert (f"have recently exceeded {RATE}" in explained) == (client == GREEDY)
+
+
 async def test_the_metrics_have_this_machines_attempts_and_each_members_maximum() -> None:
     async with pair() as (asked, other):
         reports(asked, refused={RATE: 5}, reported={RATE: 2})

@@ -1,5 +1,6 @@
 """Tests the management API on the local socket: that gale-ctl finds it, and which permissions it has."""
 
+import asyncio
 import os
 import socket
 import stat
@@ -10,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from gale.cli import command
-from gale.errors import HostError
+from gale.errors import HostError, RemoteError
 from gale.log import Refusals
 from gale.net.rate_limit import API_LIMITS
+from gale.rpc.client import Server, fetch_local_status
 from gale.rpc.management.service import ManagementApi
 from gale.rpc.server import listen_on_socket
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
@@ -72,3 +74,13 @@ async def test_a_socket_in_use_is_refused_and_one_left_behind_is_not(tmp_path: P
 
 async def test_there_is_no_socket_without_a_path() -> None:
     assert await listen_on_socket(None, API_LIMITS, Refusals("refused")) == []
+
+
+async def test_a_socket_that_closes_is_not_blamed_on_tls(tmp_path: Path) -> None:
+    async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        writer.close()
+
+    async with await asyncio.start_unix_server(hang_up, tmp_path / "lb.sock"):
+        with pytest.raises(RemoteError, match="probably because it has stopped"):
+            await fetch_local_status(Server(f"unix:{tmp_path}/lb.sock"), 5)

@@ -72,10 +72,13 @@ async def test_a_client_that_leads_only_in_the_sum_of_the_load_balancers_is_firs
             sampling(box, [replace(SAMPLES[2], client=own), replace(SAMPLES[2], weight=60)])
         lines = (await ctl(asked, "client top --limit 1")).splitlines()
     assert lines[1].split()[:2] == [TALKER, "37.5%"]
-    assert lines[2:] == [
-        "This is an estimate from 4 sampled packets in 2s.",
-        "Replies in modes l2 and l3 bypass gale, and are not seen.",
-    ]
+    assert lines[2:] == ["This is an estimate from 4 sampled packets in 2s."]
+
+
+async def test_the_ranking_says_that_it_lacks_the_replies_of_direct_server_return() -> None:
+    async with load_balancer(shared=replace(SHARED, services=(replace(SHARED.services[0], mode="l3"),))) as box:
+        sampling(box, SAMPLES)
+        assert "Replies in modes l2 and l3 bypass gale" in await ctl(box, "client top")
 
 
 async def test_a_load_balancer_that_is_down_or_too_old_is_named() -> None:

@@ -169,14 +169,19 @@ def _place(
     except ConfigError as error:
         raise _combined([*obstacles, error]) from None
     if not source and not private_interface and (others := network.other_networks(public)):
-        doubt = (
-            f"this machine is also in {others}, but without --source, gale opens its control ports at {own_ip} and"
-            " checks nodes from there: if the nodes are in the other network, give an unused address of it as --source"
-        )
         if network.is_internal(own_ip):
-            click.echo(f"warning: {doubt}, after gale-ctl cluster reset", err=True)
+            click.echo(
+                f"warning: gale will reach your servers and the other load balancers from {own_ip}. If they are in"
+                f" {others} instead, run gale-ctl cluster reset, and add an unused address of that network as --source",
+                err=True,
+            )
         else:
-            obstacles.append(ConfigError(f"{doubt}, and otherwise add --source {address}"))
+            doubt = (
+                f"this machine is also in {others}, but without --source, gale opens its control ports at {own_ip} and"
+                " checks nodes from there: if the nodes are in the other network, give an unused address of it as"
+                f" --source, and otherwise add --source {address}"
+            )
+            obstacles.append(ConfigError(doubt))
     for floating, name in {address: public, source or address: private}.items():
         try:
             network.require_unused(floating, name)

@@ -85,6 +85,8 @@ def _removal_advice() -> tuple[list[str], list[str]]:
     try:
         status = asyncio.run(ask_local(Session.cluster_status))
     except RemoteError:
+        if not LB.directory.exists():  # It has no certificate, so it has never joined a cluster with a token.
+            return [], []
         advice = ["if other load balancers still list this one, run gale-ctl cluster remove ADDRESS on one of them"]
         return advice, advice
     own, voters = status["asked"], status["voters"]

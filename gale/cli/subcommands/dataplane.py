@@ -12,6 +12,7 @@ from gale.cli.rates import with_rates
 from gale.cli.tables import explanation_table, lost_frame_tables, traffic_table, unknown_name_tables, verdict_table
 from gale.cli.wording import CitingCommand
 from gale.config.reading import ip_address
+from gale.core.config.limits import client_network
 from gale.rpc.management.dataplane import client_name, explanations_to_dicts
 from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
@@ -89,18 +90,21 @@ async def explain(
     parts = explanations_to_dicts(answer.load_balancers)
     require_answer(parts)
     named = await session.named(parts)
-    notes = [] if source[1] else await _port_notes(session, parts)
+    name = next((part["service"] for part in parts if part["node"]), "")
+    asked = pb.GetServicesRequest(name=name, ask_others=True)
+    services = (await session.ask("GetServices", asked)).services if name else ()
+    notes = [note for service in services for note in _notes(service, source)]
     data = {"load_balancers": parts, "source_port": request.source_port, "notes": notes}
     return CommandResult(data, lambda: (*map(explanation_table, named), *notes))
 
 
-async def _port_notes(session: Session, parts: Parts) -> list[str]:
-    """Return a note if the member in an explanation holds only for the port that gale-ctl has assumed."""
-    name = next((part["service"] for part in parts if part["node"]), "")
-    services = (await session.ask("GetServices", pb.GetServicesRequest(name=name))).services if name else ()
-    if any(service.routing > 1 and service.affinity != "client" for service in services):
-        return [f"This assumes the client's port {ASSUMED_PORT}. From another port, it may get another member."]
-    return []
+def _notes(service: pb.ServiceStatus, source: Endpoint) -> Iterator[str]:
+    """Say why the client's other packets may fare differently than the one that reaches a member."""
+    if not source[1] and service.routing > 1 and service.affinity != "client":
+        yield f"This assumes the client's port {ASSUMED_PORT}. From another port, it may get another member."
+    for limit, refusals in sorted(service.refusals.items()):
+        if client_network(source[0]) in refusals.clients:
+            yield f"Other attempts of this client have recently exceeded {limit}."
 
 
 @click.command(cls=CitingCommand)

@@ -149,7 +149,7 @@ def test_init_opens_no_control_port_on_a_public_address_unasked(machine: Path) -
 
 
 def test_init_warns_of_a_second_network_and_later_names_all_obstacles(machine: Path) -> None:
-    assert "warning: this machine is also in 203.0.113.0/24 on eth0," in init(f"--address {ADDRESS}", 0)
+    assert "If they are in 203.0.113.0/24 on eth0 instead" in init(f"--address {ADDRESS}", 0)
     (refusal,) = init("--address 203.0.113.2", 1).splitlines()
     for obstacle in ("lb.toml", "ca.key", f"{machine}/state", "cluster reset", "--source", "machine's own address"):
         assert obstacle in refusal
