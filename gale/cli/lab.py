@@ -66,6 +66,10 @@ def command(name: str | None = None, **settings: Any) -> Callable[[Callable[...,
     def decorate(function: Callable[..., None]) -> click.Command:
         @wraps(function)
         def run(lab: Lab, /, **options: Any) -> None:
+            if has_user_namespace():
+                raise LabError(f"{IN_USER_NAMESPACE}; scripts/demo works here too")
+            if os.geteuid() != 0:
+                raise LabError("network namespaces need root: sudo gale-lab …")
             try:
                 function(lab, **options)
             except LabError as error:
@@ -84,9 +88,6 @@ interface_option = click.option(
     default="private",
     show_default=True,
     help="Interface of the machine. Only the load balancers of a --site have a management interface.",
-)
-watched_option = click.option(
-    "--watched", "watched_s", metavar="SECONDS", default=WATCHED_S, show_default=True, help="Time between two steps."
 )
 
 
@@ -114,10 +115,6 @@ def main(context: click.Context, prefix: str) -> None:
       sudo gale-lab exec lb-0 -- gale-ctl cluster status
       sudo gale-lab down
     """
-    if has_user_namespace():
-        raise LabError(f"{IN_USER_NAMESPACE}; scripts/demo works here too")
-    if os.geteuid() != 0:
-        raise LabError("network namespaces need root: sudo gale-lab …")
     context.obj = Lab(prefix)
 
 
@@ -403,7 +400,14 @@ def down(lab: Lab, debug: bool) -> None:
 
 @command()
 @click.option("--once", is_flag=True, help="Play one round, instead of repeating until you press Ctrl-C.")
-@watched_option
+@click.option(
+    "--watched",
+    "watched_s",
+    metavar="SECONDS",
+    default=WATCHED_S,
+    show_default=True,
+    help="Time between two steps.",
+)
 def demo(lab: Lab, once: bool, watched_s: float, debug: bool) -> None:
     """Watch a cluster survive failures under traffic.
 

@@ -154,6 +154,15 @@ def test_an_unprivileged_container(tmp_path: Path) -> None:
         assert done.returncode == code
 
 
+@pytest.mark.parametrize("user", ["--map-root-user", "--map-user=1000"])
+@pytest.mark.parametrize(
+    "program", [["-m", "gale.cli.lab", "demo"], ["-c", "from gale.linux.bpf import syscall; syscall.require_bpf()"]]
+)
+def test_nobody_in_a_user_namespace_is_advised_to_become_root(user: str, program: list[str]) -> None:
+    done = subprocess.run(["unshare", user, sys.executable, *program], check=False, capture_output=True, text=True)
+    assert "unprivileged container (a user namespace)" in done.stderr.splitlines()[-1]
+
+
 def test_a_boot_waits_for_the_own_address(net: Network, tmp_path: Path) -> None:
     output = []
 

@@ -143,7 +143,8 @@ def test_an_address_that_this_machine_lacks_is_an_obstacle(tmp_path: Path) -> No
 
 def test_a_port_in_use_is_an_obstacle(tmp_path: Path, taken: int) -> None:
     obstacles = list(lb_obstacles(load_lb(config(tmp_path, port=taken))))
-    assert f"private_interface.node_port: cannot listen on 127.0.0.1:{taken}: Address already in use" in obstacles[0]
+    in_use = f"private_interface.node_port: cannot listen on 127.0.0.1:{taken}: Address already in use"
+    assert sum(in_use in obstacle for obstacle in obstacles) == 1  # A machine without BCC adds an obstacle of its own.
 
 
 @pytest.fixture

@@ -1,6 +1,7 @@
 """Tests which steps the release check runs, how it stops them, and that the three commands reach every test file."""
 
 import re
+import shutil
 import subprocess
 from dataclasses import replace
 from pathlib import Path
@@ -13,6 +14,7 @@ from tests.support.release_steps import GATE, STEPS, Step, owner
 from tests.support.released import COMMITS
 
 ROOT = Path(__file__).parents[3]
+pytestmark = pytest.mark.skipif(not (shutil.which("git") and (ROOT / ".git").exists()), reason="needs a git clone")
 
 
 def commit():
