@@ -16,12 +16,11 @@ from typing import NamedTuple
 
 from e2e.kernel.initramfs import archive
 
-MODULES = (
-    "virtio_pci", "virtiofs", "overlay", "veth", "bridge", "sch_ingress", "cls_bpf", "wireguard", "tun",
-    "nft_chain_nat", "nft_masq", "cls_u32", "act_mirred", "8021q",
-)  # fmt: skip
+LAB_MODULES = "virtio_pci", "overlay", "veth", "bridge", "sch_ingress", "cls_bpf"
+MODULES = *LAB_MODULES, "wireguard", "tun", "nft_chain_nat", "nft_masq", "cls_u32", "act_mirred", "8021q"
 STEADY = ("-accel", "tcg,thread=single", "-icount", "shift=0", "-smp", "1")
 VIRTIOFSD = "/usr/lib/qemu/virtiofsd"
+MOUNT_9P = "-t 9p -o ro,trans=virtio,cache=loose,msize=512000"
 MEMORY = "3G"
 SOCKET_WITHIN_S = 5.0
 KERNEL_OPTIONS = "console=ttyS0 quiet panic=-1 mitigations=off no_timer_check"
@@ -33,7 +32,7 @@ export PATH=/usr/bin:/bin:/usr/sbin:/sbin HOME=/root TERM=dumb
 /busybox mount -t proc proc /proc
 /busybox mount -t devtmpfs dev /dev
 for module in {modules}; do /busybox insmod /modules/$module.ko || echo "$module: not loaded"; done
-/busybox mount -t virtiofs -o ro machine /machine
+/busybox mount {sharing} machine /machine
 /busybox mount -t tmpfs -o size=1G memory /memory
 /busybox mkdir /memory/upper /memory/work
 /busybox mount -t overlay -o lowerdir=/machine,upperdir=/memory/upper,workdir=/memory/work root /root
@@ -59,6 +58,9 @@ class Machine(NamedTuple):
     cpu: str
     kernel_options: str
     root: Path
+    rootless: bool = False
+    """virtiofsd needs root, so without it qemu shares the files itself, over 9p. Debian's cloud kernels lack 9p."""
+    modules: Sequence[str] = MODULES
 
 
 PC = Machine("x86_64", "q35", "max", KERNEL_OPTIONS, Path("/"))
@@ -98,12 +100,14 @@ def modules_in_order(folder: Path, wanted: Iterable[str]) -> list[Path]:
     return order
 
 
-def make_initramfs(kernel: Path, command: str, more: Iterable[str] = (), root: Path = PC.root) -> bytes:
+def make_initramfs(kernel: Path, command: str, more: Iterable[str] = (), machine: Machine = PC) -> bytes:
     """Build an initramfs that runs a command. `more` names modules beyond those that every guest needs."""
-    modules = modules_in_order(modules_of(kernel), [*MODULES, *more])
-    init = INIT.format(modules=" ".join(map(module_name, modules)), command=shlex.quote(command), ended=ENDED)
+    drivers, sharing = (("9pnet_virtio", "9p"), MOUNT_9P) if machine.rootless else (("virtiofs",), "-t virtiofs -o ro")
+    modules = modules_in_order(modules_of(kernel), [*machine.modules, *drivers, *more])
+    names = " ".join(map(module_name, modules))
+    init = INIT.format(modules=names, sharing=sharing, command=shlex.quote(command), ended=ENDED)
     files = {f"modules/{module_name(file)}.ko": module_content(file) for file in modules}
-    files["busybox"] = (root / "bin/busybox").read_bytes()
+    files["busybox"] = (machine.root / "bin/busybox").read_bytes()
     files["bin/sh"] = files["busybox"]
     files["init"] = init.encode()
     return archive(["bin", "dev", "machine", "memory", "modules", "proc", "root"], files)
@@ -169,12 +173,17 @@ def boot(
       however busy the host is.
     """
     (image,) = (kernel / "boot").glob("vmlinuz-*")
-    memory = "memory-backend-memfd,id=memory,share=on,size=" + MEMORY
+    sharing = [
+        "-object", f"memory-backend-memfd,id=memory,share=on,size={MEMORY}", "-numa", "node,memdev=memory",
+        "-chardev", f"socket,id=machine,path={at}", "-device", "vhost-user-fs-pci,chardev=machine,tag=machine",
+    ]  # fmt: skip
+    if machine.rootless:
+        export = f"local,path={machine.root},mount_tag=machine,security_model=none,readonly=on,multidevs=remap"
+        sharing = ["-virtfs", export]
     command = [
         *qemu(debian, (kernel / "boot", at.parent), machine), "-machine", machine.board, "-cpu", machine.cpu,
         *(STEADY if steady else ("-accel", "tcg,thread=multi", "-smp", str(os.cpu_count()))),
-        "-m", MEMORY, "-object", memory, "-numa", "node,memdev=memory",
-        "-chardev", f"socket,id=machine,path={at}", "-device", "vhost-user-fs-pci,chardev=machine,tag=machine",
+        "-m", MEMORY, *sharing,
         "-kernel", str(image), "-initrd", str(initramfs), "-append", machine.kernel_options,
         "-display", "none", "-serial", "stdio", "-monitor", "none", "-no-reboot", *options,
     ]  # fmt: skip
@@ -207,14 +216,14 @@ def run(
 ) -> int:
     """Run a command in a guest, pass each console line to `show`, and return the command's exit code.
 
-    The guest mounts the machine's root, by default the host's, over virtiofs and with an overlay in memory. Nothing
+    The guest mounts the machine's root, by default the host's, read-only and with an overlay in memory. Nothing
     that it writes is kept. `steady` and `options` are passed on to `boot`.
     """
     code = 1
     with tempfile.TemporaryDirectory() as directory:
         initramfs, at = Path(directory) / "initramfs", Path(directory) / "socket"
-        initramfs.write_bytes(make_initramfs(kernel, command, root=machine.root))
-        sharing = share(str(machine.root), at)
+        initramfs.write_bytes(make_initramfs(kernel, command, machine=machine))
+        sharing = [] if machine.rootless else [share(str(machine.root), at)]
         guest = boot(kernel, initramfs, at, steady=steady, machine=machine, options=options)
         ending = threading.Timer(seconds, guest.kill)
         ending.start()
@@ -226,7 +235,7 @@ def run(
                     code = int(line.removeprefix(ENDED))
         finally:
             ending.cancel()
-            for process in (sharing, guest):
+            for process in (*sharing, guest):
                 process.kill()
                 process.wait()
     return code

@@ -13,10 +13,7 @@ import sys
 import time
 from collections.abc import Sequence
 from functools import partial
-from unittest.mock import patch
 
-from gale.core.state.commands import SECRET_BYTES
-from gale.dataplane.programs.program import Secrets
 from gale.linux.bpf import jiffies
 from gale_lab import netns
 from gale_lab.cluster import Lab
@@ -158,12 +155,7 @@ def main() -> None:
     try:
         for name, hook in HOOKS.items():
             lab.configure(name, hook=hook)
-        # A new cluster loads all programs again once it has agreed on a secret. Choosing that now saves minutes.
-        secret = secrets.token_bytes(SECRET_BYTES)
-        with (
-            patch("gale.lb.controller.token_bytes", lambda _: secret),
-            patch.object(Secrets, "new", lambda: Secrets.shared(secret)),
-        ):
+        with forks.one_secret():
             lab.fork_programs()
         report("the daemons are starting")
         fail_over(lab)

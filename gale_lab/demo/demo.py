@@ -57,11 +57,12 @@ class Figure:
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """A Pace has the seconds between two steps, the requests a second, and the seconds between two status requests."""
+    """A Pace says how much the demo asks of its machine."""
 
     watched_s: float = WATCHED_S
-    rate: float = 100.0
-    status_s: float = 0.1
+    rate: float = 100.0  # The clients open this many connections a second.
+    status_s: float = 0.1  # Each load balancer is asked for its status this often.
+    restores_power: bool = True  # Without this, only one round can be played.
 
 
 def play(
@@ -83,7 +84,7 @@ def play(
         lab.wait_routing(STARTS_WITHIN_S, while_starting, watch)
         screen.say(f"All servers are healthy, {time.monotonic() - start_s:.1f} s after the start.")
         with lab.traffic(rate=pace.rate, duration_s=TRAFFIC_S, client=CLIENT) as traffic:
-            acts = Demo(lab, traffic, watch, screen, check, pace.watched_s)
+            acts = Demo(lab, traffic, watch, screen, check, pace)
             acts.first_answers()
             first = Figure("first requests forwarded after", f"{time.monotonic() - start_s:.1f} s")
             for number in [0] if once else count():
@@ -106,7 +107,7 @@ class Demo:
         watch: StatusFeed,
         screen: DemoScreen,
         check: Callable[[], None],
-        watched_s: float = WATCHED_S,
+        pace: Pace,
     ) -> None:
         self._lab = lab
         self._topology = lab.topology
@@ -116,8 +117,7 @@ class Demo:
         self._screen = screen
         # This is called often, and raises an error to stop the demo.
         self._check = check
-        # The traffic is shown for this long between two steps.
-        self._watched_s = watched_s
+        self._pace = pace
         self._shown_s = 0.0
         self._act: Act | None = None
         self._kept: TrafficFeed | None = None
@@ -164,7 +164,9 @@ class Demo:
             self._begin(f"Clients open {OPEN_CONNECTIONS} connections, and keep using them")
             self._watch_traffic()
             cut_s = time.monotonic()
-            figures += [*self._power_off_holder(holder), *self._power_on_lb(holder)]
+            figures += self._power_off_holder(holder)
+            if self._pace.restores_power:
+                figures += self._power_on_lb(holder)
             figures.append(self._count_broken(kept, holder, cut_s))
         if unexpected := unexpected_failures(self._traffic.samples.copy(), self._windows):
             raise LabError(f"{len(unexpected)} requests failed that should not have, the first: {unexpected[0].kind}")
@@ -320,7 +322,7 @@ class Demo:
 
     def _watch_traffic(self) -> None:
         """Show the traffic for a while between two steps."""
-        end = time.monotonic() + self._watched_s
+        end = time.monotonic() + self._pace.watched_s
         while time.monotonic() < end:
             self._poll()
 

@@ -3,15 +3,20 @@
 import importlib
 import os
 import pkgutil
+import secrets
 import sys
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 from pyroute2.netns import setns
 
 from gale import cli
+from gale.core.state.commands import SECRET_BYTES
+from gale.dataplane.programs.program import Secrets
 from gale_lab import netns, processes
 from gale_lab.processes import Process
 
@@ -28,6 +33,20 @@ def wanted() -> bool:
 def import_all() -> None:
     for name in (*IMPORTED, *(module.name for module in pkgutil.walk_packages(cli.__path__, "gale.cli."))):
         importlib.import_module(name)
+
+
+@contextmanager
+def one_secret() -> Iterator[None]:
+    """Give all load balancers that are forked in this block the secret that their cluster is going to agree on.
+
+    A new cluster would otherwise load all programs a second time, which takes minutes in a guest.
+    """
+    secret = secrets.token_bytes(SECRET_BYTES)
+    with (
+        patch("gale.lb.controller.token_bytes", lambda _: secret),
+        patch.object(Secrets, "new", lambda: Secrets.shared(secret)),
+    ):
+        yield
 
 
 def is_program(command: Sequence[str]) -> bool:
@@ -65,6 +84,7 @@ def _fork(namespace: str, command: Sequence[str], output: int, errors: int, envi
         os.setsid()
         for descriptor, target in ((os.open(os.devnull, os.O_RDONLY), 0), (output, 1), (errors, 2)):
             os.dup2(descriptor, target)
+        os.closerange(3, os.sysconf("SC_OPEN_MAX"))  # The parent's locks and pipes must not stay open here.
         setns(str(netns.path(namespace)))
         os.environ.update(environment)
         sys.stdin, sys.stdout, sys.stderr = os.fdopen(0), os.fdopen(1, "w"), os.fdopen(2, "w", buffering=1)

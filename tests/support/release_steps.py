@@ -251,6 +251,12 @@ STEPS = {
     "kubernetes": _tests(
         "e2e/kubernetes", "gale/kubernetes/ docs/KUBERNETES", 40, script="scripts/install-kubernetes-lab"
     ),
+    "demo-container": _tests(
+        "e2e/image/test_demo_guest.py",
+        f"{_LAB} {_PROGRAMS} e2e/kernel/ scripts/demo scripts/install scripts/debian.sh requirements/runtime.lock",
+        45,
+        apt="debootstrap slirp4netns",
+    ),
     "installation": _tests("e2e/installation", _PACKAGE, 40, apt="build-essential debhelper pipx"),
     "image-running": _tests(
         "e2e/image", f"{_IMAGE} docs/INSTALLING.md docs/HIGH-AVAILABILITY.md", 75, apt="debootstrap slirp4netns"
