@@ -62,9 +62,11 @@ def main(programs: str, watched_s: str) -> None:
     shipped.DIRECTORY = Path(programs)
     screen = HostScreen()
     screen.say("The guest has booted, and is importing gale.")
+    gc.disable()  # The imports leave no garbage, and searching for it takes long.
     for module in (*forks.IMPORTED, "gale.cli.lb", "gale.cli.node"):
         importlib.import_module(module)
-    gc.freeze()  # Otherwise every fork would copy all objects when it collects garbage.
+    gc.freeze()
+    gc.enable()
     lab, pace = GuestLab(), Pace(float(watched_s), RATE, STATUS_S, restores_power=False)
     try:
         with forks.one_secret():

@@ -1,5 +1,6 @@
 """Starts gale's programs as forks of this process, because importing them takes a minute in a slow guest."""
 
+import gc
 import importlib
 import os
 import pkgutil
@@ -84,6 +85,7 @@ def _fork(namespace: str, command: Sequence[str], output: int, errors: int, envi
         os.setsid()
         for descriptor, target in ((os.open(os.devnull, os.O_RDONLY), 0), (output, 1), (errors, 2)):
             os.dup2(descriptor, target)
+        gc.freeze()  # Collecting inherited objects would copy their memory, and close descriptors that are reused.
         os.closerange(3, os.sysconf("SC_OPEN_MAX"))  # The parent's locks and pipes must not stay open here.
         setns(str(netns.path(namespace)))
         os.environ.update(environment)
