@@ -12,11 +12,15 @@ from gale.core.text.listing import join_some
 from gale.dataplane.interface_lock import is_interface_locked
 from gale.errors import RemoteError
 from gale.lb.identity import own_credentials
+from gale.manual import with_manual_paths
 from gale.rpc.client import PIECE, Server, operator_link
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
 PREVIEW_S = 30.0
+LAGGING_ADVICE = (
+    "a reload applies only what differs from the previous file: docs/SERVICES.md#editing-lbtoml-in-a-cluster"
+)
 
 Preview = Mapping[str, Any]
 """A Preview is a ReloadPreview message as a dictionary, or just an "error" that says why there is no preview."""
@@ -64,3 +68,4 @@ def preview_lines(preview: Preview, names: Mapping[str, str] | None = None) -> I
         yield f"{action} would change nothing in the cluster's configuration"
     if preview["lagging"]:
         yield f"the file lags behind the cluster, which keeps its own version of {join_some(preview['lagging'])}"
+        yield with_manual_paths(LAGGING_ADVICE)

@@ -56,4 +56,4 @@ def test_written_toml_keeps_every_text() -> None:
         "empty": {},
         "node": [{"check": {"tcp": 1}, "backup": True}, {"check": {"headers": {"A b": text}}}],
     }
-    assert tomllib.loads(to_toml(tables, comment=text)) == tables
+    assert tomllib.loads(to_toml(tables, text)) == tables

@@ -171,7 +171,7 @@ def _place(
     if not source and not private_interface and (others := network.other_networks(public)):
         if network.is_internal(own_ip):
             click.echo(
-                f"warning: gale will reach your servers and the other load balancers from {own_ip}. If they are in"
+                f"warning: gale expects your servers and the other load balancers on {public}. If they are in"
                 f" {others} instead, run gale-ctl cluster reset, and add an unused address of that network as --source",
                 err=True,
             )

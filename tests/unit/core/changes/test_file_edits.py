@@ -190,3 +190,11 @@ def test_version_1_of_the_format_can_be_read() -> None:
         "637032026c343a04697076342a0b0803108827180120e0d40338014007"
     )
     assert decode_loaded(sample) == (FileVersion(SharedConfig(services=(Service("web", 80, 80),)), 7),)
+
+
+def test_a_file_that_a_reload_would_not_apply_is_enforced_after_a_fresh_export(cluster: Cluster) -> None:
+    cluster.reload(A, lambda text: HEAVIER(text) + SHOP)
+    assert not cluster.reload(B, lambda _: FIRST)
+    cluster.reload(B, lambda _: cluster.exported())
+    cluster.reload(B, lambda _: FIRST)
+    assert cluster.has()
