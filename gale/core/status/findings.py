@@ -176,7 +176,7 @@ def _load_balancer_problems(cluster: ClusterFacts, lb: LoadBalancerHealth) -> It
         step = replace if cluster.quorum else _recovery_step(cluster)
         yield absent(f"{since}{cause}.{risk}", f"Check gale-lb there. {step}".strip())
     elif lb.role == SLOW:
-        text = f"{subject} has just stopped, or is slow or behind a firewall: its API is silent ({lb.reason})."
+        text = f"{subject} is slow or behind a firewall, or has just stopped: its API is silent ({lb.reason})."
         step = "If this lasts, open gale's ports there as docs/NETWORKS.md lists them, and check that machine's load."
         yield Problem(impact, text, step)
     elif lb.role == IGNORED:
