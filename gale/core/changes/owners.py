@@ -111,7 +111,8 @@ def preview_change(state: ClusterState, change: Change, reserved: Reserved, unre
     require(owner == FILE or change.health in (None, state.shared.health), HEALTH, None, f"belongs to {FILE}")
     before = state.owners.get(owner, SharedConfig())
     others = {name: other for other in state.owners if other != owner for name in state.owners[other].entries}
-    taken = {name: others.pop(name) for name in change.takes if name in others}
+    incoming = change.shared.entries if change.takes else {}
+    taken = {name: others.pop(name) for name in change.takes if name in others and name in incoming}
     after = yield from _apply_to_owner(state, before, change, others)
     owners = {**state.owners, owner: after}
     owners |= {other: owners[other].without(taken) for other in set(taken.values())}

@@ -83,6 +83,11 @@ def test_no_edit_takes_a_service_from_a_program(cluster: Cluster) -> None:
     assert owners(cluster) == {"web": FILE, "api": FILE, "pod": "kubernetes"}
 
 
+def test_a_change_cannot_take_an_entry_that_it_lacks(cluster: Cluster) -> None:
+    assert not cluster.change(Change(FILE, read(FIRST + SHOP).shared.services, takes=("service pod",)))
+    assert owners(cluster)["pod"] == "kubernetes"
+
+
 def test_an_export_does_not_bring_back_what_a_program_has_removed(cluster: Cluster) -> None:
     saved = cluster.exported()
     assert not cluster.set(owner="kubernetes", whole=True)
