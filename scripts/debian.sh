@@ -19,10 +19,10 @@ may_install() { [ "$(id -u)" = 0 ] && [ -w /var/lib/dpkg ]; }
 with_fresh_lists() (
     lists=$(mktemp -d)
     trap 'rm -r "$lists"' EXIT
-    chmod 755 "$lists" # apt downloads them as another user.
     mkdir "$lists"/{lists,cache}
     apt_options=(-o Dir::State::Lists="$lists/lists" -o Dir::Cache="$lists/cache")
-    may_install || apt_options+=(-o APT::Sandbox::User=root) # A user namespace may have no other user.
+    # apt downloads them as the user _apt, which a user namespace may lack.
+    chown _apt "$lists" 2>/dev/null || apt_options+=(-o APT::Sandbox::User=root)
     apt-get -qq "${apt_options[@]}" update >&2 || true # One broken source need not matter.
     "$@"
 )
