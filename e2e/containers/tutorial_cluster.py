@@ -115,7 +115,8 @@ class TutorialCluster:
         def unhealthy() -> str | None:
             for machine in self.load_balancers:
                 status = machine.run("gale-ctl status", check=False)
-                if not status.startswith("Serving 1 of 1 service, with no problems.") or status.count(" standby") != 2:
+                waiting = re.findall(" (?:standby|follower)", status)  # Before 0.9, the table has Raft's roles.
+                if not status.startswith("Serving 1 of 1 service, with no problems.") or len(waiting) != 2:
                     return f"{machine.name}: {status}"
             return None
 
