@@ -119,8 +119,8 @@ class Session:
         lacks_quorum = error.kind is ErrorKind.NO_QUORUM or (own is not None and not own.quorum)
         if not (lacks_quorum or advice):
             return ""
-        outcome = ", but a change may still take effect later" if was_repeated else ", so nothing was changed"
-        outcome = "" if method.startswith(("Get", "Preview")) else outcome
+        late = "" if method.startswith(("Get", "Preview")) else ", but a change may still take effect later"
+        outcome = late if was_repeated else ", so nothing was changed"  # Some changes begin with a query.
         fault = "there is no quorum" if lacks_quorum else "the cluster cannot commit"
         return f"{fault}{outcome}. {advice or 'See gale-ctl status.'}"
 
