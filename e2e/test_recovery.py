@@ -232,7 +232,7 @@ def test_a_pair_reunites_after_working_alone(lab: Lab, machines: list[Server], t
                 assert re.search("nothing was changed.*recover --temporary", first.ctl(change, code=1))
             first.config.write_text(first.config.read_text() + service)
             first.reload()
-            until(lambda: None if re.search("the edit of.*--temporary", first.log.read_text()) else "a warning", 30)
+            until(lambda: None if re.search("no quorum: the edit of", first.log.read_text()) else "a warning", 30)
             assert "weekend" not in first.ctl("service list")
             operator.follow("Working alone for a while", first, second)
             first.ctl("client ban 192.0.2.7")
