@@ -114,7 +114,7 @@ def dashboard() -> dict[str, Any]:
 
 
 def test_every_variable_and_every_panel_of_the_dashboard_finds_something(lab: Lab, ask: Ask) -> None:
-    """Queries that show only failures are run without that filter, and one node is drained to provide data."""
+    """Queries that show only failures are run without that filter, and a drain and a limit provide data."""
     ctl = Ctl.of(lab)
     chosen = {"__rate_interval": "10s"}
     for variable in dashboard()["templating"]["list"]:
@@ -132,10 +132,12 @@ def test_every_variable_and_every_panel_of_the_dashboard_finds_something(lab: La
         for target in panel.get("targets", ())
     ]
     ctl("node drain node-1")
+    ctl("service change default max_connections=10000")
     try:
         with lab.traffic(rate=50):
             until(lambda: "; ".join(query for query in queries if not run_query(ask, query)) or None, within_s=20)
     finally:
+        ctl("config undo")
         ctl("node undrain node-1")
 
 
