@@ -132,9 +132,11 @@ async def test_a_survivor_refuses_changes_until_it_works_alone_and_its_partner_r
     with monkeypatch.context() as patch:
         patch.setattr("gale.raft.consensus.REFUSE_AFTER_S", 0.1)
         await eventually(second.consensus._refusal)
+        # A recovery is advised only once it would be accepted.
+        await eventually(lambda: first.address not in second.consensus.status().connected)
         for change in ("client ban 192.0.2.6", "cluster transfer"):
             refusal = await site.ctl(second, change, code=1)
-            assert all(words in refusal for words in ("nothing was changed", "cluster recover --temporary"))
+            assert all(words in refusal for words in ("nothing was changed", "cluster recover --temporary")), refusal
     assert "member again by itself" in await site.ctl(second, "cluster recover --temporary --yes")
     await site.ctl(second, "client ban 192.0.2.7")
     assert "has no partner" in await site.ctl(second, "status -o json")
