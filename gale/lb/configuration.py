@@ -130,9 +130,9 @@ class Configurator(Feature):
         Raises InvalidKeyError, also for a key that an older load balancer in the cluster does not know.
         """
         state = self._consensus.state
-        for name in change.takes[:1]:
-            reason = state.why_unsupported(ADOPTION_SINCE, "a change of owners")
-            require(not reason, name, None, f"belongs to {owner_of(state, name)}, and {reason}")
+        if change.takes and (reason := state.why_unsupported(ADOPTION_SINCE, "a change of owners")):
+            name = change.takes[0]
+            raise InvalidKeyError(name, None, f"belongs to {owner_of(state, name)}, and {reason}")
         preview = yield from preview_change(state, change, self._reserved)
         pieces = []
         # With a roster, another load balancer may join at any moment.

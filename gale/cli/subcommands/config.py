@@ -161,7 +161,9 @@ def owner_lines(others: Iterable[Part], copies: Container[str] | None = None) ->
     for other in others:
         groups.setdefault((other["owner"], other["entry"] in (copies or ())), []).append(other["entry"])
     for (owner, is_copied), entries in groups.items():
-        where = "" if copies is None else ", and only copied in the file" if is_copied else ", and not in the file"
+        where = ""
+        if copies is not None:
+            where = ", and only copied in the file" if is_copied else ", and not in the file"
         yield escape(f"owned by {owner}{where}: {join_some(entries, OWNED_SHOWN)}")
     if copies is not None and any(owner == OPERATOR for owner, _ in groups):
         yield f"gale-ctl config adopt hands the entries of {OPERATOR} to lb.toml"
