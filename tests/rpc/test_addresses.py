@@ -9,6 +9,7 @@ import pytest
 
 import gale
 from gale.clock import SystemClock
+from gale.core.floating.confirmation import STARTS
 from gale.core.state.commands import Announce, Assign
 from gale.rpc.management import addresses
 from tests.rpc.box import ADDRESS, Box, load_balancer
@@ -55,6 +56,29 @@ async def test_a_move_returns_when_the_new_holder_has_the_address(box: Box) -> N
     moved = await moving
     assert moved.returncode == 0
     assert f"address {PUBLIC}: held by {OTHER}\n" in moved.stdout
+
+
+async def test_a_move_is_not_refused_because_the_targets_start_has_used_up_the_time(
+    box: Box, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reasons, confirmations, statuses = [STARTS], [asyncio.Event().wait], addresses.address_statuses
+
+    def starting_at_first(*arguments):
+        (status,) = statuses(*arguments)
+        if reasons:
+            status.ineligible[OTHER] = reasons.pop()
+        return [status]
+
+    async def late_at_first(*_) -> None:
+        if confirmations:
+            await confirmations.pop()()
+
+    monkeypatch.setattr(addresses, "ASK_AGAIN_S", 0)
+    monkeypatch.setattr(addresses, "CONFIRMATION_TIMEOUT_S", 1)
+    monkeypatch.setattr(addresses, "address_statuses", starting_at_first)
+    monkeypatch.setattr(box.operator, "confirm_flows", late_at_first)
+    moved = await run_ctl(box, "address", "move", PUBLIC, OTHER)
+    assert (moved.returncode, moved.stderr, holding(box).holder, confirmations) == (0, "", OTHER, [])
 
 
 @pytest.mark.parametrize("alive", [True, False])
