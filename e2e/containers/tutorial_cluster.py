@@ -54,7 +54,7 @@ class TutorialCluster:
             error.add_note(_journal(machine, lines=40))
             raise
         print(f"{machine.name}$ {text.strip()}\n{printed}")  # noqa: T201  pytest shows it after a failure
-        if token := re.search(r"--token (\S+)", printed):
+        if token := re.search(r"--token (?!TOKEN\b)(\S+)", printed):
             self.token = token[1]
         return printed
 
