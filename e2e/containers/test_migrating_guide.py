@@ -104,7 +104,7 @@ class Site:
     def return_to_keepalived(self):
         start = BACK_TO_KEEPALIVED.quotes("sudo systemctl enable --now keepalived")
         self.type(self.master, start)
-        self.await_output("sudo gale-ctl status", "keepalived may still be running")
+        self.await_output(BACK_TO_KEEPALIVED.quotes("sudo gale-ctl status"), "keepalived may still be running")
         for machine in self.both:
             self.type(machine, BACK_TO_KEEPALIVED.quotes("sudo gale-ctl cluster reset"))
         self.type(self.standby, start)
