@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from gale.core.floating.without_quorum import SILENT_MS
-from gale.lb.access import INSTALLATION
+from gale.lb.api.access import INSTALLATION
 from gale_lab import certificates
 from gale_lab.cluster import Lab
 from tests.support.commands import assert_one_line_error

@@ -218,8 +218,8 @@ class LimitUsage:
     # reported. Each retransmitted SYN is an attempt.
     refused: Mapping[str, int] = field(default_factory=dict)
     reported: Mapping[str, int] = field(default_factory=dict)
-    # For each limit, these are the clients that it has refused or reported recently (gale/lb/limits.py), or a sample
-    # if there are hundreds. A client is an IPv4 address, or an IPv6 network such as "2001:db8::/64".
+    # For each limit, these are the clients that it has refused or reported recently (gale/lb/balancing/limits.py), or a
+    # sample if there are hundreds. A client is an IPv4 address, or an IPv6 network such as "2001:db8::/64".
     clients: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
     def is_full(self, number: int) -> bool:

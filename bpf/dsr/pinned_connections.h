@@ -8,7 +8,7 @@
  * table of pinned connections, an LRU map whose stored name is `strays`, by these rules:
  *
  * 1. A connection that has an entry goes to the node in that entry, as long as the node exists. So does one that is in
- *    the map `reported`, where gale-lb keeps what the agents know from their sockets (gale/lb/socket_reports.py).
+ *    the map `reported`, where gale-lb keeps what the agents know from their sockets (socket_reports.py).
  * 2. During the LEARNING period after the move, every new connection gets an entry. An unknown connection must
  *    therefore be older than the move, and is pinned to the previous owner. After that period, an unknown connection
  *    goes to the current owner. gale-lb ends the period as soon as the previous owner has reported its connections.

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from gale.config import LbConfig, load_lb
 from gale.dataplane.programs.program import compile_ahead
-from gale.lb.addresses import initial_settings
+from gale.lb.network.addresses import initial_settings
 
 
 def compile_for_guest(config: LbConfig) -> None:

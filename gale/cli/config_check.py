@@ -17,9 +17,9 @@ from gale.core.config.config_change import FILE, Change
 from gale.core.floating.announcements import slow_failover_warning
 from gale.core.text.host_port import host_of
 from gale.errors import GaleError, HostError
-from gale.lb.addresses import own_address
-from gale.lb.identity import own_credentials, own_member
+from gale.lb.cluster.identity import own_credentials, own_member
 from gale.lb.machine.findings import validate_placement
+from gale.lb.network.addresses import own_address
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.offloads import check_interfaces
 from gale.net.wireguard_keys import read_key
@@ -55,7 +55,7 @@ def _check_certificates(config: LbConfig) -> str:
     except HostError as unusable:
         if not (tls and tls.ca_key):
             raise
-        from gale.lb.authority import Authority
+        from gale.lb.cluster.authority import Authority
 
         try:
             with TemporaryDirectory() as folder:

@@ -97,7 +97,7 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     use_one_heap()
     configure("debug" if debug else "info", log_format)
     from gale.lb import load_balancer  # loads Raft and gRPC, which only a running load balancer needs
-    from gale.lb.addresses import NewAddressError
+    from gale.lb.network.addresses import NewAddressError
 
     if ahead:
         load_balancer.compile_for(settings)

@@ -76,7 +76,7 @@ def _machine_obstacles(config: LbConfig, with_ports: bool) -> Iterator[str]:
     if not config.wireguard:
         yield from _address_obstacles(config, with_ports)
     if config.wireguard:
-        from gale.lb.wireguard import LoadBalancerWireGuard
+        from gale.lb.network.wireguard import LoadBalancerWireGuard
 
         wireguard = LoadBalancerWireGuard(config.wireguard, config.private_interface, config.state_directory)
         yield from filter(None, [wireguard.tunnel.refusal()])
@@ -192,8 +192,8 @@ def _address_obstacles(config: LbConfig, with_ports: bool) -> Iterator[str]:
     """
     from gale.dataplane.interface_lock import is_gale_lb_running
     from gale.dataplane.services import listeners, require_unassigned
-    from gale.lb.addresses import own_address, own_public_addresses, unlisted_remedy
     from gale.lb.load_balancer import needed_ports, require_free  # loads Raft and gRPC
+    from gale.lb.network.addresses import own_address, own_public_addresses, unlisted_remedy
     from gale.linux.netlink.interfaces import NoInterfaceError, interface_addresses, local_addresses
 
     def failure_of(require: Callable[[], object]) -> Iterator[str]:

@@ -3,7 +3,7 @@
 These modes keep no flow entries, so a connection would break when its slot gets another owner. Such a slot therefore
 gets the flag MOVED, which makes the packet path look for pinned connections (bpf/dsr/pinned_connections.h). For a grace
 period after the move, called the learning time, it also pins every established connection that it sees there. That
-period ends early when the previous owner's agent has reported its connections (gale/lb/socket_reports.py).
+period ends early when the previous owner's agent has reported its connections (gale/lb/balancing/socket_reports.py).
 flows/cleanup.py clears the flag once that time is over and no connection needs the slot any more.
 
 The owners are the same on all load balancers. The flags are not, because they depend on the connections that each one

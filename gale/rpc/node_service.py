@@ -68,7 +68,7 @@ class TunnelPrefixes(Protocol):
 
 
 class SocketGate(Protocol):
-    """A SocketGate asks nodes for their sockets (gale/lb/socket_reports.py). A sender is a name and an address."""
+    """A SocketGate asks nodes for their sockets (lb/balancing/socket_reports.py). A sender is a name and an address."""
 
     def stream(self, sender: tuple[str, str]) -> AbstractContextManager[asyncio.Event]: ...
     def query(self, sender: tuple[str, str]) -> SocketQuery | None: ...

@@ -13,7 +13,7 @@ from gale.conditions import ConditionTracker
 from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.floating.public_routes import PublicRoutes
 from gale.dataplane.host.leak_guard import leak_guard
-from gale.lb.host_repair import Repair, keep_host_repaired
+from gale.lb.loop.host_repair import Repair, keep_host_repaired
 from gale.linux.host import removals
 from gale.linux.host.plan import MemoryUndoLog
 from gale.linux.host.reconcile import HostState, reconcile

@@ -15,7 +15,7 @@ from gale.core.forwarding.slots import SlotTable
 from gale.core.state.cluster_state import ClusterState, LoadBalancer, Node, NodeInfo, Phase, Reference
 from gale.core.steps import at_once
 from gale.errors import DataplaneError
-from gale.lb.socket_reports import SocketReports
+from gale.lb.balancing.socket_reports import SocketReports
 from tests.packet.dsr import L2, NODE, OTHER, DsrBalancer
 from tests.packet.moving_slots import Client, MovingSlots
 

@@ -11,7 +11,7 @@ from gale.cli.subcommands.wireguard import make_key
 from gale.config.wireguard import NodeWireGuardConfig, WireGuardConfig, WireGuardLoadBalancer
 from gale.core.wireguard.peers import PeerChanges, WireGuardPeer, address6, own_addresses
 from gale.errors import HostError
-from gale.lb.wireguard import LoadBalancerWireGuard
+from gale.lb.network.wireguard import LoadBalancerWireGuard
 from gale.linux.netlink.tunnel import TunnelInterface
 from gale.net.wireguard_keys import new_private_key, public_key
 from gale.node.wireguard import NodeWireGuard
@@ -138,5 +138,5 @@ def test_a_silent_load_balancer_is_called_at_its_configured_endpoint(
         return interface.open().read().peers[key].peer.endpoint
 
     assert endpoint() == f"{NODE}:4000"
-    monkeypatch.setattr("gale.lb.wireguard.SILENT_S", 0)
+    monkeypatch.setattr("gale.lb.network.wireguard.SILENT_S", 0)
     eventually(lambda: endpoint() == f"{NODE}:4001", WAIT_S)

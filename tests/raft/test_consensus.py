@@ -14,7 +14,7 @@ from gale.core.conditions import problems_by_code
 from gale.core.state.commands import Drain, Proposal, ProposalId
 from gale.core.state.outcome import Applied, Rejected
 from gale.errors import ConsensusError, HostError
-from gale.lb.replica_monitor import ReplicaMonitor
+from gale.lb.cluster.replica_monitor import ReplicaMonitor
 from gale.log import Refusals
 from gale.raft.tcp import TcpStreams
 from tests.raft.trio import announce, passed, trio

@@ -19,13 +19,13 @@ from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state.cluster_state import Phase
 from gale.core.state.commands import Announce
 from gale.dataplane.settings import Listener
-from gale.lb.backups import StateBackups
+from gale.lb.api.operations import Operations
+from gale.lb.changes.configuration import Configurator
 from gale.lb.checks.heartbeats import HeartbeatReceiver
-from gale.lb.configuration import Configurator
-from gale.lb.controller import Controller
+from gale.lb.cluster.backups import StateBackups
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
-from gale.lb.operations import Operations
+from gale.lb.loop.controller import Controller
 from gale.net.probe import Result
 from gale.net.prober import Prober
 from gale.node.prepare.preparer import PreparationLoop, Preparer

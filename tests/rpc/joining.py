@@ -13,9 +13,9 @@ import pytest
 from gale.config.lb import LbTls, parse_lb
 from gale.core.admin.join_tokens import digest_of
 from gale.core.state.commands import AddJoinToken
-from gale.lb import joining
-from gale.lb.authority import Authority
-from gale.lb.joining import JoinPort
+from gale.lb.cluster import joining
+from gale.lb.cluster.authority import Authority
+from gale.lb.cluster.joining import JoinPort
 from gale.log import Refusals
 from gale.net.certificates import Pair, issue, make_ca, make_key, public_key_of, write
 from gale.net.identities import Identity, Role

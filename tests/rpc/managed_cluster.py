@@ -15,13 +15,13 @@ from gale.codec.log import LogCodec
 from gale.core.cluster.handshake import Hello
 from gale.core.state.commands import Announce, AuditInfo
 from gale.errors import ConsensusError, RemoteError
+from gale.lb.api.operations import Operations
 from gale.lb.checks.heartbeats import HeartbeatReceiver
-from gale.lb.controller import Controller
+from gale.lb.cluster.founding import end_founding, may_found
+from gale.lb.cluster.removal import RemovalMonitor
+from gale.lb.cluster.roster_keeper import RosterKeeper
 from gale.lb.floating.floating import FloatingAddresses
-from gale.lb.founding import end_founding, may_found
-from gale.lb.operations import Operations
-from gale.lb.removal import RemovalMonitor
-from gale.lb.roster_keeper import RosterKeeper
+from gale.lb.loop.controller import Controller
 from gale.log import Refusals
 from gale.net.identities import Role
 from gale.net.rate_limit import API_LIMITS

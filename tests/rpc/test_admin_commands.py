@@ -14,7 +14,7 @@ from gale.cli.subcommands.events import fetch, follow_events
 from gale.core.state.cluster_state import Phase
 from gale.core.state.commands import Announce
 from gale.errors import RemoteError
-from gale.lb.replica_monitor import DISK_FAULT
+from gale.lb.cluster.replica_monitor import DISK_FAULT
 from gale.node.drain import wait_until_drained
 from gale.rpc.client import ask, fetch_cluster_status, operator_link, set_drain
 from gale.rpc.v1 import api_pb2 as pb

@@ -15,7 +15,7 @@ from gale.core.config.config_change import Change
 from gale.core.forwarding.ban_table import ClientBan
 from gale.core.replication.log_limits import ENTRY_MAX
 from gale.core.state.commands import Announce, AuditInfo, BanClients, Proposal, ProposalId
-from gale.lb.event_log import classify_stored_subject
+from gale.lb.loop.event_log import classify_stored_subject
 from gale.rpc.v1 import state_pb2
 from tests.rpc.box import SHARED, load_balancer
 from tests.rpc.ctl import ctl

@@ -19,7 +19,7 @@ from gale.core.state.commands import Announce
 from gale.dataplane.settings import Listener
 from gale.errors import HostError, NoAnswerError, RemoteError
 from gale.lb.checks.heartbeats import HeartbeatReceiver
-from gale.lb.controller import Controller
+from gale.lb.loop.controller import Controller
 from gale.net.prober import Prober
 from gale.net.rate_limit import NODE_LIMITS
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService

@@ -12,8 +12,8 @@ from gale.core.admin.join_tokens import TOKENS_MAX
 from gale.core.state.commands import AddJoinToken, RevokeJoinToken
 from gale.core.state.outcome import Rejected
 from gale.errors import HostError, RefusedError, RemoteError
-from gale.lb import joining
-from gale.lb.authority import Authority
+from gale.lb.cluster import joining
+from gale.lb.cluster.authority import Authority
 from gale.net.certificate_files import read_certificates
 from gale.net.certificates import Pair, fingerprint, issue, make_ca, make_key, public_key_of, recertify, write
 from gale.net.identities import Identity, Role

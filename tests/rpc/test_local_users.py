@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 from gale.errors import HostError
-from gale.lb.access import INSTALLATION, is_upgraded
+from gale.lb.api.access import INSTALLATION, is_upgraded
 from gale.linux.netlink import socket_owner
 from gale.linux.netlink.socket_owner import is_local, tcp_owner
 from gale.net.rate_limit import API_LIMITS

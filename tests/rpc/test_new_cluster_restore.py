@@ -14,10 +14,10 @@ from gale.core.changes.validation import Reserved
 from gale.core.cluster.roster import VOTER, Roster, RosterEntry
 from gale.core.state.commands import AuditInfo, SetRoster
 from gale.core.steps import at_once
-from gale.lb import first_restore
-from gale.lb.backups import StateBackups
-from gale.lb.first_restore import FirstRestore
-from gale.lb.founding import START_BACKUP
+from gale.lb.cluster import first_restore
+from gale.lb.cluster.backups import StateBackups
+from gale.lb.cluster.first_restore import FirstRestore
+from gale.lb.cluster.founding import START_BACKUP
 from tests.rpc.box import ADDRESS, Box, load_balancer
 from tests.rpc.ctl import ctl
 from tests.support.timeouts import eventually

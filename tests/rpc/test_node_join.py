@@ -146,7 +146,7 @@ async def test_an_expired_certificate_replaces_no_file(cluster, systemd, monkeyp
     assert (await join(cluster)).returncode == 0
     before = {path: path.read_bytes() for path in (NODE.config, *NODE.directory.iterdir())}
     systemd.commands.clear()
-    monkeypatch.setattr("gale.lb.joining.datetime", SimpleNamespace(now=lambda _: ago(400)))
+    monkeypatch.setattr("gale.lb.cluster.joining.datetime", SimpleNamespace(now=lambda _: ago(400)))
     done = await join(cluster)
     assert (done.returncode, systemd.commands) == (1, [])
     assert "was not stored, because it expired on" in done.stderr

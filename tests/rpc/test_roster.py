@@ -18,7 +18,7 @@ from gale.core.state.cluster_state import Phase
 from gale.core.state.commands import BanClients
 from gale.core.steps import at_once
 from gale.errors import RemoteError
-from gale.lb.founding import may_found
+from gale.lb.cluster.founding import may_found
 from gale.net.identities import Role
 from gale.node.agent import NodeAgent
 from gale.node.load_balancers import LoadBalancerList

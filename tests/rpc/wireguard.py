@@ -17,7 +17,7 @@ CONFIG = WireGuardConfig(
 
 @dataclass
 class FakeWireGuard:
-    """This fake replaces gale.lb.wireguard.LoadBalancerWireGuard."""
+    """This fake replaces gale.lb.network.wireguard.LoadBalancerWireGuard."""
 
     peers: Mapping[str, PeerState] = field(default_factory=dict)
     broken: str = ""

@@ -13,14 +13,14 @@ from gale.core.config.shared_config import SharedConfig
 from gale.core.state.cluster_state import ClusterState, NodeInfo
 from gale.core.state.commands import Announce
 from gale.errors import GaleError
+from gale.lb.changes.configuration import Configurator
+from gale.lb.changes.loaded_files import LoadedFiles
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.checks.node_checks import NodeChecks
-from gale.lb.configuration import Configurator
-from gale.lb.controller import Controller
+from gale.lb.cluster.roster_keeper import RosterKeeper
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.leader_placement import LeaderPlacement
-from gale.lb.loaded_files import LoadedFiles
-from gale.lb.roster_keeper import RosterKeeper
+from gale.lb.loop.controller import Controller
 from gale.log import Refusals
 from gale.raft.consensus import RaftConsensus
 from gale.raft.disk import DiskError

@@ -18,7 +18,7 @@ import gale.core.cluster.handshake
 import gale.core.floating.assignment
 import gale.core.floating.lease
 import gale.core.health.checks.fail_open
-import gale.lb.file_sync
+import gale.lb.changes.file_sync
 import gale.raft.consensus
 import gale.raft.replica
 import gale.raft.transport
@@ -39,7 +39,7 @@ from gale.core.state.commands import Assign, Barrier, Command, Proposal
 from gale.core.state.outcome import Applied, Outcome
 from gale.core.state.state_builder import StateBuilder
 from gale.core.steps import Steps
-from gale.lb import controller
+from gale.lb.loop import controller
 from gale.raft import append_entries
 from gale.raft.append_entries import Log, Message, PeerProgress
 from gale.raft.bootstrap import Bootstrap
@@ -252,8 +252,8 @@ def leaders_file() -> Patches:
     def is_due(state: ClusterState, me: str, file: Any, *, leads: bool) -> bool:
         return state.files.get(me) != file.digest or (leads and state.file.hash != file.hash)
 
-    yield mock.patch.object(gale.lb.file_sync, "is_due", is_due)
-    yield mock.patch.object(gale.lb.file_sync, "replaces_all", return_value=True)
+    yield mock.patch.object(gale.lb.changes.file_sync, "is_due", is_due)
+    yield mock.patch.object(gale.lb.changes.file_sync, "replaces_all", return_value=True)
 
 
 def whole_file() -> Patches:

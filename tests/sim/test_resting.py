@@ -10,7 +10,7 @@ from gale.core.conditions import Condition
 from gale.core.config.shared_config import HealthPolicy
 from gale.core.floating.lease import EXPIRY_WAIT_MS
 from gale.core.state.cluster_state import NodeInfo, Phase
-from gale.lb.controller import Controller
+from gale.lb.loop.controller import Controller
 from gale.raft.voting import ELECTION_MAX_S
 from tests.sim.cluster import Cluster, Setting
 from tests.sim.machine import Machine

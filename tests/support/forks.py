@@ -44,7 +44,7 @@ def one_secret() -> Iterator[None]:
     """
     secret = secrets.token_bytes(SECRET_BYTES)
     with (
-        patch("gale.lb.controller.token_bytes", lambda _: secret),
+        patch("gale.lb.loop.controller.token_bytes", lambda _: secret),
         patch.object(Secrets, "new", lambda: Secrets.shared(secret)),
     ):
         yield

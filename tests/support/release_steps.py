@@ -158,7 +158,7 @@ STEPS = {
     "packet-comparison": _tests("tests/packet/test_splice_comparison.py", "bpf/"),
     "labs-checks": _tests(
         _files("e2e", "agentless checks failed_checks hostnames patroni protocol_checks retries shares unanswered"),
-        f"{_CHECKS} {_LAB} gale/lb/hostnames.py",
+        f"{_CHECKS} {_LAB} gale/lb/changes/hostnames.py",
         apt=f"{_DATABASES} dnsmasq-base patroni python3-pysyncobj",
     ),
     "labs-outcomes": _tests(
@@ -168,7 +168,7 @@ STEPS = {
     ),
     "labs-limits": _tests(
         "e2e/limits",
-        "bpf/limits/ bpf/nat/ bpf/failover/ gale/core/config/limits.py gale/dataplane/ gale/lb/limits.py",
+        "bpf/limits/ bpf/nat/ bpf/failover/ gale/core/config/limits.py gale/dataplane/ gale/lb/balancing/limits.py",
         apt=f"{_NGINX} curl haproxy keepalived postgresql",
     ),
     "labs-busy": _tests("e2e/test_busy_servers.py", _CHECKS, apt=f"{_NGINX} apache2-bin haproxy postfix"),
@@ -179,7 +179,7 @@ STEPS = {
     ),
     "labs-addresses": _tests(
         _files("e2e", "ecmp floating_neighbours hardening silent_link site source_checks transit"),
-        f"{_FLOATING} {_LAB} gale/dataplane/next_hops/ gale/dataplane/host/ gale/lb/access.py",
+        f"{_FLOATING} {_LAB} gale/dataplane/next_hops/ gale/dataplane/host/ gale/lb/api/access.py",
         apt="bird2 frr wireguard-go wireguard-tools",
     ),
     "labs-local": _tests(
@@ -280,7 +280,7 @@ STEPS = {
     "faults-modes": _faults("changes modes path_mtu_discovery topologies", "bpf/ gale/node/", folder="e2e/dataplane"),
     "faults-wireguard": _faults(
         "managed_wireguard managed_wireguard_failures tailscale wireguard",
-        "gale/node/ gale/lb/wireguard.py gale/linux/",
+        "gale/node/ gale/lb/network/wireguard.py gale/linux/",
         folder="e2e/dataplane",
         apt="wireguard-go",
     ),
@@ -294,7 +294,7 @@ STEPS = {
     "kernel-no-btf": _kernel("no-btf", "gale/linux/bpf/"),
     "kernel-arm64-4k": _kernel("arm64", _PROGRAMS),
     "kernel-arm64-16k": _kernel("arm64-16k", _PROGRAMS),
-    "kernel-mesh": _kernel("mesh", "gale/linux/ gale/lb/wireguard.py"),
+    "kernel-mesh": _kernel("mesh", "gale/linux/ gale/lb/network/wireguard.py"),
     "kernel-cards-12": _kernel("cards", "gale/linux/", 150, "DEBIAN=12"),
     "kernel-cards-13": _kernel("cards", "gale/linux/", 150, "DEBIAN=13"),
     "containers-units": _containers("imported_checks imported_scripts units", "systemd/ gale/importers/", 75),

@@ -43,7 +43,7 @@ _COMPILE = """
 from pathlib import Path
 from gale.config import load_lb
 from gale.dataplane.programs.program import compile_ahead
-from gale.lb.addresses import initial_settings
+from gale.lb.network.addresses import initial_settings
 compile_ahead(initial_settings(load_lb(Path("lb.toml")), "0.0.0.0", "::", ("0.0.0.0",)))
 """
 

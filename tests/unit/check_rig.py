@@ -22,12 +22,12 @@ from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import Announce, Command
 from gale.core.state.listed_nodes import nodes_to_show
 from gale.core.state.outcome import Outcome
+from gale.lb.changes.configuration import Configurator
 from gale.lb.checks.direct_probe import Way
 from gale.lb.checks.node_checks import NodeChecks, retire_delisted_nodes
 from gale.lb.checks.prober import Prober
-from gale.lb.configuration import Configurator
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
 from gale.net.probe import Result
 from gale.net.source_ports import SourcePorts
 from gale.types import NextHopStatus

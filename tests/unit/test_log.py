@@ -13,8 +13,8 @@ from structlog.testing import capture_logs
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state.cluster_state import NodeInfo, Transition
 from gale.core.state.commands import Announce
-from gale.lb.controller import Controller
-from gale.lb.event_log import CHANGES_MAX, EventLog
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.event_log import CHANGES_MAX, EventLog
 from gale.log import LINES_MAX, LogRateLimiter
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 from tests.support.timeouts import WAIT_S

@@ -11,7 +11,7 @@ from gale.config.lb import PrivateInterface
 from gale.config.reading import JOIN_PORT
 from gale.config.writing import to_toml
 from gale.core.text.host_port import host_of, split_host_port
-from gale.lb.founding import FOUNDER, START_BACKUP
+from gale.lb.cluster.founding import FOUNDER, START_BACKUP
 from gale.manual import with_manual_paths
 
 ETC = Path("/etc/gale")

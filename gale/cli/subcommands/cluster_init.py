@@ -20,7 +20,7 @@ from gale.core.backup import main_floating, readdressed
 from gale.core.steps import at_once
 from gale.errors import ConfigError, GaleError, HostError, RemoteError
 from gale.installation import installation
-from gale.lb.founding import START_BACKUP
+from gale.lb.cluster.founding import START_BACKUP
 from gale.linux.bpf.capabilities import require_capabilities
 from gale.linux.bpf.features import require_global_functions
 from gale.net.certificates import Pair, issue, make_ca

@@ -1,9 +1,9 @@
 """Decides which of a server's TCP connections its agent reports, so that l2 and l3 keep them when slots move.
 
 A load balancer sends a packet of an unknown connection to the owner of its slot. So it asks each agent for the
-connections in all other slots than the node's own, and pins those to the node (gale/lb/socket_reports.py). The question
-follows from the present slot tables alone. A load balancer that has just booted therefore gets the same answer as one
-that has seen every move, and none depends on another.
+connections in all other slots than the node's own, and pins those to the node (gale/lb/balancing/socket_reports.py).
+The question follows from the present slot tables alone. A load balancer that has just booted therefore gets the same
+answer as one that has seen every move, and none depends on another.
 """
 
 import struct

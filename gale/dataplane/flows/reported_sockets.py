@@ -1,7 +1,7 @@
 """Writes the connections that agents have reported into the map `reported` (bpf/dsr/pinned_connections.h).
 
-The map is the only copy on this machine, so a reported connection costs gale-lb no memory. gale/lb/socket_reports.py
-asks the agents, and cleanup.py deletes the entries that no agent will withdraw.
+The map is the only copy on this machine, so a reported connection costs gale-lb no memory.
+gale/lb/balancing/socket_reports.py asks the agents, and cleanup.py deletes the entries that no agent will withdraw.
 """
 
 import struct

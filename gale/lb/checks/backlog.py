@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from gale.core.conditions import Condition
 from gale.core.state.cluster_state import ClusterState
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
 
 PAUSE_MS = 100
 OVERLOADED = Condition(

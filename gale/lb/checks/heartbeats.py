@@ -7,7 +7,7 @@ from dataclasses import replace
 from gale.core.admin.admin_commands import without_unsupported_fields
 from gale.core.state.cluster_state import MAX_NODES, ClusterState, NodeInfo, Phase
 from gale.errors import DataplaneError
-from gale.lb.controller import Controller
+from gale.lb.loop.controller import Controller
 from gale.types import NodeStatus
 
 GOODBYE_S = 2.0  # the longest wait for a goodbye to be committed

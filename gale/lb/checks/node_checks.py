@@ -17,9 +17,9 @@ from gale.errors import DataplaneError
 from gale.lb.checks.port_probes import ClosedPortProber
 from gale.lb.checks.prober import Probe
 from gale.lb.checks.schedule import CheckSchedule
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
-from gale.lb.proposer import Proposer
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
+from gale.lb.loop.proposer import Proposer
 from gale.runner import in_slices, run_steps
 
 REVIEW_S = 0.2  # This is less than a third of the shortest `checks_timeout`.

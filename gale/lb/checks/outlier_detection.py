@@ -24,7 +24,7 @@ from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.ejections import MemberPort
 from gale.errors import DataplaneError
 from gale.lb.checks.prober import Probe
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 from gale.log import LogRateLimiter
 from gale.net.probe import Result
 from gale.pacing import until_multiple_s

@@ -17,7 +17,7 @@ import structlog
 
 from gale.contracts import Operator
 from gale.core.conditions import Condition, Severity
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 from gale.net.ping import HEADER, REPLY, SMALL, echo_request
 
 log = structlog.get_logger()

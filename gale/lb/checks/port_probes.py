@@ -13,7 +13,7 @@ from gale.core.health.checks.data_paths import tcp_check
 from gale.core.health.checks.tally import CheckTally, CheckTarget, usual_interval_s
 from gale.core.state.cluster_state import DOWN, Node
 from gale.lb.checks.prober import Probe
-from gale.lb.controller import Controller
+from gale.lb.loop.controller import Controller
 from gale.net.probe import Result
 
 TIMEOUT_S = 0.5  # A live machine refuses at once, and the report of a failure waits for these probes.

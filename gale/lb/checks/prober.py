@@ -12,7 +12,7 @@ from gale.core.text.host_port import host_of
 from gale.dataplane.packets import ACK
 from gale.lb.checks.direct_probe import DirectProbe, Way
 from gale.lb.checks.syn_probe import ask_for_options
-from gale.lb.controller import Controller
+from gale.lb.loop.controller import Controller
 from gale.net.probe import Result, probe
 from gale.net.source_ports import HIGHEST, SourcePorts
 

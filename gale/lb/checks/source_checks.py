@@ -9,8 +9,8 @@ from gale.core.health.checks.source_checks import CONFIRMING_MS, Answer, Compari
 from gale.core.health.checks.tally import usual_interval_s
 from gale.core.text.listing import join_some
 from gale.lb.checks.prober import Probe
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
 from gale.net.probe import Result
 from gale.types import LocalStatus
 

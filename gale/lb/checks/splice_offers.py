@@ -20,7 +20,7 @@ from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.listeners import Directory
 from gale.dataplane.settings import SPLICE
 from gale.lb.checks.syn_probe import ask_for_options
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 from gale.runner import in_slices
 
 ROUND_MS = 5_000

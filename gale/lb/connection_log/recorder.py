@@ -18,7 +18,7 @@ from gale.dataplane.flows.records import KernelRecords
 from gale.lb.connection_log.journal import LINES_MAX, WINDOW_S, JournalCopy
 from gale.lb.connection_log.search import Indexes, Search
 from gale.lb.connection_log.segments import SegmentWriter
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 from gale.runner import PAUSE_S, WaitingSteps, run_steps
 from gale.types import LocalStatus
 

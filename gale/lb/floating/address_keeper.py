@@ -31,7 +31,7 @@ from gale.core.floating.without_quorum import ASK_MS, AWAIT_MS
 from gale.core.state.cluster_state import Floating
 from gale.core.state.commands import Assign, Release
 from gale.errors import DataplaneError
-from gale.lb.controller import Controller
+from gale.lb.loop.controller import Controller
 
 log = structlog.get_logger()
 

@@ -8,8 +8,8 @@ from gale.contracts import Clock
 from gale.core.conditions import Condition
 from gale.core.state.cluster_state import ClusterState
 from gale.core.text.listing import join_some
-from gale.lb.feature import Feature
 from gale.lb.floating.reach_monitor import ReachMonitor
+from gale.lb.loop.feature import Feature
 from gale.linux.netlink.events import Freshness
 from gale.linux.netlink.interfaces import answered_addresses
 

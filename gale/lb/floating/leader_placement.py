@@ -4,8 +4,8 @@ import structlog
 
 from gale.core.floating.leader_placement import better_leaders, ruled_out_by_operator
 from gale.errors import ConsensusError
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
 from gale.pacing import REST_MAX_MS
 from gale.runner import Run
 

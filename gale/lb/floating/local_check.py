@@ -10,10 +10,10 @@ from dataclasses import replace
 from gale.config.health import LocalProbe
 from gale.core.conditions import Condition
 from gale.core.floating.local_program import Program, ProgramHistory
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.reach_monitor import ReachMonitor
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
 from gale.net.probe import Result
 from gale.net.prober import Prober
 

@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable
 
 from gale.core.floating.pair import DOUBT_MS, DOUBT_UNTIL_MS, Partner, PartnerEvidence
 from gale.core.versions import QUICK_BEACONS_SINCE
-from gale.lb.controller import Controller
 from gale.lb.floating.reach_exchange import ReachExchange
+from gale.lb.loop.controller import Controller
 
 BEACON_MS = 40  # The controller takes a step every 50 ms, and each of them should send one.
 PROBE_S = 0.3

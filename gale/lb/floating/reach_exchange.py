@@ -8,7 +8,7 @@ from gale.core.floating.link_check import REPORT_LIFETIME_MS, Beacons
 from gale.core.floating.reach import Reach
 from gale.core.replication.key_rotation import keys_in_force
 from gale.dataplane.floating.beacon_socket import BeaconSocket
-from gale.lb.controller import Controller
+from gale.lb.loop.controller import Controller
 from gale.rpc.v1 import raft_pb2 as pb
 
 

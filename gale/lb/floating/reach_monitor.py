@@ -21,11 +21,11 @@ from gale.core.state.cluster_state import ClusterState
 from gale.dataplane.floating.beacon_socket import BeaconSocket
 from gale.dataplane.floating.public_network import PublicNetwork
 from gale.lb.checks.prober import Probe
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.partner_watch import PartnerWatch
 from gale.lb.floating.reach_exchange import ReachExchange
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
 from gale.pacing import ACTIVE_MS, BRIEFLY_MS, REST_MAX_MS, until_multiple_s
 from gale.types import LocalStatus
 

@@ -8,9 +8,9 @@ import structlog
 from gale.core.floating.swap_turns import IDLE, PREPARING, SETTLE_MS, SWAPPING, TURN_MS, SwapReport, awaited
 from gale.core.state.cluster_state import ClusterState
 from gale.dataplane.manager import DataplaneManager
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
 from gale.lb.floating.floating import FloatingAddresses
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
 
 log = structlog.get_logger()
 

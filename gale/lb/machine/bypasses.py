@@ -14,8 +14,8 @@ from gale.core.text.listing import join_some
 from gale.dataplane.listeners import service_tag
 from gale.dataplane.manager import DataplaneManager
 from gale.errors import HostError
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
 from gale.lb.machine.unassigned_addresses import describe_host
 
 POLL_MS = 500

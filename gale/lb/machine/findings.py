@@ -31,8 +31,8 @@ from gale.dataplane.own_ports import conflicts
 from gale.dataplane.programs.program import HAIRPIN_PROGRAM, HANDOVER_PROGRAM, PUBLIC_PROGRAM
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import ConfigError, DataplaneError, GaleError
-from gale.lb.addresses import initial_settings, own_address, own_public_addresses
 from gale.lb.machine.local_servers import is_within, loopback_only_warnings, nodes_at, servers_of
+from gale.lb.network.addresses import initial_settings, own_address, own_public_addresses
 from gale.linux.bpf.by_id import program_name
 from gale.linux.bpf.capabilities import require_capabilities
 from gale.linux.host.routing import why_no_ipv6

@@ -7,7 +7,7 @@ from gale.core.conditions import Condition
 from gale.core.machine.filter_order import Obstacle, describe_obstacles, suspects
 from gale.core.text.listing import abridged
 from gale.dataplane.manager import DataplaneManager
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 
 POLL_MS = 1_000
 NAMED_MAX = 3

@@ -10,7 +10,7 @@ from gale.core.machine.lost_frames import Key, Streak, fallbacks, next_streaks, 
 from gale.dataplane.lost_frames import LossCounters, load_tracer
 from gale.dataplane.manager import DataplaneManager
 from gale.errors import GaleError
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 from gale.types import LocalStatus
 
 POLL_MS = 1_000

@@ -12,8 +12,8 @@ from gale.dataplane.hairpin.hairpin import Endpoint
 from gale.dataplane.hairpin.local_networks import CONTAINER_INTERFACES_MAX
 from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.settings import DataplaneSettings
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
 from gale.lb.machine.findings import cautions, describe_container, describe_detour, routes_to
 from gale.lb.machine.local_servers import ContainerAddresses, is_within, loopback_only_warnings, nodes_at, servers_of
 from gale.lb.machine.published_ports import PublishedPorts

@@ -8,7 +8,7 @@ from gale.contracts import Clock
 from gale.core.conditions import Condition
 from gale.core.status.routing import RouteEvidence, has_served
 from gale.dataplane.dataplane import BpfDataplane
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 from gale.linux.netlink import dumps
 from gale.linux.netlink.socket_owner import versions_connected_on
 from gale.types import LocalStatus, Traffic

@@ -6,7 +6,7 @@ from dataclasses import replace
 from gale.contracts import Clock
 from gale.core.conditions import Condition, Severity
 from gale.core.flows.syn_floods import SHARED_PORTS, Sighting, next_sightings
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 from gale.types import LocalStatus
 
 POLL_MS = 250

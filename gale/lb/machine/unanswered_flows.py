@@ -26,7 +26,7 @@ from gale.core.flows.unanswered import (
 from gale.core.machine.filter_order import Obstacle, describe_obstacles
 from gale.core.steps import Steps
 from gale.core.text.listing import abridged, join_some
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 from gale.types import LocalStatus
 
 ROUND_MS = 1_000  # A round starts this often. With many busy services, it may take longer.

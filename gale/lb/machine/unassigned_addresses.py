@@ -9,7 +9,7 @@ from gale.core.config.shared_config import SharedConfig
 from gale.core.machine.hosts import Host, fixed_addresses, is_on_link, unassigned_address_warning
 from gale.core.state.cluster_state import ClusterState
 from gale.core.text.listing import abridged
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 from gale.linux.netlink import dumps
 from gale.linux.ports import listening
 from gale.runner import in_slices

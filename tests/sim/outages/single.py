@@ -11,11 +11,11 @@ from gale.core.changes.validation import Reserved
 from gale.core.cluster.handshake import Hello
 from gale.core.health.checks.data_paths import OwnSources
 from gale.core.state.commands import Announce
+from gale.lb.changes.configuration import Configurator
+from gale.lb.changes.hostnames import HostnameLookups
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.checks.node_checks import NodeChecks
-from gale.lb.configuration import Configurator
-from gale.lb.controller import Controller
-from gale.lb.hostnames import HostnameLookups
+from gale.lb.loop.controller import Controller
 from gale.log import Refusals
 from gale.raft.consensus import RaftConsensus
 from tests.sim.disk import Drive, SimDisk

@@ -9,8 +9,8 @@ from gale.cli.setup import files
 from gale.cli.setup.files import LB, lb_toml
 from gale.config.lb import LbConfig, parse_lb
 from gale.errors import GaleError
-from gale.lb.addresses import own_address
-from gale.lb.identity import own_credentials
+from gale.lb.cluster.identity import own_credentials
+from gale.lb.network.addresses import own_address
 from gale.net.certificates import issue, make_ca
 from gale.net.identities import Identity, Role
 from tests.support.ctl import Ctl

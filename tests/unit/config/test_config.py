@@ -14,7 +14,7 @@ from gale.config import TlsFiles, load_lb, load_node
 from gale.core.config.check import Check
 from gale.core.config.shared_config import FloatingAddress, Service
 from gale.errors import ConfigError, HostError
-from gale.lb.addresses import api_listen_addresses, node_listen_addresses, own_address
+from gale.lb.network.addresses import api_listen_addresses, node_listen_addresses, own_address
 from gale.net.certificates import issue, make_ca, write
 from gale.net.identities import Identity, Role
 

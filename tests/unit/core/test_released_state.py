@@ -18,8 +18,8 @@ from gale.core.private_state import private_copy
 from gale.core.state import commands as c
 from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.core.steps import at_once
-from gale.lb.access import is_upgraded
-from gale.lb.loaded_files import LoadedFiles
+from gale.lb.api.access import is_upgraded
+from gale.lb.changes.loaded_files import LoadedFiles
 from tests.support.released import COMMITS, unpack
 from tests.unit import replay
 from tests.unit.strategies import OTHER, PLAIN, proposed

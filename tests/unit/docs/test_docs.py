@@ -31,7 +31,8 @@ from gale.dataplane.programs import program
 from gale.dataplane.replacing.stages import AT_ONCE_MAX
 from gale.dataplane.settings import FLOWS_MAX, DataplaneSettings
 from gale.errors import ConfigError
-from gale.lb import access, removal
+from gale.lb.api import access
+from gale.lb.cluster import removal
 from gale.linux.bpf.compiler import PARTS
 from gale.linux.bpf.headers import BPF_DIRECTORY, verdicts
 from gale.net.rate_limit import NODE_LIMITS

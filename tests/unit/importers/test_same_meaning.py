@@ -12,7 +12,7 @@ from gale.core.config.service import Service
 from gale.importers import ImportContext, InputFile, read
 from gale.importers.lb_toml import lb_toml
 from gale.importers.plan import ImportPlan, plan
-from gale.lb.addresses import api_listen_addresses, node_listen_addresses
+from gale.lb.network.addresses import api_listen_addresses, node_listen_addresses
 from tests.support.ctl import Ctl
 from tests.unit.importing import ELSEWHERE, TWO_CARDS, checks, different, imported, lost, members, planned
 

@@ -5,10 +5,10 @@ import asyncio
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.core.state.commands import Announce
+from gale.lb.api.operations import Operations
 from gale.lb.checks.heartbeats import HeartbeatReceiver
-from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
-from gale.lb.operations import Operations
+from gale.lb.loop.controller import Controller
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 
 ME = "10.0.0.1:9090"

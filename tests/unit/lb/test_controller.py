@@ -18,10 +18,10 @@ from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.core.state.commands import Announce, Drain, Goodbye, Passed, Report
 from gale.core.state.outcome import Applied, Rejected
 from gale.errors import ConsensusError, DataplaneError
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
-from gale.lb.reconciler import WRITES_MAX
-from gale.lb.unhandled_errors import QUIET_MS, UnhandledErrors
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
+from gale.lb.loop.reconciler import WRITES_MAX
+from gale.lb.status.unhandled_errors import QUIET_MS, UnhandledErrors
 from gale.types import Counters, Flow, Traffic
 from tests.support.fakes import ManualClock
 from tests.unit.lb.box import DB, ME, SHARED, WEB, Box

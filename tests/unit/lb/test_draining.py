@@ -8,7 +8,7 @@ import pytest
 from gale.core.state.cluster_state import ClusterState, Floating
 from gale.core.state.commands import Drain
 from gale.errors import DataplaneError
-from gale.lb.drain_counts import PAUSE_MIN_MS, DrainCounter
+from gale.lb.loop.drain_counts import PAUSE_MIN_MS, DrainCounter
 from gale.types import Flow, FlowChoice, FlowCounts
 from tests.support.fakes import ManualClock, MemoryFlows
 from tests.unit.states import DB, WEB, applied, node, routing

@@ -8,7 +8,7 @@ import pytest
 from gale.core.conditions import problems_by_code
 from gale.core.state.cluster_state import ClusterState
 from gale.errors import HostError
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 from tests.support.fakes import ManualClock
 
 

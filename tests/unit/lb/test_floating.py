@@ -21,11 +21,11 @@ from gale.core.floating.without_quorum import (
 )
 from gale.core.state.commands import Announce, Assign, Barrier, DrainLoadBalancer, MoveAddress, Release, SetAlive
 from gale.errors import DataplaneError, RemoteError
-from gale.lb.controller import Controller
 from gale.lb.floating.confirmations import FORGET_MS, FlowConfirmations
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.load_balancer import service_status
-from gale.lb.reconciler import INTERFACE_FAULT
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.reconciler import INTERFACE_FAULT
 from gale.types import MirrorToken, Replication
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane, MemorySharing
 from tests.support.timeouts import WAIT_S

@@ -12,8 +12,8 @@ from gale.core.forwarding.view import ipv6_table
 from gale.core.state.cluster_state import Answer
 from gale.core.state.commands import Announce, Ban, Command, Resolve
 from gale.core.state.outcome import Outcome
-from gale.lb.hostnames import HostnameLookups
-from gale.lb.missing_members import MissingMembers
+from gale.lb.changes.hostnames import HostnameLookups
+from gale.lb.status.missing_members import MissingMembers
 from gale.types import Counters
 from gale.web.page_data import NodeFilter, PageData, Snapshot
 from tests.unit.check_rig import FAIL_OPEN, FAILING, PASSING, WEB, A, B, Rig, named, rig_fixture  # noqa: F401

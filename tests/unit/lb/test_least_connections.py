@@ -6,7 +6,7 @@ from gale.core.conditions import problems_by_code
 from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
 from gale.errors import DataplaneError
-from gale.lb.least_connections import ConnectionRecount
+from gale.lb.balancing.least_connections import ConnectionRecount
 from tests.support.fakes import ManualClock
 
 WEB, MOVED = {0: b"\1\0\2\0"}, {0: b"\2\0\2\0"}

@@ -15,7 +15,7 @@ from gale.core.state.cluster_state import ClusterState, Reference
 from gale.core.state.commands import Announce
 from gale.dataplane.hairpin.local_networks import LocalNetworks
 from gale.dataplane.settings import DataplaneSettings
-from gale.lb.controller import Controller
+from gale.lb.loop.controller import Controller
 from gale.lb.machine import monitor
 from gale.lb.machine.unanswered_flows import UnansweredFlowsMonitor
 from gale.types import ConsensusStatus, LocalStatus

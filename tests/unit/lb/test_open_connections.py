@@ -9,8 +9,8 @@ import pytest
 from gale.core.config.service import Member, Service
 from gale.core.state.cluster_state import Reference
 from gale.errors import DataplaneError
-from gale.lb import open_connections
-from gale.lb.open_connections import OpenConnectionCounter, by_name
+from gale.lb.status import open_connections
+from gale.lb.status.open_connections import OpenConnectionCounter, by_name
 from gale.runner import run_steps
 from gale.types import FlowChoice, FlowCounts, OpenConnections
 from tests.support.timeouts import eventually

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.lb.removal import RECORD, is_recorded
+from gale.lb.cluster.removal import RECORD, is_recorded
 
 SAMPLES = Path(__file__).parents[1] / "samples"
 KEY = sha256(b"sample").hexdigest()

@@ -6,8 +6,8 @@ from pathlib import Path
 import gale
 from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.core.state.commands import Announce, Ban, BanClients, Drain, Missed, Passed, Report, SetAlive
-from gale.lb.controller import Controller
-from gale.lb.verdict_file import VerdictFile
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.verdict_file import VerdictFile
 from gale.types import Counters
 from tests.unit.lb.box import Box
 from tests.unit.minority import EVERY_MS, ME, NODES, OTHER, SHARED, THIRD, TIMEOUT_MS

@@ -2,7 +2,7 @@
 
 from gale.core.status.member_statistics import MemberStatistics
 from gale.core.status.traffic import STEP_MS, TOTAL
-from gale.lb.statistics import Statistics
+from gale.lb.status.statistics import Statistics
 from tests.unit.check_rig import BOTH, FAILING, PASSING, WEB, A, B, Rig, steps_in
 from tests.unit.check_rig import rig_fixture as rig_fixture
 

@@ -9,7 +9,7 @@ import pytest
 
 from gale.core.conditions import warning_texts
 from gale.core.state.cluster_state import ClusterState
-from gale.lb.wireguard import LoadBalancerWireGuard
+from gale.lb.network.wireguard import LoadBalancerWireGuard
 from gale.node.wireguard import NodeWireGuard
 from tests.support.timeouts import eventually
 
@@ -17,7 +17,7 @@ NO_FILES = OSError(errno.EMFILE, "Too many open files")
 
 
 async def test_a_load_balancer_reports_the_error_and_recovers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gale.lb.wireguard.POLL_MS", 0)
+    monkeypatch.setattr("gale.lb.network.wireguard.POLL_MS", 0)
     wireguard = LoadBalancerWireGuard(Mock(members=()), "gale-test", tmp_path)
     wireguard._set_peers = Mock(side_effect=NO_FILES)
 

@@ -14,7 +14,7 @@ from gale.core.config.config_change import FILE, OPERATOR, Change
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state.commands import Configure
 from gale.core.state.outcome import Rejected
-from gale.lb.loaded_files import LoadedFiles
+from gale.lb.changes.loaded_files import LoadedFiles
 from tests.unit.edited_files import FIRST, FLOATING, SHOP, Cluster, Edit, adding, changing, read
 from tests.unit.states import A, B, C
 

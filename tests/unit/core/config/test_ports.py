@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from gale.core.config.ports import PORT_MAX, ranges, span
 from gale.dataplane.settings import Listener
-from gale.lb.addresses import endpoints
+from gale.lb.network.addresses import endpoints
 
 PORTS = st.integers(1, PORT_MAX)
 

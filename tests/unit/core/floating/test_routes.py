@@ -29,9 +29,9 @@ from gale.core.floating.standby_readiness import AWAITS_FLOWS
 from gale.core.health.checks.tally import CheckTarget
 from gale.core.machine import readiness
 from gale.core.state.cluster_state import ClusterState, Floating, Reference
+from gale.lb.cluster.replica_monitor import OUTDATED
+from gale.lb.loop.reconciler import INTERFACE_FAULT, WRITE_FAILED
 from gale.lb.machine.monitor import WRONG_PRIVATE_INTERFACE
-from gale.lb.reconciler import INTERFACE_FAULT, WRITE_FAILED
-from gale.lb.replica_monitor import OUTDATED
 
 NAT, DSR = "198.51.100.20", "198.51.100.21"
 ME, OTHER = "10.0.0.1:9090", "10.0.0.2:9090"

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gale.lb.missing_members import MissingMembers
+from gale.lb.status.missing_members import MissingMembers
 from tests.unit.check_rig import BOTH, FAILING, MAIL_TOO, PASSING, WEB, A, B, Rig, steps_in
 from tests.unit.check_rig import rig_fixture as rig_fixture
 

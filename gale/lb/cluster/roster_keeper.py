@@ -13,9 +13,9 @@ from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import SetRoster
 from gale.core.text.host_port import host_of
 from gale.errors import ConsensusError
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
-from gale.lb.proposer import Proposer
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
+from gale.lb.loop.proposer import Proposer
 
 UNFINISHED = Condition("unfinished change of load balancers", severity=Severity.WARNING)
 NOT_LISTED = Condition("not listed", blocks_readiness=True, withdraws_after_ms=0, blocks_addresses=True)

@@ -19,8 +19,8 @@ from gale.core.state.commands import AuditInfo, Noted
 from gale.core.text.host_port import split_host_port
 from gale.dataplane.floating.subnets import read_subnets
 from gale.errors import ConsensusError, ErrorKind, HostError
-from gale.lb.authority import Authority
-from gale.lb.feature import Feature
+from gale.lb.cluster.authority import Authority
+from gale.lb.loop.feature import Feature
 from gale.log import Refusals
 from gale.net.certificate_files import key_id
 from gale.net.certificates import BEGIN, fingerprint

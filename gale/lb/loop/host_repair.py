@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 
 from gale.conditions import ConditionTracker
 from gale.errors import GaleError
-from gale.lb.reconciler import VERIFICATION_FAILED
+from gale.lb.loop.reconciler import VERIFICATION_FAILED
 from gale.linux.host.removals import repair_after_removals
 
 Repair = Callable[[], Sequence[str] | None]

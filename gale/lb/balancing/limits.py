@@ -11,7 +11,7 @@ from gale.core.flows.refusals import LIMIT_REFUSES, RefusalWatch
 from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
 from gale.dataplane.limits import LimitTables
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 from gale.types import LimitUsage, LocalStatus
 
 INTERVAL_MS = 1_000

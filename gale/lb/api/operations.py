@@ -9,10 +9,10 @@ from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import AdminCommand, Barrier
 from gale.core.state.outcome import Outcome, Rejected
 from gale.core.state.state_builder import StateBuilder
-from gale.lb.controller import Controller
 from gale.lb.floating.floating import FloatingAddresses
-from gale.lb.open_connections import OpenConnectionCounter
-from gale.lb.statistics import Statistics
+from gale.lb.loop.controller import Controller
+from gale.lb.status.open_connections import OpenConnectionCounter
+from gale.lb.status.statistics import Statistics
 from gale.runner import in_slices
 from gale.types import Counters, Explanation, NextHopStatus, PacketFilter, PacketQuery, PacketSample, Traffic
 

@@ -35,8 +35,8 @@ from gale.core.state.commands import Barrier, Command, Noted, ReportVerdicts
 from gale.core.state.outcome import Outcome
 from gale.core.versions import VERDICTS_SINCE
 from gale.errors import ConsensusError
-from gale.lb.feature import Feature
-from gale.lb.verdict_file import VerdictFile
+from gale.lb.loop.feature import Feature
+from gale.lb.loop.verdict_file import VerdictFile
 from gale.pacing import REST_MAX_MS
 from gale.runner import Run, in_slices, run_steps
 

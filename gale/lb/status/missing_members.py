@@ -6,7 +6,7 @@ from gale.core.conditions import Condition
 from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
 from gale.core.text.listing import abridged
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 
 HOLD_MS = 3_000  # A finding must last this long, because the members of a new service do not all rise at once.
 SHOWN_MAX = 3  # The status describes this many services, and counts the rest.

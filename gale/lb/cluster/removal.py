@@ -12,8 +12,8 @@ from gale.core.machine.readiness import REMOVED
 from gale.core.text.host_port import host_of
 from gale.errors import ErrorKind, RemoteError
 from gale.files import read_bounded, write_durably
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
 from gale.net.tls import Credentials
 from gale.rpc.client import Server, fetch_local_status
 from gale.runner import Run, on_disk

@@ -11,7 +11,7 @@ from gale.core.conditions import Condition
 from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
 from gale.dataplane.counters import ConnectionCounts
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 
 INTERVAL_MS = 1_000
 NO_CAPACITY = Condition("least_connections")

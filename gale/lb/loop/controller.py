@@ -28,12 +28,12 @@ from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import SECRET_BYTES, Announce, Command, Report
 from gale.core.state.outcome import Applied, Outcome, Rejected
 from gale.core.status.load_balancers import servers_lost
-from gale.lb.event_log import EventLog
-from gale.lb.feature import Feature
-from gale.lb.proposer import Proposer
-from gale.lb.reconciler import Reconciler
-from gale.lb.state_in_force import StateInForce
-from gale.lb.verdict_file import VerdictFile
+from gale.lb.loop.event_log import EventLog
+from gale.lb.loop.feature import Feature
+from gale.lb.loop.proposer import Proposer
+from gale.lb.loop.reconciler import Reconciler
+from gale.lb.loop.state_in_force import StateInForce
+from gale.lb.loop.verdict_file import VerdictFile
 from gale.log import LogRateLimiter
 from gale.pacing import ACTIVE_MS, REST_MAX_MS, Pacer
 from gale.types import ConsensusStatus, LocalStatus

@@ -16,9 +16,9 @@ from gale.core.state.cluster_state import Answer, ClusterState
 from gale.core.state.commands import REPORT_BYTES_MAX, Resolve
 from gale.core.text.listing import abridged
 from gale.core.versions import HOSTNAMES_SINCE, LOOKUP_REQUESTS_SINCE
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
-from gale.lb.proposer import Proposer
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
+from gale.lb.loop.proposer import Proposer
 
 log = structlog.get_logger()
 

@@ -20,8 +20,8 @@ from gale.core.text.listing import join_some
 from gale.dataplane.flows.reported_sockets import ReportedSockets, Runs
 from gale.dataplane.slot_moves import MOVED
 from gale.errors import DataplaneError
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
 from gale.runner import run_steps
 
 REVIEW_MS = 10_000  # The queries are reviewed this often, because learning periods end without a change of the maps.

@@ -9,7 +9,7 @@ from gale.core.conditions import Condition, Severity
 from gale.core.text.listing import join_some
 from gale.errors import HostError
 from gale.files import make_directory, write_durably
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 from gale.log import Refusals
 from gale.net.rate_limit import Limits
 from gale.net.tls import Credentials

@@ -11,7 +11,7 @@ from gale.core.config.tunnel_sources import sources_in
 from gale.core.state.cluster_state import ClusterState
 from gale.core.text.host_port import host_of
 from gale.dataplane.dataplane import BpfDataplane
-from gale.lb.feature import Feature
+from gale.lb.loop.feature import Feature
 
 IN_USE = Condition("tunnel source", severity=Severity.WARNING, event="forwarding.tunnel_source is not used")
 

@@ -30,10 +30,10 @@ from gale.core.versions import (
     parse_version,
 )
 from gale.errors import ConfigError, ConsensusError, HostError
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
-from gale.lb.file_sync import FileSync
-from gale.lb.loaded_files import LoadedFiles
+from gale.lb.changes.file_sync import FileSync
+from gale.lb.changes.loaded_files import LoadedFiles
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
 from gale.runner import run_steps
 from gale.types import ReloadEffects
 

@@ -9,7 +9,7 @@ from gale.contracts import Consensus
 from gale.core.state.commands import Command
 from gale.core.state.outcome import Outcome
 from gale.errors import ConsensusError
-from gale.lb.state_in_force import StateInForce
+from gale.lb.loop.state_in_force import StateInForce
 
 log = structlog.get_logger()
 

@@ -29,8 +29,8 @@ from gale.core.text.listing import join_some
 from gale.core.text.redaction import program_of
 from gale.core.versions import CONFIGURATION_SINCE, parse_version
 from gale.errors import ConfigError, ConsensusError
-from gale.lb.controller import Controller
-from gale.lb.loaded_files import LoadedFiles
+from gale.lb.changes.loaded_files import LoadedFiles
+from gale.lb.loop.controller import Controller
 from gale.reload import listed
 from gale.runner import Run, run_steps
 from gale.types import ReloadEffects

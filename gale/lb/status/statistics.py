@@ -12,8 +12,8 @@ from gale.core.status.member_statistics import MemberStatistics, Outages, last_c
 from gale.core.status.traffic import STEP_MS, History, TrafficRecord
 from gale.core.steps import Steps
 from gale.errors import DataplaneError
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
 
 
 class Statistics(Feature):

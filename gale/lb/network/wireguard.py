@@ -21,8 +21,8 @@ from gale.core.state.outcome import Rejected
 from gale.core.wireguard.nodes import in_use, node_peers, unreachable_nodes
 from gale.core.wireguard.peers import PeerChanges, PeerState, WireGuardPeer, own_addresses, peer_changes
 from gale.errors import ConsensusError
-from gale.lb.feature import Feature
-from gale.lb.identity import own_member
+from gale.lb.cluster.identity import own_member
+from gale.lb.loop.feature import Feature
 from gale.linux.netlink.managed_tunnel import ManagedTunnel
 from gale.linux.netlink.tunnel import TunnelInterface
 from gale.net.wireguard_keys import public_key, read_key

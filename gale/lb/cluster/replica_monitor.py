@@ -6,8 +6,8 @@ from shlex import quote
 
 from gale.core.conditions import Condition, Severity
 from gale.core.state.cluster_state import ClusterState
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
 from gale.runner import on_disk
 
 DISK_FAULT = Condition("disk")

@@ -32,7 +32,7 @@ from gale.core.status.problems import LOADING
 from gale.core.steps import Steps
 from gale.core.text.listing import join_some
 from gale.errors import DataplaneError
-from gale.lb.drain_counts import DrainCounter
+from gale.lb.loop.drain_counts import DrainCounter
 from gale.log import LogRateLimiter
 from gale.runner import Job, run_slice
 

@@ -18,9 +18,9 @@ from gale.core.state.commands import AuditInfo
 from gale.core.state.outcome import Rejected
 from gale.errors import ConsensusError
 from gale.files import read_bounded
-from gale.lb.controller import Controller
-from gale.lb.feature import Feature
-from gale.lb.founding import START_BACKUP
+from gale.lb.cluster.founding import START_BACKUP
+from gale.lb.loop.controller import Controller
+from gale.lb.loop.feature import Feature
 from gale.runner import Run, on_disk
 
 RESTORING = Condition(

@@ -1,0 +1,5 @@
+"""Runs the control loop of gale-lb, and defines the features that plug into it.
+
+controller.py takes the steps. In each one, reconciler.py writes the state to the kernel, and every Feature (feature.py)
+gets a turn. state_in_force.py provides that state, which is a private copy while there is no quorum.
+"""
