@@ -23,8 +23,8 @@ from bench.packet_rig import (
     node_addresses,
     run_repeatedly,
 )
-from gale.dataplane import packets
-from gale.dataplane.address import plain
+from gale.dataplane.encoding import packets
+from gale.dataplane.encoding.address import plain
 from gale.linux.bpf.test_run import run_program
 
 SERVER_NAME = "shop.example.com"

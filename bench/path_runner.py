@@ -137,8 +137,8 @@ class PathRunner:
 
     def switch_tap_on(self, kind: str) -> None:
         """Start a tap of one of the kinds in TAPS, which lasts until the next load."""
-        from gale.dataplane import taps
-        from gale.dataplane.listeners import Directory
+        from gale.dataplane.inspection import taps
+        from gale.dataplane.listening.listeners import Directory
         from gale.types import PacketFilter
 
         taps.DEADLINE_S = 3_600
@@ -152,7 +152,7 @@ class PathRunner:
         """Give the service the limits of a case in LIMITS, and count its flows. Return the case that has its SYNs."""
         from bench.packet_rig import PORT, SERVICES, fast_frames
         from gale.core.config.service import read_service
-        from gale.dataplane.listeners import assign_numbers
+        from gale.dataplane.listening.listeners import assign_numbers
 
         rig, (keys, verdict), new = self._rig, LIMITS[name], self._cases["new"]
         service = read_service({"name": "bench", "port": 1, **keys})

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
  * This file defines the state of connection limits. clients.c tracks what each client uses, places.c counts the open
- * flows, and admission.c decides about new ones. gale/dataplane/limits.py writes the limits, and reads the results.
+ * flows, and admission.c decides about new ones. gale/dataplane/balancing/limits.py writes the limits, and reads the
+ * results.
  *
  * All tables share the map `limits`, because a program may use only 64 maps. The map is an array of cache lines, and it
  * has a single one unless the programs are loaded with LIMITING. Each start begins with an empty map, and counts the

@@ -17,7 +17,7 @@
 #define ABANDONED_FOR TICKS(10) /* An abandoned handshake is evidence of a SYN flood for this long. */
 #define COPY_AGE_MAX TICKS(900) /* A flow's holder sends it again within this time, so an older copy is outdated. */
 
-/* Return the number of a member's entry, or 0 if it has no maximum. gale/dataplane/limits.py has the same hash. */
+/* Return the number of a member's entry, or 0 if it has no maximum. dataplane/balancing/limits.py has the same hash. */
 static __always_inline __u32 find_member_limit(__u16 listener, __u16 node) {
     __u32 key = CONNECTION_COUNT_KEY(listener_at(listener)->service, node);
     __u32 index = FIRST_MEMBER + (key * 0x9e3779b1 >> (32 - MEMBER_BITS));

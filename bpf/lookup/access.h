@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
  * This file defines the keys and values of the maps that decide which clients are served. access.c reads them, and
- * gale/dataplane/access.py writes them.
+ * gale/dataplane/listening/access.py writes them.
  */
 #pragma once
 #include "lib/address.h"

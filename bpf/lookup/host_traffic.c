@@ -2,8 +2,8 @@
 /*
  * This file recognises packets that look as if they belonged to an l4 service or flow, but really belong to a
  * connection of the load balancer's own host. It asks the kernel's socket tables, so that such packets are left alone.
- * gale/dataplane/own_ports.py prevents most of these collisions, but some programs choose their own ports, and some
- * connections are older than gale's configuration.
+ * gale/dataplane/listening/own_ports.py prevents most of these collisions, but some programs choose their own ports,
+ * and some connections are older than gale's configuration.
  */
 
 #define NO_SOCKET 0

@@ -4,7 +4,7 @@
  * directory (abi.h). Most chains are empty or have one listener.
  */
 
-#define CHAIN_MAX 64     /* gale/dataplane/directory_map.py refuses to build a longer chain. */
+#define CHAIN_MAX 64     /* gale/dataplane/listening/directory_map.py refuses to build a longer chain. */
 #define CHAIN_FAST_MAX 4 /* The fast path walks this far, which covers both protocols of two destinations. */
 
 /* Return true if a listener matches the packet. Within one chain, the address determines the port. */

@@ -5,8 +5,8 @@
  *
  * Unless its SNAT address floats, a flow shares that address with this machine's own connections. It then skips ports
  * that have a socket (host_traffic.c), and avoids the range from which the kernel picks ports
- * (gale/dataplane/own_ports.py). It borrows from that range only if it finds no other free port, and host_traffic.c
- * then sorts out the replies.
+ * (gale/dataplane/listening/own_ports.py). It borrows from that range only if it finds no other free port, and
+ * host_traffic.c then sorts out the replies.
  *
  * If a fraction u of the ports towards a node is in use, all probes fail with a probability of u^PORT_PROBES. That is
  * one new flow in 2,400 at 97 %, and one in 500,000 at 95 %. Each probe costs a cache miss, so a node's searches are

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
  * This file counts the frames that a driver does not send after XDP has forwarded them. Its programs run at the
- * kernel's tracepoints, and only while gale-lb does (gale/dataplane/lost_frames.py). It is compiled separately.
+ * kernel's tracepoints, and only while gale-lb does (gale/dataplane/inspection/lost_frames.py). It is compiled
+ * separately.
  *
  * Tracepoints fire for all network namespaces, so the programs look at the interface's own. They get the offsets of the
  * kernel's fields as load-time constants.

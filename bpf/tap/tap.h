@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
-/* This file defines the taps and their records, which tap.c explains. gale/dataplane/taps.py repeats the layouts. */
+/* This file defines the taps and their records, which tap.c explains. inspection/taps.py repeats the layouts. */
 #pragma once
 #include "lib/packet.h"
 

@@ -13,7 +13,7 @@ import pytest
 
 from e2e.pair.pairs import ADDRESS, GalePair
 from e2e.parity.pair import FIRST, INTERFACE, SECOND
-from gale.dataplane.affinity import CLOSING_AFTER_S
+from gale.dataplane.balancing.affinity import CLOSING_AFTER_S
 from gale_lab import netns, processes
 from gale_lab.cluster import Lab
 from tests.support.waiting import STARTS_WITHIN_S, until

@@ -22,7 +22,7 @@ from gale.cli.wording import Wording
 from gale.core.status.names import RAFT_ADDRESS, short_names
 from gale.core.text.host_port import host_of
 from gale.core.text.names import is_name
-from gale.dataplane.interface_lock import is_gale_lb_running
+from gale.dataplane.host.interface_lock import is_gale_lb_running
 from gale.errors import ConfigError, ErrorKind, GaleError, NotUpError, RemoteError
 from gale.installation import installation
 from gale.linux.container import has_just_started_gale_lb

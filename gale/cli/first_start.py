@@ -7,7 +7,7 @@ from gale.cli.setup.network import own_addresses, place_towards
 from gale.cli.setup.unit import start_command
 from gale.config import LbConfig
 from gale.core.text.host_port import host_of
-from gale.dataplane.interface_lock import is_gale_lb_running
+from gale.dataplane.host.interface_lock import is_gale_lb_running
 from gale.errors import GaleError
 from gale.installation import installation
 from gale.raft.disk import LOCK

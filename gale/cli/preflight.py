@@ -190,8 +190,8 @@ def _address_obstacles(config: LbConfig, with_ports: bool) -> Iterator[str]:
 
     Ports are not checked while gale-lb runs here, because it holds them itself.
     """
-    from gale.dataplane.interface_lock import is_gale_lb_running
-    from gale.dataplane.services import listeners, require_unassigned
+    from gale.dataplane.host.interface_lock import is_gale_lb_running
+    from gale.dataplane.listening.services import listeners, require_unassigned
     from gale.lb.load_balancer import needed_ports, require_free  # loads Raft and gRPC
     from gale.lb.network.addresses import own_address, own_public_addresses, unlisted_remedy
     from gale.linux.netlink.interfaces import NoInterfaceError, interface_addresses, local_addresses

@@ -9,7 +9,7 @@ from gale.config import LbConfig
 from gale.config.reading import read_text
 from gale.core.status.names import with_names
 from gale.core.text.listing import join_some
-from gale.dataplane.interface_lock import is_interface_locked
+from gale.dataplane.host.interface_lock import is_interface_locked
 from gale.errors import RemoteError
 from gale.lb.cluster.identity import own_credentials
 from gale.manual import with_manual_paths

@@ -5,9 +5,9 @@ copies of the kernel's routes and neighbours current, and reads flows and counte
 when gale-lb stops, and the next gale-lb takes them over without losing a packet.
 
 `manager.py` is the entry point. It holds one `BpfDataplane` (`dataplane.py`) for each set of loaded programs, and
-replaces it when a change needs other programs. Below that, `maps.py` writes listeners, nodes and slot tables, `flows/`
-reads, ends and replicates connections, `next_hops/` finds out how nodes and clients are reached, and `maintenance.py`
-runs the background work. `programs/` loads programs, `replacing/` swaps them for running ones, and `host/` makes the
-changes to the machine that they need. An import contract in pyproject.toml lists these layers, and keeps imports from
-going upward.
+replaces it when a change needs other programs. Below that, `maps.py` writes the maps, with `listening/` for the
+listeners and `balancing/` for the choice of a node. `flows/` reads, ends and replicates connections, `next_hops/` finds
+out how nodes and clients are reached, and `maintenance.py` runs the background work. `programs/` loads programs,
+`replacing/` swaps them for running ones, and `host/` makes the changes to the machine that they need. An import
+contract in pyproject.toml lists these layers, and keeps imports from going upward.
 """

@@ -15,10 +15,10 @@ from itertools import islice
 from gale.core.flows.syn_floods import SHARED_PORTS
 from gale.core.flows.unanswered import HandshakeCounts
 from gale.core.steps import Steps
-from gale.dataplane.listeners import Directory
+from gale.dataplane.encoding.jiffies import age
+from gale.dataplane.listening.listeners import Directory
 from gale.dataplane.programs.program import COUNT_FLOWS_PROGRAM, Program
-from gale.dataplane.slot_moves import age
-from gale.dataplane.slot_pages import IPV6_TABLES
+from gale.dataplane.settings import IPV6_TABLES
 from gale.errors import DataplaneError
 from gale.linux.bpf import headers, jiffies
 from gale.linux.bpf.bpf_map import BpfMap

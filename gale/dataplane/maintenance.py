@@ -20,11 +20,11 @@ from gale.dataplane.flows.pending_headers import PendingHeaders
 from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.flows.stalled_openings import StalledOpenings
 from gale.dataplane.hairpin.hairpin import Hairpin
-from gale.dataplane.local_addresses import LocalMacs
+from gale.dataplane.listening.local_addresses import LocalMacs
+from gale.dataplane.listening.own_ports import MachinePorts
 from gale.dataplane.next_hops.client_routes import ClientRoutes
 from gale.dataplane.next_hops.public_links import PublicLinks
 from gale.dataplane.nodes import NodeEntries
-from gale.dataplane.own_ports import MachinePorts
 from gale.dataplane.programs.program import follow_clock
 from gale.errors import DataplaneError
 from gale.linux.netlink.events import Event, EverythingChanged, LinkChanged

@@ -14,19 +14,20 @@ from types import MappingProxyType
 from typing import Any
 
 from gale.core.forwarding.view import NO_NODE
-from gale.dataplane import directory_map, listeners
-from gale.dataplane.access import AccessRules
-from gale.dataplane.address import node_key, packed
-from gale.dataplane.limits import LimitTables
-from gale.dataplane.links import PUBLIC_LINK, VIA_TC, Hop
-from gale.dataplane.listeners import Directory
-from gale.dataplane.mirrored_array import MirroredArray, describe_value
-from gale.dataplane.offers import Offers
+from gale.dataplane.balancing.limits import LimitTables
+from gale.dataplane.balancing.slot_moves import FlaggedSlotTable
+from gale.dataplane.balancing.slot_tables import SlotTables
+from gale.dataplane.encoding.address import node_key, packed
+from gale.dataplane.encoding.jiffies import age
+from gale.dataplane.encoding.links import PUBLIC_LINK, VIA_TC, Hop
+from gale.dataplane.encoding.mirrored_array import MirroredArray, describe_value
+from gale.dataplane.listening import directory_map, listeners
+from gale.dataplane.listening.access import AccessRules
+from gale.dataplane.listening.listeners import Directory
+from gale.dataplane.listening.offers import Offers
+from gale.dataplane.listening.server_names import ServerNames
 from gale.dataplane.programs.program import Program
-from gale.dataplane.server_names import ServerNames
 from gale.dataplane.settings import DataplaneSettings
-from gale.dataplane.slot_moves import FlaggedSlotTable, age
-from gale.dataplane.slot_tables import SlotTables
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap

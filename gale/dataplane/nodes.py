@@ -11,7 +11,7 @@ from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
 from gale.core.config.tunnel_sources import sources_in
 from gale.core.machine.interface_checks import REDIRECTED
-from gale.dataplane.links import LINKS, MACS, NO_HOP, NO_LINK, VIA_TC, Hop, LinkSlots
+from gale.dataplane.encoding.links import LINKS, MACS, NO_HOP, NO_LINK, VIA_TC, Hop, LinkSlots
 from gale.dataplane.next_hops.egress import EgressTargets
 from gale.dataplane.next_hops.path_mtu import PathMtuListener, required_mtus
 from gale.dataplane.next_hops.resolver import NextHop, Resolver, describe_next_hop

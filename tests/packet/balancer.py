@@ -15,13 +15,13 @@ from typing import Any
 
 from scapy.packet import Packet
 
-from gale.dataplane import listeners
-from gale.dataplane.address import unpacked
+from gale.dataplane.encoding.address import unpacked
+from gale.dataplane.encoding.links import NO_HOP, Hop
 from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags, flags_of, generation_of
 from gale.dataplane.flows.migration import index_program
 from gale.dataplane.host.reply_hook import ReplyCard, forward_replies
-from gale.dataplane.links import NO_HOP, Hop
+from gale.dataplane.listening import listeners
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import PUBLIC_PROGRAM, REPLIES_PROGRAM, Program, Secrets, load, load_source
 from gale.dataplane.settings import DataplaneSettings, Listener

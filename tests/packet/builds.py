@@ -9,9 +9,9 @@ from unittest.mock import patch
 
 from e2e.kernel.verifier_guest import Build, Load
 from gale.core.config.shared_config import SLOTS, FloatingAddress
-from gale.dataplane.explain import explainers
 from gale.dataplane.flows.migration import index_program
-from gale.dataplane.lost_frames import load_tracer
+from gale.dataplane.inspection.explain import explainers
+from gale.dataplane.inspection.lost_frames import load_tracer
 from gale.dataplane.programs.program import Secrets, load, load_source, sized
 from gale.dataplane.settings import MODES, DataplaneSettings, Listener
 from gale.linux.bpf import program_cache, shipped

@@ -13,8 +13,8 @@ from contextlib import suppress
 
 import pytest
 
-from gale.dataplane.explain import explainers
 from gale.dataplane.flows.migration import index_program
+from gale.dataplane.inspection.explain import explainers
 from gale.dataplane.programs.program import load
 from gale.linux.bpf.compiler import source
 from tests.packet.builds import NODE, SETTINGS, TRACER, load_all

@@ -8,7 +8,7 @@ from scapy.layers.inet6 import IPv6
 from scapy.layers.l2 import Dot1AD, Dot1Q, Ether
 from scapy.packet import Packet
 
-from gale.dataplane.address import packed
+from gale.dataplane.encoding.address import packed
 from gale.dataplane.programs.program import load_source
 from gale.linux.bpf.compiler import source
 from gale.linux.bpf.headers import BPF_DIRECTORY

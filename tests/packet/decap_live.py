@@ -2,7 +2,7 @@
 
 import struct
 
-from gale.dataplane.address import packed
+from gale.dataplane.encoding.address import packed
 from gale.dataplane.programs.program import Program
 from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6
 

@@ -18,14 +18,14 @@ from scapy.layers.inet6 import IPv6, IPv6ExtHdrDestOpt, IPv6ExtHdrFragment
 from scapy.layers.l2 import Dot1Q, Ether
 from scapy.packet import Packet, Raw
 
-from gale.dataplane.address import packed
-from gale.dataplane.directory_map import chain_of
-from gale.dataplane.explain import explainers
-from gale.dataplane.links import NO_HOP, PUBLIC_LINK, Hop
+from gale.dataplane.balancing.slot_moves import FlaggedSlotTable
+from gale.dataplane.balancing.slot_pages import SlotPages
+from gale.dataplane.encoding.address import packed
+from gale.dataplane.encoding.links import NO_HOP, PUBLIC_LINK, Hop
+from gale.dataplane.inspection.explain import explainers
+from gale.dataplane.listening.directory_map import chain_of
 from gale.dataplane.programs.program import Program, load
-from gale.dataplane.settings import MODES, PROTOCOLS, DataplaneSettings, Listener
-from gale.dataplane.slot_moves import FlaggedSlotTable
-from gale.dataplane.slot_pages import IPV6_TABLES, SlotPages
+from gale.dataplane.settings import IPV6_TABLES, MODES, PROTOCOLS, DataplaneSettings, Listener
 from gale.linux.bpf.headers import Action, verdicts
 from gale.linux.bpf.test_run import run_program
 from tests.packet.balancer import seeded_secrets

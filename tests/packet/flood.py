@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 
-from gale.dataplane.address import packed
+from gale.dataplane.encoding.address import packed
 from gale.dataplane.programs.program import load_source
 from gale.linux.bpf.test_run import run_program
 from tests.packet.balancer import Balancer

@@ -4,7 +4,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import Any
 
-from gale.dataplane.ejections import Ejections, MemberPort
+from gale.dataplane.balancing.ejections import Ejections, MemberPort
 from gale.linux.bpf.test_run import run_program
 from tests.packet.balancer import SETTINGS, Balancer
 from tests.packet.packets import (

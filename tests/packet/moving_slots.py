@@ -10,12 +10,12 @@ from dataclasses import dataclass, replace
 from scapy.packet import Packet
 
 from gale.core.steps import at_once
-from gale.dataplane import listeners
+from gale.dataplane.balancing.slot_moves import FlaggedSlotTable, without_flags
+from gale.dataplane.balancing.slot_tables import read_slot_tables
 from gale.dataplane.flows.cleanup import PinnedConnectionSweeper
 from gale.dataplane.flows.pinned_connections import PinnedConnections
+from gale.dataplane.listening import listeners
 from gale.dataplane.maps import Maps, read_nodes
-from gale.dataplane.slot_moves import FlaggedSlotTable, without_flags
-from gale.dataplane.slot_tables import read_slot_tables
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from tests.packet.dsr import (

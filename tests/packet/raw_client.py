@@ -5,7 +5,7 @@ import time
 from contextlib import suppress
 from ipaddress import ip_address
 
-from gale.dataplane.packets import ACK, PROTOCOL_TCP, SYN, TCP, frame, segment
+from gale.dataplane.encoding.packets import ACK, PROTOCOL_TCP, SYN, TCP, frame, segment
 from tests.packet.network import CLIENT, CLIENT6, Network, namespace, run
 from tests.packet.oracle.proxy import NUMBERS, Segment
 from tests.support.timeouts import WAIT_S

@@ -5,8 +5,8 @@ import re
 from gale.core.changes.validation import FLOATING_MAX
 from gale.core.config.config_change import SERVICES_MAX
 from gale.core.config.endpoints import LISTENERS_MAX
-from gale.dataplane.directory_map import CHAIN_MAX
 from gale.dataplane.flows.sharing import BATCH_FLOWS, FLOATING_NUMBERS
+from gale.dataplane.listening.directory_map import CHAIN_MAX
 from gale.linux.bpf.headers import BPF_DIRECTORY, VERDICT_SLOTS, Action, verdicts
 from tests.packet.balancer import Balancer
 

@@ -12,11 +12,11 @@ from scapy.layers.l2 import Dot1Q
 
 from gale.core.config.networks import NETWORK_BATCH_SIZE, NETWORKS_MAX, AccessList
 from gale.core.steps import at_once
-from gale.dataplane import access
-from gale.dataplane.address import packed
-from gale.dataplane.listeners import with_changed_services
-from gale.dataplane.local_addresses import set_macs
-from gale.dataplane.services import without_reload
+from gale.dataplane.encoding.address import packed
+from gale.dataplane.listening import access
+from gale.dataplane.listening.listeners import with_changed_services
+from gale.dataplane.listening.local_addresses import set_macs
+from gale.dataplane.listening.services import without_reload
 from tests.packet.balancer import IN, SETTINGS, Balancer, clear_globals
 from tests.packet.packets import (
     BUILDER,

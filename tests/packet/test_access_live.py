@@ -6,8 +6,8 @@ from contextlib import closing, suppress
 
 import pytest
 
-from gale.dataplane.address import plain
-from gale.dataplane.packets import PROTOCOL_UDP, frame
+from gale.dataplane.encoding.address import plain
+from gale.dataplane.encoding.packets import PROTOCOL_UDP, frame
 from tests.packet.live import DNS, started
 from tests.packet.network import CLIENT, NODE, PUBLIC, Network, namespace
 from tests.support.timeouts import WAIT_S

@@ -11,7 +11,7 @@ from scapy.layers.l2 import ARP, Ether
 
 from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.floating.announcer import AddressAnnouncer
-from gale.dataplane.local_addresses import set_macs
+from gale.dataplane.listening.local_addresses import set_macs
 from tests.packet.balancer import Balancer
 from tests.packet.floating import FLOATING
 from tests.packet.packets import (

@@ -7,7 +7,7 @@ import pytest
 from scapy.layers.l2 import Ether
 
 from gale.core.forwarding.view import StickyMembers
-from gale.dataplane.affinity import CLOSING_AFTER_S, ClientAffinity
+from gale.dataplane.balancing.affinity import CLOSING_AFTER_S, ClientAffinity
 from gale.dataplane.counters import ConnectionCounts
 from gale.dataplane.settings import ListenerOption
 from gale.linux.bpf.test_run import run_program

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from gale.dataplane.encoding.packets import ARP, BROADCAST, ETHERNET, TYPE_ARP, TYPE_IPV4
 from gale.dataplane.host import arp
 from gale.dataplane.host.records import PinnedUndoLog
-from gale.dataplane.packets import ARP, BROADCAST, ETHERNET, TYPE_ARP, TYPE_IPV4
 from gale.dataplane.programs.pins import Pins
 from gale.linux.host.reconcile import HostState, reconcile
 from tests.packet import needs

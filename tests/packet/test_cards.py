@@ -17,7 +17,7 @@ from gale.core.machine.cards import Card
 from gale.core.machine.interface_checks import REDIRECTED
 from gale.core.state.cluster_state import ClusterState
 from gale.dataplane.host.setup import detach
-from gale.dataplane.lost_frames import LossCounters, load_tracer
+from gale.dataplane.inspection.lost_frames import LossCounters, load_tracer
 from gale.dataplane.next_hops import egress
 from gale.dataplane.programs.pins import Pins
 from gale.lb.machine import lost_frames

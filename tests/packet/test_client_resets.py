@@ -10,11 +10,11 @@ from scapy.layers.l2 import Dot1AD, Dot1Q, Ether
 from scapy.packet import Packet
 from scapy.utils import checksum as scapy_checksum
 
-from gale.dataplane.address import packed
+from gale.dataplane.encoding.address import packed
+from gale.dataplane.encoding.packets import checksum
 from gale.dataplane.flows.client_resets import Destination, stale_acks
 from gale.dataplane.flows.entry_state import flags
 from gale.dataplane.flows.table import forget
-from gale.dataplane.packets import checksum
 from gale.dataplane.programs.program import Program, load
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.linux.bpf.bpf_map import BpfMap

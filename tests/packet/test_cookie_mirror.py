@@ -13,10 +13,10 @@ from scapy.layers.l2 import Ether
 from gale.dataplane.flows.client_resets import ClientResets, Destination, stale_acks
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pending_cookies import PROMPT_AT_S, PendingCookies
-from gale.dataplane.local_addresses import mac_number
+from gale.dataplane.inspection.taps import Tapped, Taps
+from gale.dataplane.listening.local_addresses import mac_number
 from gale.dataplane.programs.program import RESET_PROGRAM
 from gale.dataplane.settings import Splicing
-from gale.dataplane.taps import Tapped, Taps
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.test_run import run_program
 from gale.linux.netlink import attach

@@ -8,7 +8,7 @@ import pytest
 from scapy.layers.inet import IP, TCP
 from scapy.layers.inet6 import IPv6
 
-from gale.dataplane.address import packed
+from gale.dataplane.encoding.address import packed
 from gale.linux.bpf.test_run import run_program
 from tests.packet.decap import (
     ANY_SEGMENT,

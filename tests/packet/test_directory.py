@@ -12,8 +12,8 @@ import pytest
 from scapy.layers.inet import IP, TCP
 from scapy.layers.l2 import Ether
 
-from gale.dataplane.directory_map import CHAIN_MAX, chain_of, read
-from gale.dataplane.listeners import with_changed_services
+from gale.dataplane.listening.directory_map import CHAIN_MAX, chain_of, read
+from gale.dataplane.listening.listeners import with_changed_services
 from gale.dataplane.maps import Maps
 from gale.dataplane.settings import Listener
 from gale.errors import DataplaneError

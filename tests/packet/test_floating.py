@@ -14,10 +14,10 @@ from scapy.packet import Packet
 
 from gale.core.floating.announcements import FrameKind
 from gale.core.floating.without_quorum import UNTIL_REPLACED_MS, UNTIL_REPLACED_QUIETLY_MS
+from gale.dataplane.encoding.packets import announcements, probe
 from gale.dataplane.floating.announcement_socket import AnnouncementSocket
 from gale.dataplane.floating.announcer import AddressAnnouncer
-from gale.dataplane.local_addresses import set_macs
-from gale.dataplane.packets import announcements, probe
+from gale.dataplane.listening.local_addresses import set_macs
 from gale.dataplane.settings import DataplaneSettings
 from tests.packet.balancer import Balancer, clear_globals, hold_for_ever
 from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6

@@ -13,11 +13,11 @@ import pytest
 from scapy.layers.l2 import ARP, Ether
 
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.encoding.packets import announcements
 from gale.dataplane.floating.public_routes import PublicRoutes
 from gale.dataplane.flows import inherited
 from gale.dataplane.flows.table import state_of, table_slices
 from gale.dataplane.host.setup import detach
-from gale.dataplane.packets import announcements
 from gale.dataplane.settings import DataplaneSettings
 from gale.linux.bpf import jiffies
 from gale.linux.netlink import dumps

@@ -12,7 +12,7 @@ from scapy.layers.l2 import Ether
 
 from gale.core.cluster.signing_keys import SigningKeys
 from gale.dataplane.flows.probe_numbers import Numbers
-from gale.dataplane.key_slots import write_keys
+from gale.dataplane.programs.key_slots import write_keys
 from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import ListenerOption
 from gale.linux.bpf import jiffies

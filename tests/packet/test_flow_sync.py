@@ -13,7 +13,7 @@ from scapy.layers.l2 import Ether
 
 from gale.dataplane.counters import ForwardedPackets
 from gale.dataplane.flows.sharing import FlowTransfer
-from gale.dataplane.listeners import assign_numbers
+from gale.dataplane.listening.listeners import assign_numbers
 from gale.dataplane.programs.program import FLOW_WAYS
 from gale.dataplane.settings import ListenerOption
 from gale.errors import DataplaneError

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from gale.dataplane.address import packed
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.encoding.address import packed
+from gale.dataplane.encoding.links import NO_HOP
 from gale.dataplane.flows.admin import FlowAdmin
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags, idle_timeouts_s
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pinned_connections import PinnedConnections
-from gale.dataplane.links import NO_HOP
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import RETURN_ENTRIES_PER_FLOW, Program, load
 from gale.dataplane.settings import PROTOCOLS, DataplaneSettings, Listener

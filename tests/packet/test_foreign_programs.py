@@ -17,8 +17,8 @@ from gale.core.machine.filter_order import OVERTAKINGS_MAX, describe_obstacles
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.hairpin.pair import DetourPair, VethPair
 from gale.dataplane.host.filter_order import obstacles_to
+from gale.dataplane.host.interface_lock import lock_interfaces
 from gale.dataplane.host.setup import detach
-from gale.dataplane.interface_lock import lock_interfaces
 from gale.dataplane.programs.pins import Pins
 from gale.dataplane.replacing import attachment_monitor
 from gale.dataplane.settings import DataplaneSettings, Listener

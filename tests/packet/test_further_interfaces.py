@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 import pytest
 
 from gale.core.config.shared_config import FloatingAddress
-from gale.dataplane.address import plain
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.encoding.address import plain
 from gale.dataplane.floating.subnets import read_subnets
 from gale.dataplane.settings import Listener
 from tests.packet import needs

@@ -7,9 +7,9 @@ from scapy.layers.inet import IP, TCP, IPOption_NOP
 from scapy.layers.l2 import Ether
 from scapy.packet import Packet
 
-from gale.dataplane.explain import explain, explainers
-from gale.dataplane.links import PUBLIC_LINK, VIA_TC
-from gale.dataplane.local_addresses import mac_number
+from gale.dataplane.encoding.links import PUBLIC_LINK, VIA_TC
+from gale.dataplane.inspection.explain import explain, explainers
+from gale.dataplane.listening.local_addresses import mac_number
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.test_run import ProgramRun, run_program
 from gale.types import PacketQuery

@@ -17,7 +17,7 @@ from gale.core.config.service import Service
 from gale.core.health.checks.heartbeat_refusals import HeartbeatRefusals
 from gale.core.machine.interface_checks import LayeredInterface
 from gale.core.state.cluster_state import ClusterState, NodeInfo, Reference
-from gale.dataplane.interface_lock import lock_interfaces
+from gale.dataplane.host.interface_lock import lock_interfaces
 from gale.errors import HostError
 from gale.lb.machine.findings import await_interfaces
 from gale.systemd import ServiceManager

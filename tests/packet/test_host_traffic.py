@@ -10,10 +10,10 @@ from dataclasses import replace
 
 import pytest
 
-from gale.dataplane import own_ports
 from gale.dataplane.host.records import PinnedUndoLog
 from gale.dataplane.host.setup import detach
-from gale.dataplane.own_ports import RESERVED, conflicts
+from gale.dataplane.listening import own_ports
+from gale.dataplane.listening.own_ports import RESERVED, conflicts
 from gale.dataplane.programs.pins import Pins
 from gale.dataplane.settings import DataplaneSettings, Listener, Splicing
 from gale.linux.host.reconcile import HostState, reconcile

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from gale.dataplane import directory_map
 from gale.dataplane.flows.table import flow_filter, matching_flows, table_slices
-from gale.dataplane.listeners import assign_numbers
+from gale.dataplane.listening import directory_map
+from gale.dataplane.listening.listeners import assign_numbers
 from gale.linux.bpf import jiffies
 from gale.types import FlowChoice
 from tests.packet.balancer import SETTINGS, Balancer

@@ -7,13 +7,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from gale.dataplane.address import packed
+from gale.dataplane.encoding.address import packed
+from gale.dataplane.encoding.packets import ACK, SYN, TCP
 from gale.dataplane.flows import inherited
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, VERSION_SHIFT, flags
 from gale.dataplane.flows.inherited import PAUSE_MAX_S, TIME_WAIT_S, InheritedFlows
 from gale.dataplane.flows.probe_numbers import Numbers
 from gale.dataplane.flows.table import forget
-from gale.dataplane.packets import ACK, SYN, TCP
 from gale.dataplane.programs.program import Program, load
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.linux.bpf import jiffies

@@ -6,9 +6,8 @@ from gale.core.balancing.round_robin import round_of
 from gale.core.forwarding.slots import SlotTable, pack_weights, rebalance
 from gale.core.forwarding.view import ipv6_table
 from gale.dataplane.counters import ConnectionCounts
-from gale.dataplane.links import NO_HOP, Hop
-from gale.dataplane.settings import ListenerOption
-from gale.dataplane.slot_pages import IPV6_TABLES
+from gale.dataplane.encoding.links import NO_HOP, Hop
+from gale.dataplane.settings import IPV6_TABLES, ListenerOption
 from tests.packet.balancer import MTU, PRIVATE_LINK, SLOTS, Balancer, clear_globals
 from tests.packet.member_selection import open_flows, serve
 from tests.packet.packets import FrameBuilder

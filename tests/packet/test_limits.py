@@ -13,8 +13,8 @@ from subprocess import PIPE, Popen
 import pytest
 
 from gale.core.config.service import read_service
-from gale.dataplane.explain import explain, explainers
-from gale.dataplane.limits import LimitTables
+from gale.dataplane.balancing.limits import LimitTables
+from gale.dataplane.inspection.explain import explain, explainers
 from gale.dataplane.programs.program import FIRST_PLACE
 from gale.dataplane.settings import LIMITS, ListenerOption
 from gale.linux.bpf.test_run import run_program

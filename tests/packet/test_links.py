@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from gale.dataplane.links import LINKS, NO_LINK, PUBLIC_LINK, LinkSlots
+from gale.dataplane.encoding.links import LINKS, NO_LINK, PUBLIC_LINK, LinkSlots
 from gale.dataplane.next_hops.resolver import Resolver
 from gale.linux.netlink.cards import XdpFeatures
 from gale.linux.netlink.client import NetlinkReply, NetlinkRequest, NetlinkSocket

@@ -18,8 +18,8 @@ from gale.clock import SystemClock
 from gale.core.changes.validation import FLOATING_MAX
 from gale.core.config.shared_config import FloatingAddress
 from gale.core.flows.flow_rules import FlowRules
-from gale.dataplane.address import packed
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.encoding.address import packed
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags
 from gale.dataplane.settings import Listener
 from gale.lb.floating.flow_sharing import FlowExchange

@@ -11,11 +11,11 @@ from unittest.mock import patch
 import pytest
 
 from gale.core.config.shared_config import SLOTS
+from gale.dataplane.balancing.slot_pages import PAGE, QUARANTINED
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.programs import program
 from gale.dataplane.replacing.state import Need
 from gale.dataplane.settings import SPLICE, Listener, ListenerOption
-from gale.dataplane.slot_pages import PAGE, QUARANTINED
 from gale.linux.bpf.headers import BPF_DIRECTORY
 from tests.packet import needs
 from tests.packet.balancer import SETTINGS, Balancer

@@ -9,11 +9,11 @@ import pytest
 
 from gale.core.forwarding.plan import ClearNode, SetNode, SetSlots, Write, plan
 from gale.core.forwarding.view import Addresses, View
-from gale.dataplane.address import unpacked
-from gale.dataplane.links import NO_HOP, PUBLIC_LINK, Hop
+from gale.dataplane.balancing.slot_moves import FlaggedSlotTable
+from gale.dataplane.balancing.slot_pages import SlotPages
+from gale.dataplane.encoding.address import unpacked
+from gale.dataplane.encoding.links import NO_HOP, PUBLIC_LINK, Hop
 from gale.dataplane.maps import Maps, read_nodes
-from gale.dataplane.slot_moves import FlaggedSlotTable
-from gale.dataplane.slot_pages import SlotPages
 from gale.errors import DataplaneError
 from tests.packet.balancer import SETTINGS, SLOTS, Balancer
 from tests.packet.packets import NODE_A, NODE_B

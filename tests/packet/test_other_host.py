@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from scapy.packet import Packet
 
-from gale.dataplane.local_addresses import LocalMacs, mac_number, set_macs
+from gale.dataplane.listening.local_addresses import LocalMacs, mac_number, set_macs
 from gale.linux.netlink import dumps
 from gale.linux.netlink.client import NetlinkReply
 from gale.linux.netlink.interfaces import interface_index

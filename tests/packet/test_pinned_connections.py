@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from gale.dataplane.balancing.slot_moves import FlaggedSlotTable
+from gale.dataplane.balancing.slot_pages import SlotPages
 from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, SETTLED_S, Row
-from gale.dataplane.slot_moves import FlaggedSlotTable
-from gale.dataplane.slot_pages import SlotPages
 from gale.linux.bpf import jiffies
 from gale.types import FlowChoice
 from tests.packet.dsr import L2, L3_4, L3_6, METHODS, NODE, OTHER, SLOTS, DsrBalancer, Method

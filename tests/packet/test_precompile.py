@@ -7,8 +7,8 @@ import pytest
 
 from gale.config import load_lb
 from gale.core.config.shared_config import SLOTS
+from gale.dataplane.listening.services import listeners
 from gale.dataplane.programs.program import is_compiled, load
-from gale.dataplane.services import listeners
 from gale.dataplane.settings import DataplaneSettings
 from gale.lb.load_balancer import compile_for
 from gale.linux.bpf import program_cache

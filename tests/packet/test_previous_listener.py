@@ -7,9 +7,9 @@ import pytest
 from scapy.layers.l2 import Ether
 from scapy.packet import Packet
 
-from gale.dataplane import listeners
 from gale.dataplane.flows.cleanup import PinnedConnectionSweeper
 from gale.dataplane.flows.pinned_connections import NEEDED_S, PinnedConnections
+from gale.dataplane.listening import listeners
 from gale.linux.bpf import jiffies
 from tests.packet.balancer import SETTINGS, Balancer
 from tests.packet.moving_slots import pass_time

@@ -9,8 +9,8 @@ from scapy.layers.inet import IP
 from scapy.layers.inet6 import IPv6
 from scapy.layers.l2 import Ether
 
-from gale.dataplane.address import packed
-from gale.dataplane.explain import explainers
+from gale.dataplane.encoding.address import packed
+from gale.dataplane.inspection.explain import explainers
 from gale.dataplane.programs.program import FLOW_ENTRIES_PER_FLOW, Secrets, load_source
 from gale.errors import DataplaneError
 from gale.linux.bpf import compiler, program_cache

@@ -12,7 +12,7 @@ import pytest
 
 from gale.core.config.shared_config import FloatingAddress
 from gale.core.floating.evidence.traffic import Traffic
-from gale.dataplane import packets
+from gale.dataplane.encoding import packets
 from gale.dataplane.floating.public_network import PublicNetwork
 from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption, Splicing

@@ -14,7 +14,7 @@ from scapy.packet import Packet
 from scapy.utils import checksum
 
 from gale.dataplane.host.reply_hook import ReplyCard
-from gale.dataplane.local_addresses import set_macs
+from gale.dataplane.listening.local_addresses import set_macs
 from tests.packet.balancer import Balancer
 from tests.packet.packets import BUILDER, BUILDERS, PRIVATE_MAC, PUBLIC_MAC, FrameBuilder, builder_id
 

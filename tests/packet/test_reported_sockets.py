@@ -10,7 +10,7 @@ import pytest
 
 from gale.core.flows.sockets import RECORD, records_outside, slot_hash
 from gale.core.steps import at_once
-from gale.dataplane.address import packed
+from gale.dataplane.encoding.address import packed
 from gale.dataplane.flows.pinned_connections import FORGOTTEN_S
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.connections import accepted_connections

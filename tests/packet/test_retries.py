@@ -3,9 +3,9 @@
 import pytest
 
 from gale.core.config.service import read_service
-from gale.dataplane.ejections import Ejections
-from gale.dataplane.links import Hop
-from gale.dataplane.services import listeners
+from gale.dataplane.balancing.ejections import Ejections
+from gale.dataplane.encoding.links import Hop
+from gale.dataplane.listening.services import listeners
 from gale.dataplane.settings import ListenerOption
 from tests.packet.balancer import MTU, PRIVATE_LINK, SLOTS, Balancer
 from tests.packet.member_selection import eject, open_flows, serve

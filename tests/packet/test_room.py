@@ -11,7 +11,7 @@ import pytest
 
 from e2e.kernel.verifier import violations
 from e2e.kernel.verifier_guest import verify
-from gale.dataplane import directory_map
+from gale.dataplane.listening import directory_map
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.pins import _DESCRIBED
 from gale.dataplane.programs.program import PUBLIC_PROGRAM, load

@@ -10,7 +10,7 @@ import pytest
 
 from gale.core.balancing.round_robin import round_of
 from gale.core.forwarding.slots import SlotTable, pack_weights, rebalance
-from gale.dataplane.explain import explainers
+from gale.dataplane.inspection.explain import explainers
 from gale.dataplane.settings import ListenerOption
 from gale.linux.bpf.test_run import run_program
 from tests.packet.balancer import SLOTS, Balancer, clear_globals

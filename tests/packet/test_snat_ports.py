@@ -5,7 +5,7 @@ from scapy.layers.inet import TCP, UDP
 from scapy.layers.l2 import Ether
 
 from gale.dataplane.flows import entry_state
-from gale.dataplane.own_ports import write_machine_ports
+from gale.dataplane.listening.own_ports import write_machine_ports
 from tests.packet.balancer import FLOWS, NUMBERS, Balancer, Outcome
 from tests.packet.packets import (
     BUILDERS,

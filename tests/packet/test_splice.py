@@ -24,8 +24,8 @@ from gale.dataplane.flows.classifier import FlowClassifier
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.records import KernelRecords
 from gale.dataplane.flows.sources import write_sources
-from gale.dataplane.key_slots import write_keys
 from gale.dataplane.next_hops.client_routes import RouteKind, entry, key
+from gale.dataplane.programs.key_slots import write_keys
 from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption, Splicing
 from tests.packet import balancer as plain
 from tests.packet.balancer import Balancer, Outcome, clear_globals

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gale.dataplane.slot_moves import age
+from gale.dataplane.encoding.jiffies import age
 from gale.linux.bpf import jiffies
 from tests.packet.balancer import Balancer
 from tests.packet.packets import BUILDERS, NEIGHBOUR, FrameBuilder, builder_id

@@ -16,9 +16,9 @@ from gale.core.config.shared_config import FloatingAddress
 from gale.core.flows.flow_rules import FlowRules
 from gale.dataplane import manager, settings
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.listening.services import listeners
 from gale.dataplane.replacing import attachment_monitor, stages
 from gale.dataplane.replacing.takeover import HotRestart
-from gale.dataplane.services import listeners
 from gale.errors import DataplaneError
 from gale.types import FlowChoice
 from tests.packet import needs

@@ -16,14 +16,14 @@ import pytest
 
 from gale.core.forwarding.plan import SetSlots
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.encoding.jiffies import age
 from gale.dataplane.hairpin.pair import VethPair
+from gale.dataplane.host.interface_lock import lock_interfaces
 from gale.dataplane.host.setup import detach
-from gale.dataplane.interface_lock import lock_interfaces
 from gale.dataplane.programs.pins import REUSED_MAPS, Pins, PreviousInstance
 from gale.dataplane.programs.program import load_source
 from gale.dataplane.replacing.state import Need
 from gale.dataplane.settings import DataplaneSettings, Listener
-from gale.dataplane.slot_moves import age
 from gale.errors import DataplaneError
 from gale.linux.bpf import compiler, jiffies
 from gale.linux.bpf.headers import BPF_DIRECTORY, verdicts

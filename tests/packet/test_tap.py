@@ -13,10 +13,11 @@ import pytest
 from scapy.layers.inet import ICMP, IP, IPOption_NOP
 from scapy.layers.l2 import Ether
 
-from gale.dataplane import listeners, taps
+from gale.dataplane.encoding.links import VIA_TC
 from gale.dataplane.host.reply_hook import ReplyCard
-from gale.dataplane.links import VIA_TC
-from gale.dataplane.taps import Reader, Tapped, Taps
+from gale.dataplane.inspection import taps
+from gale.dataplane.inspection.taps import Reader, Tapped, Taps
+from gale.dataplane.listening import listeners
 from gale.errors import DataplaneError
 from gale.linux.bpf.test_run import run_program
 from gale.types import CapturedPacket, PacketFilter, PacketSample

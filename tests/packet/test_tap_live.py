@@ -16,7 +16,7 @@ from scapy.layers.l2 import Ether
 from gale.core.flows.captured_frames import describe
 from gale.core.forwarding.plan import SetSlots
 from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.taps import Taps
+from gale.dataplane.inspection.taps import Taps
 from gale.linux.bpf.headers import Action, verdicts
 from gale.types import CapturedPacket, PacketFilter, PacketSample
 from tests.packet import needs, spliced

@@ -223,7 +223,7 @@ STEPS = {
         40,
         apt="curl etcd-server haproxy keepalived patroni postgresql python3-etcd",
     ),
-    "pair-ftp": _tests("e2e/pair/test_ftp.py", f"{_FLOATING} gale/dataplane/affinity.py", apt="curl vsftpd"),
+    "pair-ftp": _tests("e2e/pair/test_ftp.py", f"{_FLOATING} gale/dataplane/balancing/affinity.py", apt="curl vsftpd"),
     "pair-reunion": _tests("e2e/pair/test_reunion.py", _DECISIONS, 25, apt="curl haproxy keepalived"),
     "pair-survivor": _tests("e2e/pair/test_survivor.py", _DECISIONS, apt="curl dnsmasq-base redis-server"),
     "day-bird": _day_with_bgp("bird"),

@@ -11,7 +11,7 @@ from collections.abc import Collection
 from contextlib import ExitStack
 from ipaddress import ip_address
 
-from gale.dataplane.packets import TYPE_ARP, TYPE_IPV6, probe
+from gale.dataplane.encoding.packets import TYPE_ARP, TYPE_IPV6, probe
 from gale.errors import HostError
 
 PROBE_WAIT_S = 0.25

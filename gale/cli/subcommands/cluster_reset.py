@@ -17,8 +17,8 @@ from gale.cli.setup.steps import ask_local, require_root
 from gale.config import load_lb
 from gale.core.machine.readiness import REMOVED
 from gale.core.text.host_port import host_of
+from gale.dataplane.host.interface_lock import is_gale_lb_running
 from gale.dataplane.host.records import attached_interfaces
-from gale.dataplane.interface_lock import is_gale_lb_running
 from gale.errors import ConfigError, GaleError, HostError, RemoteError
 from gale.installation import installation
 from gale.lb import load_balancer

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from gale.core.floating.announcements import FrameKind
-from gale.dataplane.address import version
-from gale.dataplane.packets import announcements, keepalive, probe, solicited_node
+from gale.dataplane.encoding.address import version
+from gale.dataplane.encoding.packets import announcements, keepalive, probe, solicited_node
 
 KEEPALIVE_S = 1.5
 _MAC_SIZE = 6

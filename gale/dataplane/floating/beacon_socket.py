@@ -6,7 +6,7 @@ Beacons have an EtherType of their own, so they need no IP address and do not co
 import socket
 from contextlib import suppress
 
-from gale.dataplane.packets import BROADCAST
+from gale.dataplane.encoding.packets import BROADCAST
 
 ETHERTYPE = 0x88B5  # IEEE 802 reserves it for local use.
 _BEACON_BYTES_MAX = 1_500

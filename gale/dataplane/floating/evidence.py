@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from gale.core.config.shared_config import FloatingAddress
-from gale.dataplane.address import packed, unpacked
-from gale.dataplane.local_addresses import mac_number
+from gale.dataplane.encoding.address import packed, unpacked
+from gale.dataplane.listening.local_addresses import mac_number
 from gale.errors import DataplaneError
 from gale.linux.bpf.bpf_map import BpfMap
 

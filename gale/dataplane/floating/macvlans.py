@@ -8,10 +8,10 @@ import socket
 from collections.abc import Iterable
 from contextlib import closing, suppress
 
+from gale.dataplane.encoding.packets import announcements
 from gale.dataplane.floating.announcement_socket import SolicitedGroups
 from gale.dataplane.hairpin.local_networks import LocalNetworks
-from gale.dataplane.local_addresses import macs_of
-from gale.dataplane.packets import announcements
+from gale.dataplane.listening.local_addresses import macs_of
 from gale.linux.netlink.client import NetlinkSocket
 
 

@@ -20,8 +20,8 @@ from gale.core.config.shared_config import FloatingAddress
 from gale.core.floating.evidence.traffic import Sent
 from gale.core.floating.placement import Place
 from gale.core.floating.reach import Links
-from gale.dataplane import packets
-from gale.dataplane.address import version
+from gale.dataplane.encoding import packets
+from gale.dataplane.encoding.address import version
 from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.floating.evidence import Evidence
 from gale.dataplane.floating.traffic_tap import read_sample, start_sampling

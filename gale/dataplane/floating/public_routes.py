@@ -10,7 +10,7 @@ import struct
 from collections.abc import Collection, Iterable
 
 from gale.core.floating.routes import LIFETIME_MS
-from gale.dataplane.address import packed, version
+from gale.dataplane.encoding.address import packed, version
 from gale.errors import DataplaneError
 from gale.linux.netlink import constants as nl
 from gale.linux.netlink.client import NetlinkRequest, NetlinkSocket

@@ -13,7 +13,7 @@ from functools import cache, partial
 from typing import TypeVar
 
 from gale.core.flows.flow_rules import EndedFlow, FlowRules
-from gale.dataplane.affinity import ClientAffinity
+from gale.dataplane.balancing.affinity import ClientAffinity
 from gale.dataplane.flows.ending import FlowEnder
 from gale.dataplane.flows.entry_state import generation_of
 from gale.dataplane.flows.inherited import InheritedFlows

@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 from gale.core.flows.flow_rules import EndCause, FlowRules, Reason
 from gale.core.forwarding.view import table_for
-from gale.dataplane.address import is_stand_in, unpacked, version
+from gale.dataplane.encoding.address import is_stand_in, unpacked, version
 from gale.dataplane.flows.entry_state import generation_of
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.table import TableSlice, idle_seconds
-from gale.dataplane.listeners import NO_SERVICE, Directory, ListenerEntry
+from gale.dataplane.listening.listeners import NO_SERVICE, Directory, ListenerEntry
 from gale.dataplane.maps import NodeIncarnation
 from gale.linux.bpf import jiffies
 

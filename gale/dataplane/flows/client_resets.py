@@ -21,10 +21,10 @@ from typing import Any
 
 from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
+from gale.dataplane.encoding.links import hairpin_mac
+from gale.dataplane.encoding.packets import ACK, PROTOCOL_TCP, TYPE_QINQ, TYPE_VLAN, frame, segment
 from gale.dataplane.flows.probe_numbers import Numbers
 from gale.dataplane.hairpin.pair import VethPair
-from gale.dataplane.links import hairpin_mac
-from gale.dataplane.packets import ACK, PROTOCOL_TCP, TYPE_QINQ, TYPE_VLAN, frame, segment
 from gale.runner import Job, WaitingSteps
 
 BUSY_S, BUSY_TRIES = 0.01, 100  # While the interface is busy, a frame is tried again at this interval, this often.

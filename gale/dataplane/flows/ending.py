@@ -25,7 +25,8 @@ from typing import Any
 import structlog
 
 from gale.core.flows.flow_rules import EndCause, EndedFlow, FlowRules, Reason
-from gale.dataplane.address import packed, unpacked
+from gale.dataplane.encoding.address import packed, unpacked
+from gale.dataplane.encoding.packets import PROTOCOL_TCP
 from gale.dataplane.flows.classifier import FlowClassifier
 from gale.dataplane.flows.client_resets import ClientResets, Destination
 from gale.dataplane.flows.entry_state import SPLICED, flags, flags_of, generation_of
@@ -35,9 +36,8 @@ from gale.dataplane.flows.probe_numbers import Numbers, numbers_of
 from gale.dataplane.flows.segment_socket import Server
 from gale.dataplane.flows.server_resets import ServerResets
 from gale.dataplane.flows.table import FlowFilter, TableSlice, flow_filter, matching_flows, state_of, table_slices
-from gale.dataplane.listeners import Directory
+from gale.dataplane.listening.listeners import Directory
 from gale.dataplane.maps import NodeIncarnation
-from gale.dataplane.packets import PROTOCOL_TCP
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.log import LogRateLimiter

@@ -35,15 +35,15 @@ from contextlib import ExitStack, closing
 from functools import cache
 from typing import Any, NamedTuple
 
-from gale.dataplane.address import packed
+from gale.dataplane.encoding.address import packed
+from gale.dataplane.encoding.jiffies import age
+from gale.dataplane.encoding.packets import ACK, PROTOCOL_TCP, SYN, segment
 from gale.dataplane.flows.client_resets import ClientResets, Destination, stale_acks
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, VERSION_SHIFT, WORD, flags, flags_of
 from gale.dataplane.flows.live_tables import GRACE_NS, FlowTables
 from gale.dataplane.flows.probe_numbers import numbers_of
 from gale.dataplane.flows.segment_socket import SegmentSocket, Server
 from gale.dataplane.flows.table import STAMP, TableSlice, lifetime, table_slices
-from gale.dataplane.packets import ACK, PROTOCOL_TCP, SYN, segment
-from gale.dataplane.slot_moves import age
 from gale.linux.bpf import jiffies
 from gale.runner import Job, WaitingSteps
 

@@ -9,7 +9,8 @@ programs have opened are never overwritten.
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from gale.dataplane.address import is_ipv6
+from gale.dataplane.encoding.address import is_ipv6
+from gale.dataplane.encoding.jiffies import age
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, WORD, flags, flags_of, generation_of, udp_lifetime_s
 from gale.dataplane.flows.sequences import SequenceCopier
 from gale.dataplane.flows.splices import SpliceCopier
@@ -17,7 +18,6 @@ from gale.dataplane.flows.table import is_port_reusable
 from gale.dataplane.programs.builds import REHASH_ENTRIES, REHASH_FLAG
 from gale.dataplane.programs.program import FLOW_WAYS, Program, Secrets, load_source
 from gale.dataplane.settings import PROTOCOLS
-from gale.dataplane.slot_moves import age
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.c_types import fields

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from contextlib import closing, suppress
 from typing import Any
 
-from gale.dataplane.address import unpacked
+from gale.dataplane.encoding.address import unpacked
 from gale.dataplane.flows.entry_state import flags, flags_of
 from gale.dataplane.flows.segment_socket import SegmentSocket, Server
 from gale.linux.bpf import jiffies

@@ -16,11 +16,11 @@ from typing import Any
 
 from gale.core.flows.sockets import listener_of
 from gale.core.forwarding.view import NO_NODE
-from gale.dataplane.address import unpacked
+from gale.dataplane.encoding.address import unpacked
+from gale.dataplane.encoding.jiffies import age
 from gale.dataplane.flows.reported_sockets import UNSEEN_S, ReportedSockets
 from gale.dataplane.flows.table import NodeGenerations, idle_seconds
 from gale.dataplane.maps import Maps
-from gale.dataplane.slot_moves import age
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.types import FlowChoice

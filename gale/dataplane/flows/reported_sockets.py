@@ -12,8 +12,9 @@ from typing import Any
 
 from gale.core.flows.sockets import RECORD, ServiceSlots, listener_of, runs_by_owner
 from gale.core.steps import Steps
+from gale.dataplane.balancing.slot_moves import MOVED, FlaggedSlotTable
+from gale.dataplane.encoding.jiffies import JIFFIES_MODULUS
 from gale.dataplane.maps import Maps
-from gale.dataplane.slot_moves import JIFFIES_MODULUS, MOVED, FlaggedSlotTable
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 

@@ -4,9 +4,9 @@ import socket
 from contextlib import ExitStack, closing
 from typing import NamedTuple
 
-from gale.dataplane.address import plain
-from gale.dataplane.links import hairpin_mac
-from gale.dataplane.packets import PROTOCOL_TCP, frame, with_checksum
+from gale.dataplane.encoding.address import plain
+from gale.dataplane.encoding.links import hairpin_mac
+from gale.dataplane.encoding.packets import PROTOCOL_TCP, frame, with_checksum
 from gale.linux.netlink import constants as nl
 from gale.linux.netlink.client import NetlinkSocket
 from gale.linux.netlink.messages import RTMSG

@@ -20,10 +20,10 @@ from dataclasses import dataclass, field
 
 import structlog
 
+from gale.dataplane.encoding.packets import ACK, segment
 from gale.dataplane.flows.entry_state import idle_timeouts_s
 from gale.dataplane.flows.probe_numbers import Numbers
 from gale.dataplane.flows.segment_socket import SegmentSocket, Server
-from gale.dataplane.packets import ACK, segment
 from gale.log import LogRateLimiter
 from gale.runner import in_slices
 

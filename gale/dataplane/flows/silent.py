@@ -12,12 +12,12 @@ from contextlib import ExitStack, closing, suppress
 from functools import cache
 
 from gale.core.steps import Steps
+from gale.dataplane.encoding.packets import ACK, segment
 from gale.dataplane.flows.entry_state import flags, flags_of
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.probe_numbers import Numbers, numbers_of
 from gale.dataplane.flows.segment_socket import SegmentSocket
 from gale.dataplane.flows.table import idle_seconds, table_slices
-from gale.dataplane.packets import ACK, segment
 from gale.linux.bpf import jiffies
 
 SILENT_S = 90  # This is longer than TIME-WAIT, which each probe starts again.

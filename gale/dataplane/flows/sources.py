@@ -11,7 +11,7 @@ import struct
 from collections.abc import Iterable, Mapping, Sequence
 
 from gale.core.config.shared_config import FloatingAddress
-from gale.dataplane.address import packed, version
+from gale.dataplane.encoding.address import packed, version
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.bpf.bpf_map import BpfMap

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from gale.dataplane.address import packed
+from gale.dataplane.encoding.address import packed
 from gale.dataplane.flows.client_resets import ClientResets, Destination, stale_acks
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags
 from gale.dataplane.flows.live_tables import FlowTables

@@ -14,7 +14,8 @@ from ipaddress import IPv4Network, IPv6Network
 from itertools import compress
 from typing import Any
 
-from gale.dataplane.address import packed, unpacked, version
+from gale.dataplane.encoding.address import packed, unpacked, version
+from gale.dataplane.encoding.jiffies import age
 from gale.dataplane.flows.entry_state import (
     FLAGS_SHIFT,
     WORD,
@@ -25,9 +26,8 @@ from gale.dataplane.flows.entry_state import (
     idle_timeouts_s,
     same_version,
 )
-from gale.dataplane.listeners import Directory, ListenerEntry, idle_jiffies
+from gale.dataplane.listening.listeners import Directory, ListenerEntry, idle_jiffies
 from gale.dataplane.settings import PROTOCOLS
-from gale.dataplane.slot_moves import age
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.struct_array import StructArray

@@ -14,7 +14,7 @@ from functools import partial
 from ipaddress import ip_address
 
 from gale.core.machine.local_networks import ALIASES, assign_aliases
-from gale.dataplane.address import packed, plain, unpacked
+from gale.dataplane.encoding.address import packed, plain, unpacked
 from gale.dataplane.hairpin.pair import is_far_end
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.netlink import constants as nl

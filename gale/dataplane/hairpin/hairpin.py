@@ -6,11 +6,11 @@ import threading
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import closing
 
-from gale.dataplane.address import canonical, packed, unpacked
+from gale.dataplane.encoding.address import canonical, packed, unpacked
 from gale.dataplane.hairpin.aliases import update_aliases
 from gale.dataplane.hairpin.local_networks import LocalNetworks, read_local_networks
 from gale.dataplane.hairpin.pair import MTU, VethPair
-from gale.dataplane.local_addresses import mac_number
+from gale.dataplane.listening.local_addresses import mac_number
 from gale.dataplane.programs.program import HAIRPIN_PROGRAM, HANDOVER_PROGRAM, PRIVATE_PROGRAM, Program
 from gale.dataplane.settings import PROTOCOLS, DataplaneSettings
 from gale.errors import DataplaneError, HostError

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import closing, suppress
 
 from gale.core.machine.hooks import PAIR_MTU
-from gale.dataplane.links import hairpin_mac
+from gale.dataplane.encoding.links import hairpin_mac
 from gale.errors import DataplaneError
 from gale.linux.bpf.syscall import program_info
 from gale.linux.netlink import constants as nl

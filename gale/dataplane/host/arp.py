@@ -14,7 +14,7 @@ from contextlib import suppress
 
 from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
-from gale.dataplane.packets import announcements
+from gale.dataplane.encoding.packets import announcements
 from gale.errors import GaleError
 from gale.linux.host.plan import HostChange
 from gale.linux.host.reconcile import BestEffort, HostState, Requirement

@@ -26,11 +26,11 @@ from contextlib import suppress
 from ipaddress import ip_address
 
 from gale.core.config.ports import ranges
-from gale.dataplane.address import packed, unpacked
+from gale.dataplane.encoding.address import packed, unpacked
 from gale.dataplane.hairpin.hairpin import ACCEPT_LOCAL
 from gale.dataplane.host import arp
 from gale.dataplane.host.filters import filter_kind, filter_name
-from gale.dataplane.own_ports import ReservedPorts, parse_port_ranges
+from gale.dataplane.listening.own_ports import ReservedPorts, parse_port_ranges
 from gale.dataplane.programs.pins import Pins
 from gale.dataplane.programs.program import HANDOVER_PROGRAM, PRIVATE_PROGRAM
 from gale.errors import HostError

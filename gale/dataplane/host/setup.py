@@ -10,8 +10,7 @@ from gale.core.floating.routes import LIFETIME_MS
 from gale.core.machine.cards import resets_link
 from gale.core.machine.interface_checks import LARGE_RECEIVE_OFFLOAD
 from gale.core.machine.reply_path import wants_program
-from gale.dataplane import own_ports
-from gale.dataplane.address import canonical
+from gale.dataplane.encoding.address import canonical
 from gale.dataplane.hairpin.hairpin import ACCEPT_LOCAL, Hairpin
 from gale.dataplane.hairpin.pair import MTU, DetourPair, VethPair
 from gale.dataplane.host import arp
@@ -20,8 +19,9 @@ from gale.dataplane.host.public_hook import PublicHook
 from gale.dataplane.host.records import PinnedUndoLog
 from gale.dataplane.host.reply_hook import stop_replies
 from gale.dataplane.host.transit import remove_transit
+from gale.dataplane.listening import own_ports
+from gale.dataplane.listening.own_ports import ReservedPorts
 from gale.dataplane.next_hops import egress
-from gale.dataplane.own_ports import ReservedPorts
 from gale.dataplane.programs.pins import Pins
 from gale.dataplane.programs.program import HAIRPIN_PROGRAM, PRIVATE_PROGRAM, PUBLIC_PROGRAM, PUBLIC_TC_PROGRAM, Program
 from gale.dataplane.settings import DataplaneSettings

@@ -28,7 +28,7 @@ from socket import AF_INET, AF_INET6, if_nametoindex, inet_ntop
 
 from gale.core.config.ports import PORT_MAX, ranges, span
 from gale.core.machine.local_networks import exclusive_prefix
-from gale.dataplane.address import plain
+from gale.dataplane.encoding.address import plain
 from gale.dataplane.settings import PROTOCOLS, DataplaneSettings
 from gale.linux.bpf.relays import route_to_loopback
 from gale.linux.host.sysctls import read_sysctl

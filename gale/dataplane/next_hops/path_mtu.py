@@ -9,8 +9,8 @@ import socket
 import struct
 from collections.abc import Callable, Collection, Iterator
 
-from gale.dataplane.address import unpacked
-from gale.dataplane.packets import checksum
+from gale.dataplane.encoding.address import unpacked
+from gale.dataplane.encoding.packets import checksum
 from gale.dataplane.settings import Listener
 
 PATH_MTU_VALID_S = 600.0

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from socket import AF_INET, AF_INET6
 
-from gale.dataplane.address import plain
-from gale.dataplane.links import hairpin_mac
+from gale.dataplane.encoding.address import plain
+from gale.dataplane.encoding.links import hairpin_mac
 from gale.dataplane.next_hops.egress import EgressTargets
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError

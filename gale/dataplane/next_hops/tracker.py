@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from itertools import islice
 
 from gale.core.steps import Steps
-from gale.dataplane.address import plain
+from gale.dataplane.encoding.address import plain
 from gale.dataplane.next_hops.path_mtu import PATH_MTU_VALID_S
 from gale.dataplane.next_hops.resolver import NextHop, Resolver
 from gale.linux.netlink.events import (

@@ -10,7 +10,7 @@ from gale.core.conditions import Condition
 from gale.core.flows.refusals import LIMIT_REFUSES, RefusalWatch
 from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
-from gale.dataplane.limits import LimitTables
+from gale.dataplane.balancing.limits import LimitTables
 from gale.lb.loop.feature import Feature
 from gale.types import LimitUsage, LocalStatus
 

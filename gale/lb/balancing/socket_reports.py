@@ -17,8 +17,8 @@ from gale.core.flows.sockets import UNKNOWN, ServiceSlots, SocketQuery, SocketRe
 from gale.core.state.cluster_state import ClusterState, Node
 from gale.core.steps import Steps
 from gale.core.text.listing import join_some
+from gale.dataplane.balancing.slot_moves import MOVED
 from gale.dataplane.flows.reported_sockets import ReportedSockets, Runs
-from gale.dataplane.slot_moves import MOVED
 from gale.errors import DataplaneError
 from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature

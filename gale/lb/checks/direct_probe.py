@@ -14,8 +14,8 @@ from ipaddress import ip_address
 
 from gale.core.config.service import ip_version
 from gale.core.health.checks.tally import CheckTarget
-from gale.dataplane import packets
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.encoding import packets
 from gale.dataplane.next_hops.resolver import Resolver, describe_next_hop
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import GaleError

@@ -20,8 +20,8 @@ from gale.core.health.checks.data_paths import OwnSources, nat_sources, tcp_chec
 from gale.core.health.checks.outliers import Outliers
 from gale.core.health.checks.tally import CheckTarget
 from gale.core.text.listing import join_some
+from gale.dataplane.balancing.ejections import MemberPort
 from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.ejections import MemberPort
 from gale.errors import DataplaneError
 from gale.lb.checks.prober import Probe
 from gale.lb.loop.feature import Feature

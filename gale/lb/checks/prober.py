@@ -9,7 +9,7 @@ from gale.core.config.shared_config import SharedConfig
 from gale.core.health.checks.data_paths import OwnSources
 from gale.core.health.checks.tally import CheckTarget
 from gale.core.text.host_port import host_of
-from gale.dataplane.packets import ACK
+from gale.dataplane.encoding.packets import ACK
 from gale.lb.checks.direct_probe import DirectProbe, Way
 from gale.lb.checks.syn_probe import ask_for_options
 from gale.lb.loop.controller import Controller

@@ -9,7 +9,7 @@ import secrets
 from contextlib import closing, suppress
 
 from gale.core.flows.splice_offers import TcpOptions
-from gale.dataplane import packets
+from gale.dataplane.encoding import packets
 from gale.dataplane.flows.segment_socket import SegmentSocket, Server
 from gale.lb.checks.direct_probe import PORT
 

@@ -24,10 +24,10 @@ from gale.core.text.listing import join_some
 from gale.dataplane.hairpin.hairpin import Endpoint
 from gale.dataplane.hairpin.local_networks import read_local_networks
 from gale.dataplane.host.filter_order import obstacles_to
+from gale.dataplane.host.interface_lock import SHARED_PRIVATE, is_interface_locked
 from gale.dataplane.host.public_hook import present_mode
-from gale.dataplane.interface_lock import SHARED_PRIVATE, is_interface_locked
+from gale.dataplane.listening.own_ports import conflicts
 from gale.dataplane.next_hops.resolver import NextHop, Resolver
-from gale.dataplane.own_ports import conflicts
 from gale.dataplane.programs.program import HAIRPIN_PROGRAM, HANDOVER_PROGRAM, PUBLIC_PROGRAM
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import ConfigError, DataplaneError, GaleError

@@ -7,7 +7,7 @@ from dataclasses import replace
 from gale.contracts import Clock
 from gale.core.conditions import Condition, Severity
 from gale.core.machine.lost_frames import Key, Streak, fallbacks, next_streaks, overloaded
-from gale.dataplane.lost_frames import LossCounters, load_tracer
+from gale.dataplane.inspection.lost_frames import LossCounters, load_tracer
 from gale.dataplane.manager import DataplaneManager
 from gale.errors import GaleError
 from gale.lb.loop.feature import Feature

@@ -15,7 +15,7 @@ from gale.core.status.problems import KNOWN_BY
 from gale.core.text.host_port import host_of
 from gale.dataplane.floating.subnets import read_subnets
 from gale.dataplane.host.neighbour_retrans import repair_neighbour_retries
-from gale.dataplane.services import listeners
+from gale.dataplane.listening.services import listeners
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import ConfigError, GaleError, HostError
 from gale.linux.netlink.interfaces import interface_addresses, local_addresses

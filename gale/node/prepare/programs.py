@@ -12,7 +12,7 @@ from typing import ClassVar, Self
 import msgspec
 
 from gale.core.machine.cards import why_avoid_native
-from gale.dataplane.address import packed
+from gale.dataplane.encoding.address import packed
 from gale.dataplane.host.filter_order import OwnFilter
 from gale.dataplane.programs.program import Program, load_source
 from gale.errors import HostError

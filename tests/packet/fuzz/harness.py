@@ -12,11 +12,11 @@ from pathlib import Path
 from zlib import crc32
 
 from gale.core.flows.splice_offers import TcpOptions
-from gale.dataplane import links as kernel
-from gale.dataplane.explain import explainers
+from gale.dataplane.encoding import links as kernel
 from gale.dataplane.flows.sources import numbers_of, write_sources
 from gale.dataplane.host.reply_hook import ReplyCard, forward_replies
-from gale.dataplane.local_addresses import mac_number, set_macs
+from gale.dataplane.inspection.explain import explainers
+from gale.dataplane.listening.local_addresses import mac_number, set_macs
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import Program, Secrets, load
 from gale.dataplane.settings import DataplaneSettings

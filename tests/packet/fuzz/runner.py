@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from random import Random
 from zlib import crc32
 
-from gale.dataplane.own_ports import write_machine_ports
+from gale.dataplane.listening.own_ports import write_machine_ports
 from tests.packet.fuzz.conversations import SplicedTraffic
 from tests.packet.fuzz.harness import LONGEST, SHORTEST_TC, SHORTEST_XDP, Harness
 from tests.packet.fuzz.scenarios import SCENARIOS, Scenario, event

@@ -18,7 +18,7 @@ from gale.core.backup import Origin
 from gale.core.floating.held_addresses import HeldAddresses
 from gale.core.state.cluster_state import ClusterState, Reference
 from gale.core.steps import at_once
-from gale.dataplane.services import require_unassigned
+from gale.dataplane.listening.services import require_unassigned
 from gale.errors import ConfigError, HostError
 from gale.net.joining import Reply, Token
 from tests.support.ctl import Ctl

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.dataplane.explain import explain_unserved
+from gale.dataplane.inspection.explain import explain_unserved
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.types import PacketQuery
 

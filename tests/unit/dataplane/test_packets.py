@@ -5,7 +5,7 @@ from scapy.layers.inet import ICMP, IP, TCP, UDP
 from scapy.layers.inet6 import ICMPv6DestUnreach, IPv6
 from scapy.layers.l2 import ARP, Dot1Q, Ether
 
-from gale.dataplane.packets import build, dissect
+from gale.dataplane.encoding.packets import build, dissect
 from gale.types import Header, PacketQuery
 
 V4, V6 = ("192.0.2.1", 40_000, "203.0.113.10", 443), ("2001:db8::1", 40_000, "2001:db8::10", 443)

@@ -12,7 +12,7 @@ from gale.core.config.keys import InvalidKeyError, from_table
 from gale.core.config.service import read_service
 from gale.core.config.shared_config import FloatingAddress, SharedConfig, label
 from gale.core.steps import at_once
-from gale.dataplane.address import packed, unpacked, version
+from gale.dataplane.encoding.address import packed, unpacked, version
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import DataplaneError
 

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from gale.core.config.networks import AccessList
-from gale.dataplane.listeners import (
+from gale.dataplane.listening.listeners import (
     NO_SERVICE,
     Directory,
     assign_numbers,
@@ -15,7 +15,7 @@ from gale.dataplane.listeners import (
     service_tag,
     with_changed_services,
 )
-from gale.dataplane.services import merge_listeners
+from gale.dataplane.listening.services import merge_listeners
 from gale.dataplane.settings import DataplaneSettings, Listener, Splicing
 from gale.errors import DataplaneError
 

@@ -6,8 +6,8 @@ from array import array
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gale.dataplane import slot_moves
-from gale.dataplane.slot_moves import MOVED, FlaggedSlotTable, without_flags
+from gale.dataplane.balancing import slot_moves
+from gale.dataplane.balancing.slot_moves import MOVED, FlaggedSlotTable, without_flags
 
 NOW, LEARNING = 1_000_000, 15_000
 SLOTS = 8

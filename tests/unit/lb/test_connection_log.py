@@ -14,7 +14,7 @@ from gale.config.reading import Size
 from gale.core.flows.connection_log import ENDING_NUMBERS, RECORD, Batch, Connection, Query, SearchResult
 from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
-from gale.dataplane.address import packed
+from gale.dataplane.encoding.address import packed
 from gale.lb.connection_log import journal, recorder, segments
 from gale.lb.connection_log.recorder import DIRECTORY, ConnectionLog
 from tests.support.timeouts import eventually

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from gale.dataplane.lost_frames import OFFSETS
+from gale.dataplane.inspection.lost_frames import OFFSETS
 from gale.dataplane.programs.program import Secrets, load_time_constants
 from gale.dataplane.settings import LOG
 from gale.errors import DataplaneError

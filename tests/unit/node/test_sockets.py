@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from gale.core.flows.sockets import RECORD, UNKNOWN, ServiceSlots, SocketQuery, SocketReport, records_outside
-from gale.dataplane.address import packed
+from gale.dataplane.encoding.address import packed
 from gale.errors import UnknownCallError
 from gale.linux.netlink.connections import Connections
 from gale.node import sockets

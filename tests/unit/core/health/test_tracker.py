@@ -17,7 +17,7 @@ from gale.core.health.checks.tracker import Health, HealthTracker
 from gale.core.state.cluster_state import DOWN, UP, ClusterState, NodeInfo, Phase
 from gale.core.state.commands import Announce, Passed, Report, SetAlive
 from gale.core.steps import at_once
-from gale.dataplane.ejections import MemberPort
+from gale.dataplane.balancing.ejections import MemberPort
 from tests.unit.minority import ME, NODES, OTHER, THIRD, routing
 from tests.unit.strategies import put
 

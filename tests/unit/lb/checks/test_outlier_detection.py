@@ -12,8 +12,8 @@ from gale.core.health.checks.data_paths import OwnSources, tcp_check
 from gale.core.health.checks.outliers import Outliers
 from gale.core.health.checks.tally import CheckTarget
 from gale.core.state.cluster_state import ClusterState
-from gale.dataplane.ejections import MemberPort
-from gale.dataplane.listeners import assign_numbers
+from gale.dataplane.balancing.ejections import MemberPort
+from gale.dataplane.listening.listeners import assign_numbers
 from gale.dataplane.settings import Listener
 from gale.lb.checks import outlier_detection
 from gale.lb.checks.outlier_detection import POLL_MS, OutlierDetection

@@ -3,7 +3,7 @@
 import pytest
 
 from gale.core.flows.splice_offers import TcpOptions
-from gale.dataplane import packets
+from gale.dataplane.encoding import packets
 from gale.lb.checks.syn_probe import options_in
 
 NONE = TcpOptions(536, 0xFFFF, sack=False, timestamps=False, scaling=False)

@@ -20,9 +20,9 @@ from hashlib import blake2b
 from types import MappingProxyType
 
 from gale.core.config.endpoints import LISTENERS_MAX
-from gale.dataplane.address import canonical, packed
+from gale.dataplane.encoding.address import canonical, packed
+from gale.dataplane.encoding.jiffies import JIFFIES_MODULUS, age
 from gale.dataplane.settings import SPLICE, DataplaneSettings, Listener, ListenerOption, Splicing
-from gale.dataplane.slot_moves import JIFFIES_MODULUS, age
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import cache, cached_property
 
 from gale.core.forwarding.view import NO_NODE
+from gale.dataplane.encoding.jiffies import JIFFIES_MODULUS, age
 
 MOVED = 0x8000
 """This flag is set in the two bytes of a slot's owner (bpf/abi.h)."""
@@ -27,9 +28,6 @@ _MOVE = struct.Struct("=IIHxx")
 then.
 """
 _OWNER_BYTES = 2
-JIFFIES_MODULUS = 1 << 32
-"""Timestamps are jiffies modulo this number."""
-LEAD = 1 << 16  # A timestamp may be ahead of `now` by this many jiffies, like CLOCK_LEAD in bpf/flows/flow.h.
 _zeroes = cache(bytes)
 
 
@@ -185,11 +183,6 @@ def with_learning_ended(table: FlaggedSlotTable, slots: Iterable[int], began: in
         since, _, previous = _move(moves, slot)
         _MOVE.pack_into(moves, slot * _MOVE.size, since, began % JIFFIES_MODULUS, previous)
     return FlaggedSlotTable(table.owners, bytes(moves))
-
-
-def age(moment: int, now: int) -> int:
-    """Return the jiffies between two timestamps, also across a wrap. A moment just after `now` has the age 0."""
-    return ticks if (ticks := (now - moment) % JIFFIES_MODULUS) < JIFFIES_MODULUS - LEAD else 0
 
 
 def _move(moves: bytes | bytearray, slot: int) -> tuple[int, int, int]:

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping
 from gale.core.config.limits import CLIENT_PREFIX6, Limits
 from gale.core.steps import Steps
 from gale.dataplane.counters import KINDS, run_on_flows
+from gale.dataplane.encoding.jiffies import JIFFIES_MODULUS, age
 from gale.dataplane.programs.program import SERVICES, SETTLE_PROGRAM, Program
-from gale.dataplane.slot_moves import JIFFIES_MODULUS, age
 from gale.linux.bpf import headers, jiffies
 
 LIMIT_OF_VERDICT = {

@@ -10,12 +10,12 @@ from collections.abc import Sequence
 
 from gale.core.config.ports import ranges
 from gale.core.text.listing import join_some
+from gale.dataplane.balancing.limits import LIMIT_OF_VERDICT
+from gale.dataplane.encoding.packets import build, dissect
 from gale.dataplane.flows.entry_state import flags
-from gale.dataplane.limits import LIMIT_OF_VERDICT
-from gale.dataplane.listeners import NO_LISTENER
+from gale.dataplane.listening.listeners import NO_LISTENER
+from gale.dataplane.listening.own_ports import conflicts
 from gale.dataplane.next_hops.resolver import NextHop
-from gale.dataplane.own_ports import conflicts
-from gale.dataplane.packets import build, dissect
 from gale.dataplane.programs.builds import EXPLAIN_FLAG
 from gale.dataplane.programs.program import Program, load_source
 from gale.dataplane.settings import MODES, PROTOCOLS, DataplaneSettings, Listener, ListenerOption

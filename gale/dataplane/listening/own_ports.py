@@ -14,7 +14,7 @@ from typing import Self
 import structlog
 
 from gale.core.config.ports import ranges
-from gale.dataplane.address import canonical
+from gale.dataplane.encoding.address import canonical
 from gale.dataplane.settings import Listener
 from gale.errors import GaleError, HostError
 from gale.linux.bpf.bpf_map import BpfMap

@@ -11,13 +11,11 @@ import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 
-from gale.dataplane.slot_moves import FlaggedSlotTable
+from gale.dataplane.balancing.slot_moves import FlaggedSlotTable
 from gale.errors import DataplaneError
 from gale.linux.bpf.bpf_map import BpfMap
 
 PAGE = 256  # slots
-IPV6_TABLES = 8_192
-"""In `active`, the entry for a service's IPv6 clients of mode l4 is this far behind its number (bpf/lookup/slots.c)."""
 QUARANTINED = 32
 """The pages of this many freed tables are not reused yet, because packets may still be reading them."""
 _OWNERS, _MOVES = 2 * PAGE, 12 * PAGE  # These are the bytes of a page in each of the two maps.

@@ -4,7 +4,7 @@ import ipaddress
 import socket
 import struct
 
-from gale.dataplane.address import plain
+from gale.dataplane.encoding.address import plain
 from gale.types import Header, PacketQuery
 
 ETHERNET = struct.Struct("!6s6sH")

@@ -14,8 +14,8 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 
 from gale.core.flows.captured_frames import headers_only, without_padding
-from gale.dataplane.address import packed
-from gale.dataplane.listeners import Directory
+from gale.dataplane.encoding.address import packed
+from gale.dataplane.listening.listeners import Directory
 from gale.dataplane.programs.program import Program
 from gale.errors import DataplaneError
 from gale.linux.bpf import headers, jiffies

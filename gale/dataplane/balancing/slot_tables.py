@@ -9,12 +9,12 @@ import ctypes
 from collections.abc import Container, Iterable, Mapping
 
 from gale.core.forwarding.view import ipv6_table, service_of_table
-from gale.dataplane import slot_moves
-from gale.dataplane.listeners import Directory
-from gale.dataplane.mirrored_array import MirroredArray
-from gale.dataplane.settings import DataplaneSettings
-from gale.dataplane.slot_moves import FlaggedSlotTable
-from gale.dataplane.slot_pages import IPV6_TABLES, SlotPages
+from gale.dataplane.balancing import slot_moves
+from gale.dataplane.balancing.slot_moves import FlaggedSlotTable
+from gale.dataplane.balancing.slot_pages import SlotPages
+from gale.dataplane.encoding.mirrored_array import MirroredArray
+from gale.dataplane.listening.listeners import Directory
+from gale.dataplane.settings import IPV6_TABLES, DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap

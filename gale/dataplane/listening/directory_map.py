@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from gale.dataplane.address import packed, unpacked, version
-from gale.dataplane.listeners import (
+from gale.dataplane.encoding.address import packed, unpacked, version
+from gale.dataplane.listening.listeners import (
     NO_LISTENER,
     NO_SERVICE,
     STAMP_LAG_S,

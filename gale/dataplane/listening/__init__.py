@@ -1,0 +1,5 @@
+"""Decides which packets are gale's: it turns services into listeners, and writes the maps in which those are found.
+
+services.py derives this machine's listeners, listeners.py numbers them, and directory_map.py encodes them for the
+packet path. The other files write what a listener refers to, such as access lists and TLS server names.
+"""
