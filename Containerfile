@@ -43,7 +43,7 @@ COPY . .
 RUN /opt/gale/bin/python -c 'from setuptools.build_meta import build_wheel; build_wheel("/wheel")' >/dev/null \
     && /opt/gale/bin/pip install --quiet --no-deps /wheel/*.whl \
     && /opt/gale/bin/pip uninstall --quiet --yes packaging setuptools pip
-# This file tells gale that it runs in the image (gale/installation.py).
+# This file tells gale that it runs in the image (gale/installed/installation.py).
 RUN touch /opt/gale/container-image
 
 # With `--target wheel --output FOLDER`, the engine writes the wheel there instead of making an image.

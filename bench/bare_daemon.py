@@ -15,9 +15,9 @@ from collections.abc import AsyncIterator
 import grpc
 import uvloop
 
-from gale.imports import hidden
 from gale.rpc.v1 import node_pb2 as pb
 from gale.rpc.v1 import node_pb2_grpc as services
+from gale.runtime.imports import hidden
 
 with hidden("cryptography"):  # gale-lb leaves it out too.
     import pysyncobj  # noqa: F401  only its memory matters

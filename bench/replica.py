@@ -15,7 +15,6 @@ from typing import Any
 import uvloop
 
 import gale
-from gale.clock import SystemClock
 from gale.codec.log import LogCodec
 from gale.core.cluster.handshake import Hello
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
@@ -24,11 +23,12 @@ from gale.core.state.commands import Announce, Command, Drain, Passed, Report
 from gale.core.state.outcome import Applied
 from gale.errors import ConsensusError
 from gale.lb.load_balancer import tune_gc
-from gale.log import Refusals, configure
 from gale.net.tls import Credentials
 from gale.raft.consensus import RaftConsensus
 from gale.raft.disk import Disk
 from gale.raft.tcp import TcpStreams
+from gale.runtime.clock import SystemClock
+from gale.runtime.log import Refusals, configure
 
 SHARED = SharedConfig(HealthPolicy(checks_before_routing=1), (Service("default", 8080, 80),))
 REPORT_MAX = 128

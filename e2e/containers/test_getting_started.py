@@ -19,8 +19,8 @@ from e2e.containers.doc_commands import CLIENTS, GETTING_STARTED, Block, blocks
 from e2e.containers.machines import Machine, alike_machines
 from e2e.containers.web_servers import SERVERS, SERVES_WITHIN_S, WEB_SERVER, asked, unanswered
 from e2e.old_certificates import issued_300_days_ago
-from gale.files import write_durably
 from gale.net.certificates import Pair
+from gale.runtime.files import write_durably
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(5400)]

@@ -24,7 +24,7 @@ from gale.core.text.host_port import host_of
 from gale.core.text.names import is_name
 from gale.dataplane.host.interface_lock import is_gale_lb_running
 from gale.errors import ConfigError, ErrorKind, GaleError, NotUpError, RemoteError
-from gale.installation import installation
+from gale.installed.installation import installation
 from gale.linux.container import has_just_started_gale_lb
 from gale.rpc.client import OperatorLink, Server, operator_link
 from gale.rpc.patience import PATIENCE_S, patiently
@@ -341,8 +341,8 @@ def api_server(address: str, ca: Path | None, cert: Path | None, key: Path | Non
 
 
 def _credentials(ca: Path, cert: Path, key: Path) -> "Credentials":
-    from gale.log import configure_for_cli
     from gale.net.tls import Credentials  # slower to import than the rest of gale-ctl
+    from gale.runtime.log import configure_for_cli
 
     configure_for_cli()
     return Credentials(ca, cert, key)

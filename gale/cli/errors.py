@@ -16,7 +16,7 @@ import click
 from click.exceptions import NoArgsIsHelpError
 
 from gale.errors import GaleError
-from gale.manual import with_manual_paths
+from gale.installed.manual import with_manual_paths
 
 P = ParamSpec("P")
 BUG = 1

@@ -9,7 +9,7 @@ from gale.config import LbConfig
 from gale.core.text.host_port import host_of
 from gale.dataplane.host.interface_lock import is_gale_lb_running
 from gale.errors import GaleError
-from gale.installation import installation
+from gale.installed.installation import installation
 from gale.raft.disk import LOCK
 
 _ANY_REMOTE_ADDRESS = "198.51.100.1"  # Only its route is looked up, which is usually the default route.

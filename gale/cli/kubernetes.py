@@ -14,8 +14,8 @@ from gale.cli.errors import OneLineCommand, debug_option, one_line_errors
 from gale.cli.log_options import log_format_option
 from gale.errors import ConfigError, HostError, RefusedError, RemoteError
 from gale.kubernetes.config import PROGRAM, KubernetesConfig, load_kubernetes
-from gale.log import Refusals, configure
 from gale.rpc.client import Server, operator_link
+from gale.runtime.log import Refusals, configure
 from gale.web.kubernetes_site import KubernetesSite
 from gale.web.server import create_listeners, resolve_web_addresses, start_listeners
 

@@ -13,9 +13,9 @@ import gale
 from gale.cli.errors import OneLineCommand, debug_option, one_line_errors
 from gale.cli.log_options import log_format_option
 from gale.errors import ConfigError, GaleError, HostError
-from gale.hangup import hangup_deferred
-from gale.imports import hidden
-from gale.installation import installation
+from gale.installed.installation import installation
+from gale.runtime.hangup import hangup_deferred
+from gale.runtime.imports import hidden
 
 if TYPE_CHECKING:
     from gale.config import LbConfig
@@ -74,12 +74,12 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     import uvloop
 
     with hidden("rich"):  # structlog would load it for a style of tracebacks that gale does not use.
-        from gale.log import configure, logging_in_background
+        from gale.runtime.log import configure, logging_in_background
     from gale.config import load_lb
     from gale.lb.machine.findings import await_interfaces, validate_placement
     from gale.linux.bpf.capabilities import require_capabilities
     from gale.linux.memory import use_one_heap
-    from gale.systemd import ServiceManager
+    from gale.runtime.systemd import ServiceManager
 
     if check:
         _check(config)

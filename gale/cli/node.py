@@ -12,7 +12,7 @@ import gale
 from gale.cli.errors import OneLineCommand, debug_option, one_line_errors
 from gale.cli.log_options import log_format_option
 from gale.errors import HostError
-from gale.hangup import hangup_deferred
+from gale.runtime.hangup import hangup_deferred
 
 DEFAULT_CONFIG = Path("/etc/gale/node.toml")
 
@@ -49,12 +49,12 @@ def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: b
 
     from gale.cli.preflight import check_summary, exit_with_obstacles, node_obstacles, print_warnings
     from gale.config import load_node
-    from gale.log import configure, logging_in_background
     from gale.net.identities import Role
     from gale.net.tls import credentials
     from gale.node import agent
     from gale.node.wireguard import NodeWireGuard
-    from gale.systemd import ServiceManager
+    from gale.runtime.log import configure, logging_in_background
+    from gale.runtime.systemd import ServiceManager
 
     if undo:
         configure("debug" if debug else "info", log_format)

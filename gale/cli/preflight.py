@@ -26,8 +26,8 @@ from gale.config import LbConfig, NodeConfig, TlsFiles
 from gale.core.text.host_port import host_of
 from gale.core.text.redaction import program_of
 from gale.errors import GaleError
-from gale.installation import has_unit, installation
-from gale.manual import with_manual_paths
+from gale.installed.installation import has_unit, installation
+from gale.installed.manual import with_manual_paths
 
 USER = "gale"
 STATE_DIRECTORY = Path("/var/lib/gale")

@@ -11,8 +11,8 @@ from gale.core.status.names import with_names
 from gale.core.text.listing import join_some
 from gale.dataplane.host.interface_lock import is_interface_locked
 from gale.errors import RemoteError
+from gale.installed.manual import with_manual_paths
 from gale.lb.cluster.identity import own_credentials
-from gale.manual import with_manual_paths
 from gale.rpc.client import PIECE, Server, operator_link
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from gale.core.status.names import with_names
-from gale.manual import with_manual_paths
+from gale.installed.manual import with_manual_paths
 
 
 @dataclass(frozen=True, slots=True)

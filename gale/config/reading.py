@@ -20,7 +20,7 @@ from gale.core.text.names import NAME_PATTERN
 from gale.core.text.redaction import redact_value
 from gale.core.text.spelling import NONE_IS_CLOSE, UNKNOWN_KEY, unknown_key
 from gale.errors import ConfigError
-from gale.files import read_bounded
+from gale.runtime.files import read_bounded
 
 FILE_MAX_MIB = 8
 _TOO_LONG = "a number has more than 64 bits"

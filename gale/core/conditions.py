@@ -2,7 +2,7 @@
 
 A part describes what it has found as a Condition. It does not decide where that is shown. The functions below derive
 the problems and warnings in the status, the answer of /readyz and the eligibility for floating addresses from a list
-of conditions. The ConditionTracker in gale/conditions.py derives the log lines.
+of conditions. The ConditionTracker in gale/runtime/conditions.py derives the log lines.
 
 Code that needs to recognise a condition looks at its code or its flags, and never at its message.
 """

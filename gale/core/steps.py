@@ -1,7 +1,7 @@
 """Defines `Steps`, the form in which gale writes work that takes too long for one turn of the event loop.
 
 Such work is a generator that yields after each small portion and returns its result at the end. It never reads a clock
-to decide when to yield. gale/runner.py does that, and lets other tasks run in between.
+to decide when to yield. gale/runtime/runner.py does that, and lets other tasks run in between.
 """
 
 from collections.abc import Generator

@@ -23,7 +23,7 @@ from gale.errors import DataplaneError
 from gale.linux.bpf import headers, jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.test_run import run_program
-from gale.runner import in_slices
+from gale.runtime.runner import in_slices
 from gale.types import Counters, Traffic
 
 STEP = 128

@@ -29,7 +29,7 @@ from gale.dataplane.programs.program import follow_clock
 from gale.errors import DataplaneError
 from gale.linux.netlink.events import Event, EverythingChanged, LinkChanged
 from gale.linux.netlink.interfaces import interface_index
-from gale.runner import Job
+from gale.runtime.runner import Job
 
 NEXT_HOPS_SLICE_S = 0.005
 SWEEP_INTERVAL_S = 60.0

@@ -7,7 +7,6 @@ for the maps.
 
 from collections.abc import Mapping
 
-from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
 from gale.core.config.tunnel_sources import sources_in
 from gale.core.machine.interface_checks import REDIRECTED
@@ -22,6 +21,7 @@ from gale.errors import DataplaneError
 from gale.linux.netlink.attach import PASS_PROGRAM
 from gale.linux.netlink.cards import outgoing_card
 from gale.linux.netlink.interfaces import EgressInterface
+from gale.runtime.conditions import ConditionTracker
 from gale.types import NextHopStatus
 
 NEIGHBOUR_TABLE_FULL = Condition(

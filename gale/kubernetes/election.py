@@ -10,11 +10,11 @@ import time
 from collections.abc import Awaitable, Callable
 from hashlib import sha256
 
-from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
 from gale.errors import RefusedError
 from gale.kubernetes.api_server import ForbiddenError, KubeApi
 from gale.kubernetes.config import KubernetesConfig
+from gale.runtime.conditions import ConditionTracker
 
 RENEW_S = 2.0
 EXPIRY_S = 10

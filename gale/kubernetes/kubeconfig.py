@@ -19,9 +19,9 @@ from msgspec import Struct, field
 from gale.config.limits import LimitError, limited_json, load_yaml_as_text
 from gale.config.text import decode
 from gale.errors import ConfigError
-from gale.files import read_bounded
 from gale.kubernetes.config import is_url
 from gale.net.subprocesses import close_process
+from gale.runtime.files import read_bounded
 
 VALUES_MAX = 200_000
 PLUGIN_OUTPUT_MIB = 1

@@ -8,7 +8,6 @@ from contextlib import aclosing, suppress
 
 import structlog
 
-from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
 from gale.errors import GaleError
 from gale.kubernetes.addresses import foreign_annotations
@@ -20,6 +19,7 @@ from gale.kubernetes.translate import ServiceLedger
 from gale.kubernetes.writer import ClusterWriter
 from gale.rpc.client import OperatorLink
 from gale.rpc.v1 import api_pb2 as pb
+from gale.runtime.conditions import ConditionTracker
 from gale.web.kubernetes_site import KubernetesSite
 
 log = structlog.get_logger()

@@ -8,7 +8,6 @@ from datetime import UTC, datetime
 
 import structlog
 
-from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
 from gale.errors import RefusedError
 from gale.kubernetes.api_server import KubeApi
@@ -21,6 +20,7 @@ from gale.kubernetes.owner import ConfigOwner
 from gale.kubernetes.status import PENDING, apply_observations, new_status, released_status
 from gale.kubernetes.translate import REFUSED, SERVED, ServiceLedger, Translation, is_managed, member_rules, translate
 from gale.rpc.client import OperatorLink
+from gale.runtime.conditions import ConditionTracker
 
 log = structlog.get_logger()
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gale.core.machine.container_options import BPF_FS, HOST_ROOT, NETWORK_SYSCTLS, Access, Folder
-from gale.installation import installation
+from gale.installed.installation import installation
 
 _MOUNTS = Path("/proc/self/mountinfo")
 _FIRST_PROCESS = Path("/proc/1")

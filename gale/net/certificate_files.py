@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 
 from gale.config.text import marked_encoding
 from gale.errors import HostError
-from gale.files import read_bounded
 from gale.net.identities import SCHEME, Identity, Role
+from gale.runtime.files import read_bounded
 
 _DER_SEQUENCES = (b"\x30\x81", b"\x30\x82")  # the first bytes of certificates and keys in DER form
 # RFC 7468 allows any text around the blocks. Concatenated files may have byte-order marks in the middle.

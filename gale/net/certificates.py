@@ -27,10 +27,10 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from gale.files import write_durably
 from gale.net.certificate_files import key_id
 from gale.net.identities import Identity, Role
 from gale.net.tls import identity
+from gale.runtime.files import write_durably
 
 CA_DAYS = 3650
 DAYS = 365

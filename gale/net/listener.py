@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from gale.log import Refusals
+from gale.runtime.log import Refusals
 
 HANDSHAKE_S = 1.0
 PAUSE_S = 0.1

@@ -11,11 +11,11 @@ from pathlib import Path
 
 from cryptography import x509
 
-from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition
 from gale.errors import GaleError, HostError
-from gale.files import write_durably
 from gale.net.certificate_files import CERTIFICATE_ERRORS
+from gale.runtime.conditions import ConditionTracker
+from gale.runtime.files import write_durably
 
 CHECK_S = 5.0
 RETRY_S = 30.0

@@ -16,8 +16,8 @@ from pathlib import Path
 
 from gale.core.config.service import ip_version
 from gale.core.dns.tracking import RECORDS_MAX, Reply
-from gale.files import read_bounded
 from gale.net.resolver_files import HOSTS_MIB, RESOLV_CONF_MIB, HostsFile, parse_resolv_conf
+from gale.runtime.files import read_bounded
 
 HOSTS_TTL_S = 5  # A name from /etc/hosts is looked up again after this time.
 

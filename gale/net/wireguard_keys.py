@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from gale.config.text import decode
 from gale.core.wireguard.peers import KEY_BYTES, is_key
 from gale.errors import ConfigError
-from gale.files import read_bounded
+from gale.runtime.files import read_bounded
 
 
 def new_private_key() -> str:

@@ -14,12 +14,10 @@ from datetime import datetime
 import structlog
 
 import gale
-from gale.conditions import ConditionTracker
 from gale.config import NodeConfig
+from gale.config.reload import reload_node, reread
 from gale.core.text.host_port import split_host_port
 from gale.errors import HostError
-from gale.hangup import on_hangup
-from gale.log import Refusals
 from gale.net.identities import Role
 from gale.net.prober import Prober
 from gale.net.renewal import NOT_RENEWED, keep_renewed
@@ -34,9 +32,11 @@ from gale.node.sockets import SocketReporter
 from gale.node.status_line import status_line
 from gale.node.weight_command import WeightCommand
 from gale.node.wireguard import NodeWireGuard
-from gale.reload import reload_node, reread
 from gale.rpc.client import Server
-from gale.systemd import ServiceManager
+from gale.runtime.conditions import ConditionTracker
+from gale.runtime.hangup import on_hangup
+from gale.runtime.log import Refusals
+from gale.runtime.systemd import ServiceManager
 from gale.web.node_metrics import LoadBalancerChecks, NodeMetricsInput, NodeSite
 from gale.web.server import create_listeners, resolve_web_addresses, start_listeners
 

@@ -20,7 +20,7 @@ from gale.config.limits import limited_json
 from gale.core.cluster.lost_majority import supersedes
 from gale.core.cluster.membership import MEMBERS_MAX
 from gale.errors import HostError
-from gale.files import make_directory, read_bounded, write_durably
+from gale.runtime.files import make_directory, read_bounded, write_durably
 
 log = structlog.get_logger()
 

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 
-from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
 from gale.core.flows.sockets import (
     KEY_SIZE,
@@ -25,6 +24,7 @@ from gale.node.drain import POLL_S, first_of
 from gale.rpc.client import NodeLink
 from gale.rpc.socket_messages import query_of, report_message
 from gale.rpc.v1 import node_pb2 as pb
+from gale.runtime.conditions import ConditionTracker
 
 RECORDS_PER_PART = 512  # A load balancer needs a few milliseconds for this many.
 RETRY_S = 1.0

@@ -7,11 +7,11 @@ from contextlib import suppress
 
 import structlog
 
-from gale.conditions import ConditionTracker
 from gale.core.admin.admin_commands import WEIGHT_MAX
 from gale.core.conditions import Condition, Severity
 from gale.core.text.redaction import program_of
 from gale.net.subprocesses import first_line
+from gale.runtime.conditions import ConditionTracker
 
 log = structlog.get_logger()
 

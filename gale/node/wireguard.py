@@ -14,7 +14,6 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from gale.conditions import ConditionTracker
 from gale.config.limits import limited_json
 from gale.config.wireguard import NodeWireGuardConfig
 from gale.core.conditions import Condition, Severity
@@ -29,11 +28,12 @@ from gale.core.wireguard.peers import (
     silences,
 )
 from gale.errors import HostError
-from gale.files import make_directory, read_bounded, write_durably
 from gale.linux.netlink.managed_tunnel import ManagedTunnel
 from gale.linux.netlink.tunnel import TunnelInterface
 from gale.linux.netlink.wireguard import WireGuardDevice
 from gale.net.wireguard_keys import new_private_key, public_key
+from gale.runtime.conditions import ConditionTracker
+from gale.runtime.files import make_directory, read_bounded, write_durably
 
 log = structlog.get_logger()
 

@@ -17,7 +17,7 @@ connections. liveness.py distinguishes a dead machine from a starved daemon, for
 import _socket
 import socket
 
-from gale.imports import hidden
+from gale.runtime.imports import hidden
 
 with hidden("cryptography"):  # Only the library's own transport would use it.
     import pysyncobj.syncobj  # noqa: F401  it replaces the function when it is imported

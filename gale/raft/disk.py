@@ -14,8 +14,8 @@ from functools import cached_property
 from pathlib import Path
 
 from gale.errors import HostError
-from gale.files import make_directory
 from gale.raft.write_queue import Work, WriteQueue
+from gale.runtime.files import make_directory
 
 LOCK = "lock"
 DIRECTORY = "."

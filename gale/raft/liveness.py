@@ -8,10 +8,10 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from gale.conditions import ConditionTracker
 from gale.core.cluster.patience import REMEMBERED_MS, USUAL_WAIT, Patience, Silence
 from gale.core.conditions import Condition, Severity
 from gale.raft.connection import Stream
+from gale.runtime.conditions import ConditionTracker
 
 CONTACT_GAP_S = 0.125  # A longer gap between two heartbeats, replies or grants makes the contact suspect.
 STALL_S = 0.3  # Even an idle connection carries something within this time.

@@ -9,7 +9,6 @@ from functools import partial
 import structlog
 
 import gale
-from gale.conditions import ConditionTracker
 from gale.contracts import Clock
 from gale.core.backup import Origin
 from gale.core.cluster.lost_majority import has_all_of
@@ -17,11 +16,12 @@ from gale.core.conditions import Condition, Severity
 from gale.core.replication.divergence import contradicting_majority
 from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
-from gale.files import dated_name
 from gale.raft.append_entries import term_at
 from gale.raft.disk import Disk
 from gale.raft.replica import APPLY_S, Replica, ReplicaCodec
-from gale.runner import run_slice
+from gale.runtime.conditions import ConditionTracker
+from gale.runtime.files import dated_name
+from gale.runtime.runner import run_slice
 
 log = structlog.get_logger()
 

@@ -11,11 +11,11 @@ from typing import Protocol
 import structlog
 from pysyncobj.config import SERIALIZER_STATE
 
-from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition
 from gale.core.state.cluster_state import ClusterState
 from gale.raft.disk import Disk, DiskError
 from gale.raft.journal_format import Entry
+from gale.runtime.conditions import ConditionTracker
 
 log = structlog.get_logger()
 

@@ -17,7 +17,6 @@ import grpc
 
 from gale.errors import ErrorKind
 from gale.linux.netlink.socket_owner import Endpoint
-from gale.log import Refusals
 from gale.net.identities import Identity, Role
 from gale.net.rate_limit import Limits, Sources
 from gale.net.tls import identity
@@ -25,6 +24,7 @@ from gale.rpc.client import KIND
 from gale.rpc.handshake_failures import HandshakeFailures
 from gale.rpc.local_users import LocalUsers
 from gale.rpc.relay import relayed_peers
+from gale.runtime.log import Refusals
 
 EVERYBODY = frozenset(Role)
 ADMINS = frozenset({Role.OPERATOR, Role.LOAD_BALANCER})

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from gale.log import Refusals
+from gale.runtime.log import Refusals
 
 SETTLED_S = 3.0  # This is longer than a handshake may take.
 FORGOTTEN_S = 60.0  # Idle connections are closed sooner than this.

@@ -11,11 +11,11 @@ from contextlib import suppress
 
 from gale.core.text.host_port import split_host_port
 from gale.errors import HostError
-from gale.log import Refusals
 from gale.net.listener import TLS_HANDSHAKE, Bounds, LimitedListener
 from gale.net.rate_limit import Limits
 from gale.net.streams import write
 from gale.rpc.source_address import PIECE, copy_stream
+from gale.runtime.log import Refusals
 
 LOOPBACK = "127.0.0.1"
 FIRST_BYTE_S = 2.0

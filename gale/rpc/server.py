@@ -10,7 +10,6 @@ from typing import TypeAlias
 import grpc
 
 from gale.errors import HostError
-from gale.log import Refusals
 from gale.net.rate_limit import Limits
 from gale.net.tls import Credentials
 from gale.rpc.auth import AuthInterceptor, WithoutCertificate
@@ -18,6 +17,7 @@ from gale.rpc.client import QUEUED_MAX_S
 from gale.rpc.handshake_failures import HandshakeFailures
 from gale.rpc.local_users import GROUP
 from gale.rpc.relay import LOOPBACK, Relay
+from gale.runtime.log import Refusals
 
 GrpcServer: TypeAlias = grpc.aio.Server
 """Packages that must not import grpc use this name for the type of a server."""

@@ -11,7 +11,7 @@ from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
 from gale.core.steps import Steps
-from gale.runner import run_steps
+from gale.runtime.runner import run_steps
 
 STEP = 250  # This many rows are rendered in one step.
 HEAD_LINES = 2  # Each family begins with a HELP line and a TYPE line.

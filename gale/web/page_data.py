@@ -20,12 +20,12 @@ from gale.core.status.repeats import Repeated, group_repeats
 from gale.core.status.server_events import fold_server_events
 from gale.core.status.services import ServiceRows
 from gale.core.status.terms import IGNORED, SHOWN_STATES, node_state, shown_role, shown_state, urgency
+from gale.installed.manual import with_manual_paths
 from gale.linux.bpf.headers import Verdict, verdicts
-from gale.manual import with_manual_paths
 from gale.rpc.management.cluster_verdict import cluster_verdict, describe_cluster
 from gale.rpc.management.status import Answers, with_findings_of_all
 from gale.rpc.verdict import load_balancer_names, role_of, shown_routes
-from gale.runner import in_slices, run_steps
+from gale.runtime.runner import in_slices, run_steps
 from gale.types import Counters, LocalStatus, OpenConnections, Traffic
 from gale.web.page_services import OUT_MAX, PageServices
 from gale.web.page_traffic import ClusterTraffic

@@ -14,7 +14,7 @@ from gale.core.state.cluster_state import ClusterState
 from gale.core.status.services import MemberRow, ServiceRows
 from gale.core.status.terms import STANDBY, ServiceRow, urgency
 from gale.core.text.host_port import with_port
-from gale.runner import in_slices
+from gale.runtime.runner import in_slices
 from gale.types import NO_USAGE, Counters, LocalStatus, OpenConnections, Traffic
 from gale.web.page_traffic import ClusterTraffic
 

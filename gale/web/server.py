@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 from urllib.parse import urlsplit
 
 from gale.errors import HostError
-from gale.log import Refusals
 from gale.net.listener import LimitedListener
+from gale.runtime.log import Refusals
 from gale.web.http import BOUNDS, Handler, Http, Request, Response
 
 if TYPE_CHECKING:

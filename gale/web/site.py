@@ -8,15 +8,15 @@ import msgspec
 
 from gale.contracts import Operator
 from gale.core.status.traffic import TOTAL
+from gale.installed.manual import with_manual_paths
 from gale.linux.bpf.headers import verdicts
-from gale.log import Refusals
-from gale.manual import with_manual_paths
 from gale.net.tls import Credentials
 from gale.rpc.auth import NOT_NODES
 from gale.rpc.fanout import Fanout
 from gale.rpc.management.dataplane import HISTORIES_MAX, counters_message, own_counters
 from gale.rpc.v1 import api_pb2 as pb
-from gale.runner import run_steps
+from gale.runtime.log import Refusals
+from gale.runtime.runner import run_steps
 from gale.web.commands import JSON, handle_drain, may_send_commands
 from gale.web.exposition import CONTENT_TYPE, exposition
 from gale.web.http import Handler, Request, Response

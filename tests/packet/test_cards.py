@@ -9,7 +9,6 @@ from dataclasses import replace
 
 import pytest
 
-from gale.clock import SystemClock
 from gale.core.config.service import Service
 from gale.core.config.shared_config import FloatingAddress
 from gale.core.forwarding.plan import SetNode
@@ -23,6 +22,7 @@ from gale.dataplane.programs.pins import Pins
 from gale.lb.machine import lost_frames
 from gale.linux.netlink import attach, cards
 from gale.node.prepare import programs
+from gale.runtime.clock import SystemClock
 from tests.packet import needs
 from tests.packet.live import DNS, SETTINGS4, WEB, WEB_ON_NODES, exchange, loaded, reachable, started
 from tests.packet.machine import NAMES, SITE, Machine, run_scenario

@@ -226,7 +226,7 @@ def test_a_million_flows_do_not_block_the_event_loop(full: FlowAdmin, monkeypatc
     """Once a time slice has ended, other tasks get a turn after each small part of the table."""
     end_slices_at_once(monkeypatch)
     monkeypatch.setattr("gale.dataplane.flows.admin.PAUSE_S", 0.0)
-    monkeypatch.setattr("gale.runner.PAUSE_S", 0.0)
+    monkeypatch.setattr("gale.runtime.runner.PAUSE_S", 0.0)
     opening, parts = ENTRIES // EVERY_SO_MANY, ENTRIES // ENTRIES_PER_STEP
     counted, taken = asyncio.run(turns(full.count(EVERY)))
     states = {state: many for (*_, state), many in counted.items()}

@@ -20,7 +20,7 @@ from gale.core.state.cluster_state import ClusterState, NodeInfo, Reference
 from gale.dataplane.host.interface_lock import lock_interfaces
 from gale.errors import HostError
 from gale.lb.machine.findings import await_interfaces
-from gale.systemd import ServiceManager
+from gale.runtime.systemd import ServiceManager
 from tests.packet import needs
 from tests.packet.network import CLIENT, NODE, PRIVATE, PUBLIC, Network, namespace, network, run
 from tests.packet.two_balancers import FLOATING, SOURCE

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from gale.conditions import ConditionTracker
 from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.floating.public_routes import PublicRoutes
 from gale.dataplane.host.leak_guard import leak_guard
@@ -21,6 +20,7 @@ from gale.linux.host.routing import LoopbackAddress
 from gale.node.prepare import preparer
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
 from gale.node.prepare.undo_log import UndoFile
+from gale.runtime.conditions import ConditionTracker
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, started
 from tests.packet.network import NODE, PRIVATE, Network, namespace, network, run

@@ -13,8 +13,6 @@ from dataclasses import replace
 
 import pytest
 
-from gale import runner
-from gale.clock import SystemClock
 from gale.core.changes.validation import FLOATING_MAX
 from gale.core.config.shared_config import FloatingAddress
 from gale.core.flows.flow_rules import FlowRules
@@ -24,6 +22,8 @@ from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags
 from gale.dataplane.settings import Listener
 from gale.lb.floating.flow_sharing import FlowExchange
 from gale.linux.bpf import jiffies
+from gale.runtime import runner
+from gale.runtime.clock import SystemClock
 from gale.types import FlowChoice, MirrorToken
 from tests.packet import needs
 from tests.packet.live import SETTINGS, SLOTS, WEB, WEB_ON_NODES, loaded

@@ -8,7 +8,7 @@ from gale.core.steps import at_once
 from gale.dataplane.next_hops.resolver import NextHop, Resolver
 from gale.dataplane.next_hops.tracker import NextHopTracker
 from gale.linux.netlink.events import BUFFER, Monitor
-from gale.runner import run_slice
+from gale.runtime.runner import run_slice
 from tests.packet import needs
 from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, Network, eventually, namespace, network, run
 

@@ -8,7 +8,6 @@ from unittest.mock import Mock
 import pytest
 
 import gale
-from gale.clock import SystemClock
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.flows.sockets import UNKNOWN, SocketReport
 from gale.core.forwarding.slots import SlotTable
@@ -16,6 +15,7 @@ from gale.core.state.cluster_state import ClusterState, LoadBalancer, Node, Node
 from gale.core.steps import at_once
 from gale.errors import DataplaneError
 from gale.lb.balancing.socket_reports import SocketReports
+from gale.runtime.clock import SystemClock
 from tests.packet.dsr import L2, NODE, OTHER, DsrBalancer
 from tests.packet.moving_slots import Client, MovingSlots
 

@@ -15,12 +15,12 @@ from itertools import product
 
 import pytest
 
-from gale.clock import SystemClock
 from gale.core.conditions import warning_texts
 from gale.core.forwarding.plan import SetSlots
 from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import Listener
 from gale.lb.checks.splice_offers import SpliceOffers
+from gale.runtime.clock import SystemClock
 from tests.packet.live import SIDES, SLOTS, verdicts_since
 from tests.packet.network import NODE, PRIVATE, PRIVATE6, PUBLIC, PUBLIC6, Network, namespace
 from tests.packet.spliced import (

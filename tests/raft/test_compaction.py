@@ -11,10 +11,10 @@ from gale.core.cluster.handshake import Hello
 from gale.core.config.shared_config import Service, SharedConfig
 from gale.core.state.cluster_state import ClusterState, NodeInfo
 from gale.core.state.commands import Announce, Command, Passed, Proposal, ProposalId, Report
-from gale.log import Refusals
 from gale.raft.connection import Stream
 from gale.raft.disk import Disk
 from gale.raft.replica import Replica
+from gale.runtime.log import Refusals
 from tests.raft.disks import dying_at
 
 ME = "10.0.0.1:9090"

@@ -15,8 +15,8 @@ from gale.core.state.commands import Drain, Proposal, ProposalId
 from gale.core.state.outcome import Applied, Rejected
 from gale.errors import ConsensusError, HostError
 from gale.lb.cluster.replica_monitor import ReplicaMonitor
-from gale.log import Refusals
 from gale.raft.tcp import TcpStreams
+from gale.runtime.log import Refusals
 from tests.raft.trio import announce, passed, trio
 from tests.support.timeouts import WAIT_S, eventually
 

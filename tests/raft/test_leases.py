@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from gale.clock import SystemClock
 from gale.core.config.shared_config import FloatingAddress
 from gale.core.floating.confirmation import Confirmation
 from gale.core.floating.lease import LEASE_MS
@@ -16,6 +15,7 @@ from gale.core.floating.swap_turns import IDLE, PREPARING, SwapReport
 from gale.core.state.commands import SECRET_BYTES, ShareSecret
 from gale.errors import ConsensusError
 from gale.raft.consensus import RaftConsensus
+from gale.runtime.clock import SystemClock
 from tests.raft.trio import SHARED, CutStreams, Trio, announce, trio
 from tests.support.timeouts import eventually
 

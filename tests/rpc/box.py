@@ -11,7 +11,6 @@ import grpc
 import structlog
 
 import gale
-from gale.clock import SystemClock
 from gale.config import EffectiveConfig, NodeConfig
 from gale.contracts import FlowSource
 from gale.core.changes.validation import Reserved
@@ -38,6 +37,7 @@ from gale.rpc.management.wireguard import WireGuardControl
 from gale.rpc.node_service import NodeApi
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
+from gale.runtime.clock import SystemClock
 from tests.support.ctl import keep_grpc_running
 from tests.support.fakes import MemoryConsensus, MemoryDataplane
 from tests.support.timeouts import WAIT_S

@@ -16,11 +16,11 @@ from gale.core.state.commands import AddJoinToken
 from gale.lb.cluster import joining
 from gale.lb.cluster.authority import Authority
 from gale.lb.cluster.joining import JoinPort
-from gale.log import Refusals
 from gale.net.certificates import Pair, issue, make_ca, make_key, public_key_of, write
 from gale.net.identities import Identity, Role
 from gale.net.joining import JoinRequest, Reply, Token, ask, pinned_context
 from gale.net.tls import Credentials
+from gale.runtime.log import Refusals
 from tests.rpc.box import Box, load_balancer
 from tests.support.timeouts import WAIT_S
 

@@ -10,7 +10,6 @@ from typing import Any, TypeVar
 
 import gale
 from gale.cli.setup.files import allow_founding
-from gale.clock import SystemClock
 from gale.codec.log import LogCodec
 from gale.core.cluster.handshake import Hello
 from gale.core.state.commands import Announce, AuditInfo
@@ -22,7 +21,6 @@ from gale.lb.cluster.removal import RemovalMonitor
 from gale.lb.cluster.roster_keeper import RosterKeeper
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.loop.controller import Controller
-from gale.log import Refusals
 from gale.net.identities import Role
 from gale.net.rate_limit import API_LIMITS
 from gale.raft.consensus import RaftConsensus
@@ -36,6 +34,8 @@ from gale.rpc.server import listen
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
+from gale.runtime.clock import SystemClock
+from gale.runtime.log import Refusals
 from tests.rpc.box import SHARED
 from tests.rpc.certificates import Folder
 from tests.rpc.ctl import ctl

@@ -19,11 +19,11 @@ from gale.core.state.commands import Announce, Assign
 from gale.core.status.traffic import POINTS, STEP_MS, TrafficRecord
 from gale.core.steps import at_once
 from gale.errors import RemoteError
-from gale.log import Refusals
 from gale.net.identities import Identity, Role
 from gale.rpc.fanout import Fanout
 from gale.rpc.management.status import local_status
 from gale.rpc.v1 import api_pb2 as pb
+from gale.runtime.log import Refusals
 from gale.types import Counters, Flow, Traffic
 from gale.web.http import Request, Response
 from gale.web.server import create_listeners, start_listeners

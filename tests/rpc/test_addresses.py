@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 
 import gale
-from gale.clock import SystemClock
 from gale.core.floating.confirmation import STARTS
 from gale.core.state.commands import Announce, Assign
 from gale.rpc.management import addresses
+from gale.runtime.clock import SystemClock
 from tests.rpc.box import ADDRESS, Box, load_balancer
 from tests.rpc.ctl import run_ctl
 from tests.rpc.floating import FLOATING, OTHER, PUBLIC, SOURCE, TERM

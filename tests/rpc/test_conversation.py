@@ -10,7 +10,6 @@ import grpc
 import pytest
 
 import gale
-from gale.clock import SystemClock
 from gale.config import NodeConfig
 from gale.core.config.check import Check
 from gale.core.config.shared_config import HealthPolicy
@@ -30,6 +29,7 @@ from gale.rpc.node_service import REASON_MAX, NodeApi, node_info
 from gale.rpc.server import listen
 from gale.rpc.v1 import node_pb2, node_pb2_grpc
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
+from gale.runtime.clock import SystemClock
 from tests.rpc.box import ADDRESS, PRIVATE, SHARED, load_balancer, node
 from tests.support.fakes import MemoryConsensus, MemoryDataplane
 from tests.support.timeouts import WAIT_S, eventually

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 import gale
-from gale.clock import SystemClock
 from gale.core.floating.flow_sharing import NEVER_MS
 from gale.core.state.commands import Announce, Assign, Barrier, MoveAddress, Release
 from gale.errors import RemoteError
@@ -27,6 +26,7 @@ from gale.rpc.source_address import copy_stream
 from gale.rpc.v1 import flows_pb2 as pb
 from gale.rpc.v1.api_pb2 import MoveAddressRequest
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
+from gale.runtime.clock import SystemClock
 from gale.types import SHARED_FLOW_SIZE, FlowSyncMessage, MirrorToken, SharedFlows
 from tests.rpc.box import ADDRESS, Box, load_balancer
 from tests.rpc.certificates import Folder, echo, serving
@@ -182,7 +182,7 @@ async def test_a_load_balancer_is_ready_once_it_has_the_holders_flows(
 ) -> None:
     monkeypatch.setattr(flow_sender, "MESSAGE_FLOWS", 100)
     monkeypatch.setattr(flow_sender, "REST_S", 0.02)
-    monkeypatch.setattr("gale.runner.SLICE_S", 0.0)
+    monkeypatch.setattr("gale.runtime.runner.SLICE_S", 0.0)
     (address,) = free_addresses(1)
     holder.dataplane.sharing.open(*range(5_000))
     async with api(holder, address), receiver(address) as other:

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from gale.log import Refusals
 from gale.rpc import handshake_failures
+from gale.runtime.log import Refusals
 
 
 async def test_a_source_port_that_is_used_again_later_is_no_refusal(monkeypatch) -> None:

@@ -13,7 +13,7 @@ from gale.config.node import NodeTls
 from gale.core.state.cluster_state import Phase
 from gale.net.identities import Role
 from gale.node.agent import NodeAgent
-from gale.systemd import ServiceManager
+from gale.runtime.systemd import ServiceManager
 from tests.rpc.certificates import Folder
 from tests.rpc.managed_cluster import Member, Site, retried
 from tests.support.timeouts import eventually

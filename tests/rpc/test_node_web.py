@@ -9,13 +9,13 @@ from gale.core.config.check import Check
 from gale.core.state.cluster_state import Phase
 from gale.core.state.commands import Drain
 from gale.errors import HostError
-from gale.log import Refusals
 from gale.net.prober import Prober
 from gale.node.agent import local_address, snapshot
 from gale.node.prepare.preparer import PreparationLoop, Preparer
 from gale.node.prepare.undo_log import UndoFile
 from gale.node.session import LoadBalancerSession
 from gale.rpc.client import Server
+from gale.runtime.log import Refusals
 from gale.web.node_metrics import NodeSite
 from gale.web.server import create_listeners, start_listeners
 from tests.rpc.box import load_balancer

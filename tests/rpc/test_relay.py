@@ -5,10 +5,10 @@ from contextlib import closing
 
 import pytest
 
-from gale.log import Refusals
 from gale.net.listener import TLS_HANDSHAKE
 from gale.net.rate_limit import API_LIMITS
 from gale.rpc.relay import Relay
+from gale.runtime.log import Refusals
 from tests.support.ports import free_addresses
 from tests.support.timeouts import eventually
 

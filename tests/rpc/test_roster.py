@@ -24,7 +24,7 @@ from gale.node.agent import NodeAgent
 from gale.node.load_balancers import LoadBalancerList
 from gale.raft.journal_format import decode_meta
 from gale.rpc.client import Server, fetch_local_status, node_link
-from gale.systemd import ServiceManager
+from gale.runtime.systemd import ServiceManager
 from tests.rpc.managed_cluster import Member, Site, retried
 from tests.support.timeouts import WAIT_S, eventually
 

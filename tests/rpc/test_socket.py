@@ -12,12 +12,12 @@ import pytest
 
 from gale.cli import command
 from gale.errors import HostError, RemoteError
-from gale.log import Refusals
 from gale.net.rate_limit import API_LIMITS
 from gale.rpc.client import Server, fetch_local_status
 from gale.rpc.management.service import ManagementApi
 from gale.rpc.server import listen_on_socket
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
+from gale.runtime.log import Refusals
 from tests.rpc.box import ADDRESS, load_balancer
 from tests.rpc.ctl import ctl
 

@@ -14,8 +14,8 @@ from structlog.testing import capture_logs
 from gale.core.state.cluster_state import NodeInfo
 from gale.core.state.commands import Drain
 from gale.errors import HostError
-from gale.log import Refusals
 from gale.net.identities import Identity, Role
+from gale.runtime.log import Refusals
 from gale.types import Counters, Traffic
 from gale.web import http
 from gale.web.http import BODY_MAX, BOUNDS, HEAD_MAX, Request, Response

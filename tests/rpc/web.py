@@ -5,8 +5,8 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from gale.log import Refusals
 from gale.net.tls import Credentials
+from gale.runtime.log import Refusals
 from gale.web.server import create_listeners, resolve_web_addresses, start_listeners
 from gale.web.site import Site
 from tests.rpc.box import Box

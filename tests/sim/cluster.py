@@ -482,7 +482,7 @@ class Cluster:
             mock.patch.object(pysyncobj.syncobj, "createPoller", return_value=SimpleNamespace(poll=_nothing)),
             mock.patch.object(os, "urandom", self._entropy.randbytes),
             mock.patch.object(gale.core.apply, "SLOTS", SLOTS),
-            mock.patch("gale.runner.SLICE_S", math.inf),  # The real clock must not decide anything.
+            mock.patch("gale.runtime.runner.SLICE_S", math.inf),  # The real clock must not decide anything.
             # An entry must fit into a batch, which some settings make far smaller than the real one.
             mock.patch("gale.codec.verdicts.REPORT_BYTES_MAX", (self.setting.append_bytes or 12_000) - 100),
             mock.patch.object(gale.raft.snapshots, "PART_BYTES", self.setting.piece_bytes),

@@ -21,10 +21,10 @@ from gale.lb.cluster.roster_keeper import RosterKeeper
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.leader_placement import LeaderPlacement
 from gale.lb.loop.controller import Controller
-from gale.log import Refusals
 from gale.raft.consensus import RaftConsensus
 from gale.raft.disk import DiskError
 from gale.raft.replica import Replica
+from gale.runtime.log import Refusals
 from gale.types import ConsensusStatus
 from tests.sim.disk import Drive, SimDisk
 from tests.sim.holders import Holders

@@ -20,7 +20,7 @@ from unittest import mock
 
 import gale.codec.changes
 import gale.raft.replica
-import gale.runner
+import gale.runtime.runner
 from gale.codec.commands import decode
 from gale.core.changes.owners import owner_of, undo
 from gale.core.conditions import problems_by_code
@@ -46,7 +46,7 @@ def in_small_steps() -> Iterator[None]:
     """Split changes into many parts, and yield to the event loop after every step of a computation."""
     with (
         mock.patch.object(gale.codec.changes, "PART_BYTES", 120),
-        mock.patch.object(gale.runner, "SLICE_S", 0),
+        mock.patch.object(gale.runtime.runner, "SLICE_S", 0),
         mock.patch.object(gale.raft.replica, "APPLY_S", 0),
     ):
         yield

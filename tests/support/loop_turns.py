@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from gale import runner
+from gale.runtime import runner
 
 T = TypeVar("T")
 

@@ -2,7 +2,6 @@
 
 from structlog.testing import capture_logs
 
-from gale.conditions import ConditionTracker
 from gale.core.conditions import (
     Condition,
     Severity,
@@ -12,6 +11,7 @@ from gale.core.conditions import (
     warning_texts,
 )
 from gale.errors import DataplaneError
+from gale.runtime.conditions import ConditionTracker
 
 LINK = Condition("interfaces", blocks_readiness=True, blocks_addresses=True)
 PEER = Condition("peer", severity=Severity.WARNING, event="peer lost", cleared_event="peer is back")

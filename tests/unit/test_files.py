@@ -9,13 +9,13 @@ import pytest
 from gale.config import load_lb
 from gale.config.writing import to_toml
 from gale.errors import ConfigError
-from gale.files import make_directory, read_bounded, write_durably
+from gale.runtime.files import make_directory, read_bounded, write_durably
 
 
 def test_files_without_an_end_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match="it is larger than 8 MiB"):
         load_lb(Path("/dev/zero"))
-    monkeypatch.setattr("gale.files.ENDS_WITHIN_S", 0.01)
+    monkeypatch.setattr("gale.runtime.files.ENDS_WITHIN_S", 0.01)
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(ConfigError, match="reading it did not finish within"):
         load_lb(tmp_path / "pipe")

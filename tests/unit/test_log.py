@@ -15,14 +15,14 @@ from gale.core.state.cluster_state import NodeInfo, Transition
 from gale.core.state.commands import Announce
 from gale.lb.loop.controller import Controller
 from gale.lb.loop.event_log import CHANGES_MAX, EventLog
-from gale.log import LINES_MAX, LogRateLimiter
+from gale.runtime.log import LINES_MAX, LogRateLimiter
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 from tests.support.timeouts import WAIT_S
 
 ME = "127.0.0.1:9090"
 SAY = """
 import logging, structlog
-from gale.log import configure
+from gale.runtime.log import configure
 configure("info", "{form}")
 structlog.get_logger().info("node phase changed", cause='missed "twice"', index=7)
 for number in range(30):
@@ -34,7 +34,7 @@ except ZeroDivisionError:
 """
 UNREAD = """
 import asyncio
-from gale.log import configure
+from gale.runtime.log import configure
 configure()
 loop = asyncio.new_event_loop()
 for error in (ConnectionResetError(), KeyError("a bug")):
@@ -156,10 +156,10 @@ def test_an_unread_future_is_logged_unless_a_connection_has_broken() -> None:
 
 def test_a_blocked_log_stops_nothing_and_counts_what_it_drops() -> None:
     program = """
-import structlog, gale.log
-gale.log.WAITING_MAX = 50
-gale.log.configure("info", "json")
-with gale.log.logging_in_background():
+import structlog, gale.runtime.log
+gale.runtime.log.WAITING_MAX = 50
+gale.runtime.log.configure("info", "json")
+with gale.runtime.log.logging_in_background():
     for number in range(200):
         structlog.get_logger().info("x" * 10_000, number=number)
     print("done", flush=True)

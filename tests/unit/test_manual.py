@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from docgen.markdown import slug
-from gale import manual
 from gale.cli.errors import print_error
-from gale.manual import with_manual_paths
+from gale.installed import manual
+from gale.installed.manual import with_manual_paths
 from tests.support.ctl import Ctl
 
 ROOT = Path(__file__).parents[2]

@@ -18,13 +18,13 @@ from gale.config.lb import LbFile
 from gale.config.machine_keys import Reloadable, machine_keys, table_type
 from gale.config.node import NodeFile
 from gale.config.reading import Table, read_toml
+from gale.config.reload import reload_lb, reload_node, reread
 from gale.config.services import is_shared
 from gale.core.config.check import Check
 from gale.core.config.keys import keys_of
 from gale.core.config.listed_node import ListedNode
 from gale.errors import ConfigError
-from gale.reload import reload_lb, reload_node, reread
-from gale.systemd import ServiceManager
+from gale.runtime.systemd import ServiceManager
 
 ROOT = Path(__file__).parents[2]
 LB, NODE = load_lb(ROOT / "cmd/lb.toml"), load_node(ROOT / "cmd/node.toml")

@@ -12,7 +12,7 @@ from gale.core.steps import Steps
 from gale.errors import DataplaneError
 from gale.rpc.management.dataplane import counters_message
 from gale.rpc.management.status import cluster_status, local_status
-from gale.runner import Job, Progress, WaitingSteps, in_slices, run_slice, run_steps
+from gale.runtime.runner import Job, Progress, WaitingSteps, in_slices, run_slice, run_steps
 from gale.types import ConsensusStatus, Counters, LocalStatus, OpenConnections, Traffic
 from tests.support.loop_turns import end_slices_at_once, turns
 from tests.support.timeouts import eventually
@@ -55,7 +55,7 @@ async def test_the_counters_of_many_nodes_are_converted_in_slices() -> None:
 
 async def test_a_slice_that_has_not_ended_is_worked_through(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reading the clock is cheap, but a turn of the event loop is not."""
-    monkeypatch.setattr("gale.runner.SLICE_S", 3_600.0)
+    monkeypatch.setattr("gale.runtime.runner.SLICE_S", 3_600.0)
 
     async def work() -> int:
         await run_steps(Work(100).steps())

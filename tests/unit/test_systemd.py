@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gale.systemd import ServiceManager
+from gale.runtime.systemd import ServiceManager
 
 WATCHDOG_S = 0.03
 

@@ -11,8 +11,8 @@ from gale.config.lb import PrivateInterface
 from gale.config.reading import JOIN_PORT
 from gale.config.writing import to_toml
 from gale.core.text.host_port import host_of, split_host_port
+from gale.installed.manual import with_manual_paths
 from gale.lb.cluster.founding import FOUNDER, START_BACKUP
-from gale.manual import with_manual_paths
 
 ETC = Path("/etc/gale")
 KEYS_PAGE = "The manual lists all keys in docs/reference/keys.md"

@@ -15,7 +15,7 @@ from pathlib import Path
 from gale.cli.preflight import USER
 from gale.cli.setup import unit
 from gale.errors import HostError
-from gale.files import Owner, make_directory, write_durably
+from gale.runtime.files import Owner, make_directory, write_durably
 
 
 class Use(Enum):

@@ -13,9 +13,9 @@ from gale.core.backup import FILE_MIB, Backup
 from gale.core.steps import at_once
 from gale.core.text.host_port import host_of
 from gale.errors import ConfigError, HostError
-from gale.files import read_bounded
 from gale.net.certificate_files import CERTIFICATE_ERRORS, read_pem
 from gale.net.certificates import Pair, require_authority
+from gale.runtime.files import read_bounded
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ from gale.cli.setup.files import ETC, LB, MachineFiles
 from gale.config import load_lb
 from gale.config.reading import JOIN_PORT
 from gale.errors import HostError, RemoteError
-from gale.installation import installation
+from gale.installed.installation import installation
 from gale.linux.bpf.capabilities import require_capabilities
 from gale.net.certificate_files import CERTIFICATE_ERRORS, read_certificates, read_pem, why_unusable
 from gale.net.certificates import fingerprint, make_key, public_key_of

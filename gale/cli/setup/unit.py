@@ -11,9 +11,9 @@ import gale
 from gale.cli.preflight import HIDDEN, USER
 from gale.cli.progress import progress
 from gale.errors import HostError
-from gale.files import write_durably
-from gale.installation import UNIT_FOLDERS, has_unit, installation
-from gale.installation import has_systemd as has_systemd
+from gale.installed.installation import UNIT_FOLDERS, has_unit, installation
+from gale.installed.installation import has_systemd as has_systemd
+from gale.runtime.files import write_durably
 
 _PACKAGED = Path(gale.__file__).with_name("units")
 UNITS = _PACKAGED if _PACKAGED.is_dir() else _PACKAGED.parents[1] / "systemd"

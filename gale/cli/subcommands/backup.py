@@ -14,9 +14,9 @@ from gale.codec.backup import NAME, checked
 from gale.core.admin.admin_commands import WHY_MAX
 from gale.core.backup import FILE_MIB
 from gale.errors import ConfigError, HostError, RemoteError
-from gale.files import read_bounded, write_durably
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
+from gale.runtime.files import read_bounded, write_durably
 
 TIMEOUT_S = 300.0
 PIECE_BYTES = 32 << 10

@@ -15,7 +15,7 @@ from gale.config.limits import LimitError, limited_json, load_yaml_as_text
 from gale.config.text import decode
 from gale.core.admin.bans import parse_ban_network, time_ms, too_many, validate_ban_owner
 from gale.errors import ConfigError
-from gale.files import read_bounded
+from gale.runtime.files import read_bounded
 
 FILE_MIB = 48  # This is enough for a full list as JSON.
 LINES_MAX = 1_000_000  # A full list as JSON has eight lines for each ban.

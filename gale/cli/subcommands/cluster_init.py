@@ -19,7 +19,7 @@ from gale.config.lb import PrivateInterface, parse_lb
 from gale.core.backup import main_floating, readdressed
 from gale.core.steps import at_once
 from gale.errors import ConfigError, GaleError, HostError, RemoteError
-from gale.installation import installation
+from gale.installed.installation import installation
 from gale.lb.cluster.founding import START_BACKUP
 from gale.linux.bpf.capabilities import require_capabilities
 from gale.linux.bpf.features import require_global_functions

@@ -9,7 +9,7 @@ from gale.cli.confirm import Confirmation
 from gale.cli.output import CommandResult
 from gale.cli.subcommands.node import why_option
 from gale.errors import GaleError
-from gale.installation import installation
+from gale.installed.installation import installation
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
 

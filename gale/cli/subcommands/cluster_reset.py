@@ -20,12 +20,12 @@ from gale.core.text.host_port import host_of
 from gale.dataplane.host.interface_lock import is_gale_lb_running
 from gale.dataplane.host.records import attached_interfaces
 from gale.errors import ConfigError, GaleError, HostError, RemoteError
-from gale.installation import installation
+from gale.installed.installation import installation
 from gale.lb import load_balancer
 from gale.lb.floating.interface_addresses import ON_INTERFACE
-from gale.log import configure_for_cli
 from gale.node import agent
 from gale.node.load_balancers import state_directory
+from gale.runtime.log import configure_for_cli
 
 
 @click.command()

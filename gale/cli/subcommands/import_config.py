@@ -23,15 +23,15 @@ from gale.config import load_lb
 from gale.config.text import decode, printable
 from gale.core.text.listing import join_some
 from gale.errors import ConfigError
-from gale.files import read_bounded
 from gale.importers import KINDS, ImportContext, InputFile, read, recognise
 from gale.importers.lb_toml import lb_toml
 from gale.importers.machine import Machine
 from gale.importers.model import LINE_MAX, TEXT_MAX, Effect, Note, spans
 from gale.importers.plan import plan
 from gale.importers.written_files import sandbox_commands
+from gale.installed.manual import with_manual_paths
 from gale.linux.netlink.interfaces import local_addresses
-from gale.manual import with_manual_paths
+from gale.runtime.files import read_bounded
 
 STDIN = "-"
 CPU_MAX_S, MEMORY_MAX_MIB = 120, 384  # The largest import that gale accepts needs about a quarter of each.

@@ -25,7 +25,7 @@ from gale.config import load_lb
 from gale.config.lb import parse_lb
 from gale.core.text.host_port import host_of
 from gale.errors import ConfigError, HostError, RemoteError
-from gale.installation import installation
+from gale.installed.installation import installation
 from gale.linux.bpf.capabilities import require_capabilities
 from gale.linux.bpf.features import require_global_functions
 from gale.net.joining import Reply, Token

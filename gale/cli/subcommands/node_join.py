@@ -16,7 +16,7 @@ from gale.config import NodeConfig, load_node
 from gale.config.reading import parse_toml, read_text
 from gale.config.writing import with_values
 from gale.errors import ConfigError, HostError
-from gale.installation import installation
+from gale.installed.installation import installation
 from gale.net.identities import Identity, Role
 from gale.net.joining import Token
 from gale.node import load_balancers

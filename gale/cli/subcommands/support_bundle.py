@@ -20,8 +20,8 @@ from gale.cli.command import Session, query
 from gale.cli.output import CommandResult
 from gale.cli.rates import with_rates
 from gale.errors import HostError, RemoteError
-from gale.host_info import machine
-from gale.installation import installation
+from gale.installed.host_info import machine
+from gale.installed.installation import installation
 from gale.net.subprocesses import close_process
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb

@@ -14,11 +14,11 @@ from gale.cli.output import CommandResult, offline
 from gale.cli.setup.files import LB
 from gale.cli.setup.permissions import Use, write_file
 from gale.errors import ConfigError, HostError
-from gale.files import make_directory
 from gale.net.certificate_files import CERTIFICATE_ERRORS, pair, read_certificates, read_pem
 from gale.net.certificates import CA_DAYS, DAYS, Pair, issue, make_ca, write
 from gale.net.identities import Identity, Role
 from gale.net.tls import identity
+from gale.runtime.files import make_directory
 
 DIRECTORY = Path("/etc/gale/tls")
 

@@ -14,7 +14,7 @@ from gale.cli.subcommands.node import duration_ms, why_option
 from gale.config.reading import JOIN_PORT
 from gale.core.admin.join_tokens import ROLES, digest_of
 from gale.core.machine.installation import Installation
-from gale.installation import installation
+from gale.installed.installation import installation
 from gale.net.joining import Token
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb

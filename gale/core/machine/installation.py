@@ -1,6 +1,6 @@
 """Phrases the commands in gale's advice for the way in which it is installed: on the machine itself, or as the image.
 
-gale/installation.py finds out which it is.
+gale/installed/installation.py finds out which it is.
 """
 
 from dataclasses import dataclass

@@ -11,7 +11,7 @@ from gale.dataplane.counters import run_on_flows
 from gale.dataplane.listening.listeners import service_tag
 from gale.dataplane.programs.program import Program
 from gale.errors import DataplaneError
-from gale.runner import Job
+from gale.runtime.runner import Job
 
 SCAN_PAUSE_S = 0.5
 CLOSING_AFTER_S = 10

@@ -25,7 +25,7 @@ from gale.dataplane.flows.table import TableSlice, describe_flow, flow_filter, m
 from gale.dataplane.maps import NodeIncarnation
 from gale.errors import DataplaneError, ErrorKind
 from gale.linux.bpf import jiffies
-from gale.runner import PAUSE_S, Job, in_slices
+from gale.runtime.runner import PAUSE_S, Job, in_slices
 from gale.types import Flow, FlowChoice, FlowCounts
 
 T = TypeVar("T")

@@ -19,13 +19,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
 from gale.dataplane.encoding.links import hairpin_mac
 from gale.dataplane.encoding.packets import ACK, PROTOCOL_TCP, TYPE_QINQ, TYPE_VLAN, frame, segment
 from gale.dataplane.flows.probe_numbers import Numbers
 from gale.dataplane.hairpin.pair import VethPair
-from gale.runner import Job, WaitingSteps
+from gale.runtime.conditions import ConditionTracker
+from gale.runtime.runner import Job, WaitingSteps
 
 BUSY_S, BUSY_TRIES = 0.01, 100  # While the interface is busy, a frame is tried again at this interval, this often.
 REPEAT_S, REPEATS = 1.0, 2  # The acknowledgements are repeated at this interval, this often.

@@ -40,8 +40,8 @@ from gale.dataplane.listening.listeners import Directory
 from gale.dataplane.maps import NodeIncarnation
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
-from gale.log import LogRateLimiter
-from gale.runner import Job, WaitingSteps
+from gale.runtime.log import LogRateLimiter
+from gale.runtime.runner import Job, WaitingSteps
 from gale.types import FlowChoice
 
 log = structlog.get_logger()

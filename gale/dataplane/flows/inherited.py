@@ -45,7 +45,7 @@ from gale.dataplane.flows.probe_numbers import numbers_of
 from gale.dataplane.flows.segment_socket import SegmentSocket, Server
 from gale.dataplane.flows.table import STAMP, TableSlice, lifetime, table_slices
 from gale.linux.bpf import jiffies
-from gale.runner import Job, WaitingSteps
+from gale.runtime.runner import Job, WaitingSteps
 
 FIRST_ROUND_S = 0.01  # By then the neighbours have had the announcements.
 FIRST_PAUSE_S = 0.6  # Linux answers one such probe in half a second.

@@ -24,8 +24,8 @@ from gale.dataplane.encoding.packets import ACK, segment
 from gale.dataplane.flows.entry_state import idle_timeouts_s
 from gale.dataplane.flows.probe_numbers import Numbers
 from gale.dataplane.flows.segment_socket import SegmentSocket, Server
-from gale.log import LogRateLimiter
-from gale.runner import in_slices
+from gale.runtime.log import LogRateLimiter
+from gale.runtime.runner import in_slices
 
 log = structlog.get_logger()
 

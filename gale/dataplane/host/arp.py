@@ -12,7 +12,6 @@ import socket
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
-from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
 from gale.dataplane.encoding.packets import announcements
 from gale.errors import GaleError
@@ -21,6 +20,7 @@ from gale.linux.host.reconcile import BestEffort, HostState, Requirement
 from gale.linux.host.routing import LOOPBACK
 from gale.linux.host.sysctls import Sysctl, SysctlChange, read_sysctl, value_without_gale
 from gale.linux.netlink.interfaces import interface_addresses
+from gale.runtime.conditions import ConditionTracker
 
 CONF = "net/ipv4/conf/"
 STRICT_VALUES = {"arp_ignore": (1, 2, 8), "arp_announce": (2,)}

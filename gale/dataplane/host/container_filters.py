@@ -16,7 +16,7 @@ from gale.dataplane.host.filter_order import FilterOrder, OwnFilter
 from gale.dataplane.host.filters import TcFilters, describe_repair
 from gale.errors import HostError
 from gale.linux.host.reconcile import HostState
-from gale.runner import run_slice
+from gale.runtime.runner import run_slice
 
 log = structlog.get_logger()
 

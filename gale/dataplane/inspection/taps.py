@@ -19,7 +19,7 @@ from gale.dataplane.listening.listeners import Directory
 from gale.dataplane.programs.program import Program
 from gale.errors import DataplaneError
 from gale.linux.bpf import headers, jiffies
-from gale.runner import in_slices
+from gale.runtime.runner import in_slices
 from gale.types import CapturedPacket, PacketFilter, PacketSample
 
 POLL_S = 0.02

@@ -8,15 +8,15 @@ from gale.config import LbConfig
 from gale.core.conditions import Condition, Severity
 from gale.core.text.listing import join_some
 from gale.errors import HostError
-from gale.files import make_directory, write_durably
 from gale.lb.loop.feature import Feature
-from gale.log import Refusals
 from gale.net.rate_limit import Limits
 from gale.net.tls import Credentials
 from gale.rpc.auth import WithoutCertificate
 from gale.rpc.local_users import LocalUsers
 from gale.rpc.relay import Relay
 from gale.rpc.server import GrpcServer, listen, listen_with_optional_tls
+from gale.runtime.files import make_directory, write_durably
+from gale.runtime.log import Refusals
 
 INSTALLATION = "installation"
 """This file in the state directory records whether a release before 0.5.0 has written that directory."""

@@ -13,7 +13,7 @@ from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.loop.controller import Controller
 from gale.lb.status.open_connections import OpenConnectionCounter
 from gale.lb.status.statistics import Statistics
-from gale.runner import in_slices
+from gale.runtime.runner import in_slices
 from gale.types import Counters, Explanation, NextHopStatus, PacketFilter, PacketQuery, PacketSample, Traffic
 
 FLOWLESS = ("no_flow", "taking_over", "derived", "to_holder", "not_held", "flow_awaited", "cookie_unproved")

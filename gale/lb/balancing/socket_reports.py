@@ -22,7 +22,7 @@ from gale.dataplane.flows.reported_sockets import ReportedSockets, Runs
 from gale.errors import DataplaneError
 from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
-from gale.runner import run_steps
+from gale.runtime.runner import run_steps
 
 REVIEW_MS = 10_000  # The queries are reviewed this often, because learning periods end without a change of the maps.
 RETRY_MS = 60_000  # An agent whose report did not fit is asked again after this long.

@@ -34,7 +34,7 @@ from gale.lb.changes.file_sync import FileSync
 from gale.lb.changes.loaded_files import LoadedFiles
 from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
-from gale.runner import run_steps
+from gale.runtime.runner import run_steps
 from gale.types import ReloadEffects
 
 

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import structlog
 
+from gale.config.reload import listed
 from gale.core.changes.file_edits import (
     EditRefusedError,
     FileEdit,
@@ -31,8 +32,7 @@ from gale.core.versions import CONFIGURATION_SINCE, parse_version
 from gale.errors import ConfigError, ConsensusError
 from gale.lb.changes.loaded_files import LoadedFiles
 from gale.lb.loop.controller import Controller
-from gale.reload import listed
-from gale.runner import Run, run_steps
+from gale.runtime.runner import Run, run_steps
 from gale.types import ReloadEffects
 
 log = structlog.get_logger()

@@ -6,8 +6,8 @@ import structlog
 
 from gale.codec.changes import decode_loaded, encode_loaded
 from gale.core.changes.file_edits import FileVersion
-from gale.files import read_bounded, write_durably
-from gale.runner import on_disk
+from gale.runtime.files import read_bounded, write_durably
+from gale.runtime.runner import on_disk
 
 log = structlog.get_logger()
 

@@ -20,7 +20,7 @@ from gale.lb.checks.schedule import CheckSchedule
 from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
 from gale.lb.loop.proposer import Proposer
-from gale.runner import in_slices, run_steps
+from gale.runtime.runner import in_slices, run_steps
 
 REVIEW_S = 0.2  # This is less than a third of the shortest `checks_timeout`.
 CLIENTS_MS = 2_000  # A client repeats its SYN after a second, and gale counts that within another one.

@@ -25,9 +25,9 @@ from gale.dataplane.dataplane import BpfDataplane
 from gale.errors import DataplaneError
 from gale.lb.checks.prober import Probe
 from gale.lb.loop.feature import Feature
-from gale.log import LogRateLimiter
 from gale.net.probe import Result
-from gale.pacing import until_multiple_s
+from gale.runtime.log import LogRateLimiter
+from gale.runtime.pacing import until_multiple_s
 from gale.types import LocalStatus
 
 log = structlog.get_logger()

@@ -21,7 +21,7 @@ from gale.dataplane.listening.listeners import Directory
 from gale.dataplane.settings import SPLICE
 from gale.lb.checks.syn_probe import ask_for_options
 from gale.lb.loop.feature import Feature
-from gale.runner import in_slices
+from gale.runtime.runner import in_slices
 
 ROUND_MS = 5_000
 AT_ONCE = 100  # A round asks this many servers again, starting with those that have waited longest.

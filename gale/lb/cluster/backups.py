@@ -32,9 +32,9 @@ from gale.core.state.commands import AuditInfo, Barrier, Restore
 from gale.core.state.outcome import Outcome, Rejected
 from gale.core.steps import Steps, at_once
 from gale.errors import ConfigError, ConsensusError, HostError
-from gale.files import dated_name, write_durably
 from gale.lb.loop.controller import Controller
-from gale.runner import on_disk, run_steps
+from gale.runtime.files import dated_name, write_durably
+from gale.runtime.runner import on_disk, run_steps
 
 START_WITHIN_S = 30.0
 

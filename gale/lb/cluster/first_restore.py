@@ -17,11 +17,11 @@ from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import AuditInfo
 from gale.core.state.outcome import Rejected
 from gale.errors import ConsensusError
-from gale.files import read_bounded
 from gale.lb.cluster.founding import START_BACKUP
 from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
-from gale.runner import Run, on_disk
+from gale.runtime.files import read_bounded
+from gale.runtime.runner import Run, on_disk
 
 RESTORING = Condition(
     "restoring", "it waits for the backup and the first health checks", severity=Severity.STATE, blocks_readiness=True

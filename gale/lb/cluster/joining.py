@@ -21,7 +21,6 @@ from gale.dataplane.floating.subnets import read_subnets
 from gale.errors import ConsensusError, ErrorKind, HostError
 from gale.lb.cluster.authority import Authority
 from gale.lb.loop.feature import Feature
-from gale.log import Refusals
 from gale.net.certificate_files import key_id
 from gale.net.certificates import BEGIN, fingerprint
 from gale.net.identities import Identity, Role
@@ -30,7 +29,8 @@ from gale.net.listener import Bounds, LimitedListener
 from gale.net.renewal import keep_renewed
 from gale.net.tls import Credentials, identity
 from gale.rpc.management.roster import add_load_balancer
-from gale.runner import on_disk
+from gale.runtime.log import Refusals
+from gale.runtime.runner import on_disk
 from gale.types import JoinPoint
 
 log = structlog.get_logger()

@@ -11,12 +11,12 @@ from pathlib import Path
 from gale.core.machine.readiness import REMOVED
 from gale.core.text.host_port import host_of
 from gale.errors import ErrorKind, RemoteError
-from gale.files import read_bounded, write_durably
 from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
 from gale.net.tls import Credentials
 from gale.rpc.client import Server, fetch_local_status
-from gale.runner import Run, on_disk
+from gale.runtime.files import read_bounded, write_durably
+from gale.runtime.runner import Run, on_disk
 
 RECORD = "removed"
 """This file in the state directory has the identifier of the revoked key, and means nothing for any other key."""

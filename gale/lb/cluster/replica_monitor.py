@@ -8,7 +8,7 @@ from gale.core.conditions import Condition, Severity
 from gale.core.state.cluster_state import ClusterState
 from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
-from gale.runner import on_disk
+from gale.runtime.runner import on_disk
 
 DISK_FAULT = Condition("disk")
 SLOW_DISK = Condition("slow_disk")

@@ -19,7 +19,7 @@ from gale.lb.connection_log.journal import LINES_MAX, WINDOW_S, JournalCopy
 from gale.lb.connection_log.search import Indexes, Search
 from gale.lb.connection_log.segments import SegmentWriter
 from gale.lb.loop.feature import Feature
-from gale.runner import PAUSE_S, WaitingSteps, run_steps
+from gale.runtime.runner import PAUSE_S, WaitingSteps, run_steps
 from gale.types import LocalStatus
 
 DIRECTORY = "connections"

@@ -17,7 +17,7 @@ from gale.core.flows.connection_log import (
 )
 from gale.core.steps import Steps
 from gale.lb.connection_log.segments import segment_paths
-from gale.runner import PAUSE_S, on_disk, run_steps
+from gale.runtime.runner import PAUSE_S, on_disk, run_steps
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,13 +19,13 @@ from gale.core.conditions import Condition
 from gale.core.config.shared_config import FloatingAddress
 from gale.core.floating.address_calls import GAINED, LOST, TIMEOUT_S, AddressCalls, Call, Possession, variables_of
 from gale.core.state.cluster_state import Floating
-from gale.files import write_durably
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.reach_monitor import ReachMonitor
 from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
 from gale.net.subprocesses import run_action
-from gale.runner import on_disk
+from gale.runtime.files import write_durably
+from gale.runtime.runner import on_disk
 
 log = structlog.get_logger()
 

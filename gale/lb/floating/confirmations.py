@@ -4,12 +4,12 @@ import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from gale.conditions import ConditionTracker
 from gale.contracts import ReplicationSource
 from gale.core.conditions import Condition, Severity
 from gale.core.floating.confirmation import OVERDUE_MS, Confirmation, Move, ReceivedFlows, must_confirm
 from gale.errors import RemoteError
 from gale.lb.loop.controller import Controller
+from gale.runtime.conditions import ConditionTracker
 from gale.types import Replication
 
 ASK_MS, ASK_OVERDUE_MS = 100, 500  # A target is asked this often, at first and once it is overdue.

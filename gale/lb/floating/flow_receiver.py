@@ -7,14 +7,14 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import aclosing
 from dataclasses import replace
 
-from gale.conditions import ConditionTracker
 from gale.contracts import Clock, FlowMirror, FlowSource
 from gale.core.backoff import backoff_s
 from gale.core.conditions import Condition, Severity
 from gale.core.floating.flow_sharing import NEVER_MS, SILENT_MS, PeerClock
 from gale.core.floating.port_shares import TOLERATED_DELAY_MS
 from gale.errors import DataplaneError, RemoteError, UnknownCallError
-from gale.runner import describe_error, in_slices
+from gale.runtime.conditions import ConditionTracker
+from gale.runtime.runner import describe_error, in_slices
 from gale.types import SHARED_PINNED_SIZE, FlowSyncMessage, MirrorToken, Replication, SharedFlows
 
 Assignments = frozenset[tuple[str, int]]

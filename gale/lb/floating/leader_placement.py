@@ -6,8 +6,8 @@ from gale.core.floating.leader_placement import better_leaders, ruled_out_by_ope
 from gale.errors import ConsensusError
 from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
-from gale.pacing import REST_MAX_MS
-from gale.runner import Run
+from gale.runtime.pacing import REST_MAX_MS
+from gale.runtime.runner import Run
 
 log = structlog.get_logger()
 

@@ -26,7 +26,7 @@ from gale.lb.floating.partner_watch import PartnerWatch
 from gale.lb.floating.reach_exchange import ReachExchange
 from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
-from gale.pacing import ACTIVE_MS, BRIEFLY_MS, REST_MAX_MS, until_multiple_s
+from gale.runtime.pacing import ACTIVE_MS, BRIEFLY_MS, REST_MAX_MS, until_multiple_s
 from gale.types import LocalStatus
 
 TIMEOUT_S = 0.4  # A round of probes ends before the next report is due.

@@ -12,7 +12,6 @@ from secrets import token_bytes
 
 import structlog
 
-from gale.conditions import ConditionTracker
 from gale.contracts import Clock, Consensus, Dataplane
 from gale.core.conditions import Condition, not_ready_reasons
 from gale.core.config.shared_config import HealthPolicy
@@ -34,8 +33,9 @@ from gale.lb.loop.proposer import Proposer
 from gale.lb.loop.reconciler import Reconciler
 from gale.lb.loop.state_in_force import StateInForce
 from gale.lb.loop.verdict_file import VerdictFile
-from gale.log import LogRateLimiter
-from gale.pacing import ACTIVE_MS, REST_MAX_MS, Pacer
+from gale.runtime.conditions import ConditionTracker
+from gale.runtime.log import LogRateLimiter
+from gale.runtime.pacing import ACTIVE_MS, REST_MAX_MS, Pacer
 from gale.types import ConsensusStatus, LocalStatus
 
 log = structlog.get_logger()

@@ -13,12 +13,12 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from itertools import chain
 
-from gale.conditions import ConditionTracker
 from gale.contracts import Clock, FlowTable
 from gale.core.conditions import Condition, Severity
 from gale.core.state.cluster_state import ClusterState, Floating, Node, Phase
 from gale.errors import DataplaneError
-from gale.runner import Job, Run
+from gale.runtime.conditions import ConditionTracker
+from gale.runtime.runner import Job, Run
 from gale.types import FlowChoice
 
 PAUSE_MIN_MS = 100

@@ -8,7 +8,7 @@ import structlog
 from gale.core.admin.bans import is_expiry
 from gale.core.state.cluster_state import Transition
 from gale.core.status.events import describe_event
-from gale.log import LogRateLimiter
+from gale.runtime.log import LogRateLimiter
 
 log = structlog.get_logger()
 

@@ -3,12 +3,12 @@
 import math
 from collections.abc import Callable, Iterable
 
-from gale.clock import SystemClock
-from gale.conditions import ConditionTracker
 from gale.contracts import Clock
 from gale.core.conditions import Condition
 from gale.core.state.cluster_state import ClusterState
-from gale.runner import EXPECTED_ERRORS, Interval, Job, Run, describe_error
+from gale.runtime.clock import SystemClock
+from gale.runtime.conditions import ConditionTracker
+from gale.runtime.runner import EXPECTED_ERRORS, Interval, Job, Run, describe_error
 from gale.types import LocalStatus
 
 
@@ -86,7 +86,7 @@ class Feature:
     def idle_ms(self, now_ms: int) -> float:
         """Return how long this feature can wait for its next step. With 0, it gets one every 50 ms.
 
-        Commits cause a step anyway, and there is one at each whole second (gale/pacing.py).
+        Commits cause a step anyway, and there is one at each whole second (gale/runtime/pacing.py).
         """
         return min((job.idle_ms for job in self._jobs), default=math.inf)
 

@@ -2,10 +2,10 @@
 
 from collections.abc import Callable, Sequence
 
-from gale.conditions import ConditionTracker
 from gale.errors import GaleError
 from gale.lb.loop.reconciler import VERIFICATION_FAILED
 from gale.linux.host.removals import repair_after_removals
+from gale.runtime.conditions import ConditionTracker
 
 Repair = Callable[[], Sequence[str] | None]
 """A Repair returns a line for each thing that it has restored, or None if it cannot run at the moment."""

@@ -12,7 +12,6 @@ from dataclasses import replace
 
 import structlog
 
-from gale.conditions import ConditionTracker
 from gale.contracts import Clock, DataplaneControl
 from gale.core.balancing.affinity import with_sticky_members
 from gale.core.balancing.maxima import with_maxima
@@ -33,8 +32,9 @@ from gale.core.steps import Steps
 from gale.core.text.listing import join_some
 from gale.errors import DataplaneError
 from gale.lb.loop.drain_counts import DrainCounter
-from gale.log import LogRateLimiter
-from gale.runner import Job, run_slice
+from gale.runtime.conditions import ConditionTracker
+from gale.runtime.log import LogRateLimiter
+from gale.runtime.runner import Job, run_slice
 
 log = structlog.get_logger()
 

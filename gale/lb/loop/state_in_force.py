@@ -37,8 +37,8 @@ from gale.core.versions import VERDICTS_SINCE
 from gale.errors import ConsensusError
 from gale.lb.loop.feature import Feature
 from gale.lb.loop.verdict_file import VerdictFile
-from gale.pacing import REST_MAX_MS
-from gale.runner import Run, in_slices, run_steps
+from gale.runtime.pacing import REST_MAX_MS
+from gale.runtime.runner import Run, in_slices, run_steps
 
 ELECTION_MS = 1_000  # An election takes up to this long, so a shorter time without a quorum is normal.
 REPORT_MS = 1_500

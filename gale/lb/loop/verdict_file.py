@@ -7,8 +7,8 @@ import structlog
 from gale.codec.verdicts import decode_verdicts, encode_verdicts
 from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import ReportVerdicts
-from gale.files import read_bounded, write_durably
-from gale.runner import on_disk
+from gale.runtime.files import read_bounded, write_durably
+from gale.runtime.runner import on_disk
 
 log = structlog.get_logger()
 

@@ -42,7 +42,7 @@ from gale.linux.netlink.cards import card_of, outgoing_card, qdiscs_of
 from gale.linux.netlink.firewall import find_input_filter
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.offloads import read_interface_stack
-from gale.systemd import ServiceManager
+from gale.runtime.systemd import ServiceManager
 
 BOOT_S = 120.0  # After this time since the boot, a missing interface or address is an error at once.
 BOOT_POLL_S = 0.1

@@ -12,7 +12,7 @@ from gale.core.text.listing import abridged
 from gale.lb.loop.feature import Feature
 from gale.linux.netlink import dumps
 from gale.linux.ports import listening
-from gale.runner import in_slices
+from gale.runtime.runner import in_slices
 
 PAUSE_MS = 3_000  # This is the shortest pause between two rounds.
 PAUSE_MAX_MS = 15_000

@@ -15,7 +15,7 @@ from gale.core.config.service import Member
 from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import Steps
 from gale.errors import DataplaneError
-from gale.runner import run_steps
+from gale.runtime.runner import run_steps
 from gale.types import FlowChoice, FlowCounts, OpenConnections
 
 REST_S = 0.5

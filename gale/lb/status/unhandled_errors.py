@@ -6,7 +6,7 @@ from typing import Any
 from gale.contracts import Clock
 from gale.core.conditions import Condition
 from gale.lb.loop.feature import Feature
-from gale.runner import describe_error
+from gale.runtime.runner import describe_error
 
 QUIET_MS = 60_000  # This is longer than the pause after which any loop tries again.
 INTERNAL_ERROR = Condition("internal error", log_changes=False)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from gale.core.machine.container_options import CAPABILITIES, PARTS_OF_SYS_ADMIN, ContainerFacts, refusal
 from gale.errors import HostError
-from gale.installation import installation
+from gale.installed.installation import installation
 from gale.linux import container
 from gale.linux.bpf.syscall import IN_USER_NAMESPACE, has_user_namespace, require_bpf
 

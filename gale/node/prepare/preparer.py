@@ -11,7 +11,6 @@ from typing import TypeVar
 import structlog
 from pyroute2.netlink.exceptions import NetlinkError
 
-from gale.conditions import ConditionTracker
 from gale.core.conditions import Condition, Severity
 from gale.core.machine.filter_order import describe_obstacles
 from gale.dataplane.host.filter_order import FilterOrder
@@ -26,6 +25,7 @@ from gale.node.prepare.programs import Attached, build, opened_filters
 from gale.node.prepare.requirements import Host, LoadBalancerConfig, Needs, needs
 from gale.node.prepare.survey import survey
 from gale.node.prepare.undo_log import LockedUndoLog, UndoFile
+from gale.runtime.conditions import ConditionTracker
 
 log = structlog.get_logger()
 

@@ -12,10 +12,10 @@ import msgspec
 
 from gale.config.limits import limited_json
 from gale.errors import HostError
-from gale.files import read_bounded, write_durably
 from gale.linux.host.plan import HostChange
 from gale.linux.netlink.namespace import cookie
 from gale.node.prepare.plan import NodeChange
+from gale.runtime.files import read_bounded, write_durably
 
 RUN = Path("/run/gale-node")
 _BOOT = Path("/proc/sys/kernel/random/boot_id")

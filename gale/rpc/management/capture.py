@@ -20,7 +20,7 @@ from gale.rpc.fanout import Fanout
 from gale.rpc.management.flows import flow_choice
 from gale.rpc.to_dict import message_from
 from gale.rpc.v1 import api_pb2 as pb
-from gale.runner import in_slices
+from gale.runtime.runner import in_slices
 from gale.types import PacketFilter
 
 log = structlog.get_logger()

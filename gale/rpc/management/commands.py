@@ -22,7 +22,7 @@ from gale.rpc.fanout import Fanout
 from gale.rpc.management.status import node_status
 from gale.rpc.to_dict import message_from
 from gale.rpc.v1 import api_pb2 as pb
-from gale.runner import in_slices
+from gale.runtime.runner import in_slices
 
 HAND_OVER_S = 3.0
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from gale.core.steps import Steps
 from gale.rpc.calls import Call, InvalidRequestError, Method
-from gale.runner import run_steps
+from gale.runtime.runner import run_steps
 
 PAGE_BYTES = 1 << 20
 TEXT_PIECE = PAGE_BYTES // 4  # This counts characters, each of which takes up to four bytes.

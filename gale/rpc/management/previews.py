@@ -15,7 +15,7 @@ from gale.core.state.state_builder import StateBuilder
 from gale.rpc.calls import Call, InvalidRequestError, Method, PreconditionError
 from gale.rpc.management.review import some_warnings
 from gale.rpc.v1 import api_pb2 as pb
-from gale.runner import run_steps
+from gale.runtime.runner import run_steps
 
 
 class _WouldCommitError(Exception):

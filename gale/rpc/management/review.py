@@ -18,7 +18,7 @@ from gale.core.text.listing import abridged
 from gale.rpc.client import ChangeRequest
 from gale.rpc.management.pages import truncate_lines
 from gale.rpc.v1 import api_pb2 as pb
-from gale.runner import run_steps
+from gale.runtime.runner import run_steps
 
 ANY = "*"
 WARNINGS_MAX = 30

@@ -14,7 +14,7 @@ from gale.core.status.services import MemberRow, ServiceRows
 from gale.core.status.terms import FAILED, HEALTHY
 from gale.rpc.management.limits import LISTED_MAX, refusal_messages
 from gale.rpc.v1 import api_pb2 as pb
-from gale.runner import in_slices, run_steps
+from gale.runtime.runner import in_slices, run_steps
 from gale.types import NO_USAGE, LimitUsage
 
 REPLACED = "it was replaced, and serves until a new member has a result"

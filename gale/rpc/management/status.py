@@ -20,7 +20,7 @@ from gale.errors import RemoteError
 from gale.rpc.management.limits import merged_usage, usage_messages
 from gale.rpc.to_dict import message_from
 from gale.rpc.v1 import api_pb2 as pb
-from gale.runner import in_slices
+from gale.runtime.runner import in_slices
 from gale.types import LocalStatus
 
 REASONS_MAX, REASON_MAX = 1_000, 200

@@ -32,9 +32,9 @@ from gale.lb.floating.leader_placement import LeaderPlacement
 from gale.lb.floating.local_check import LocalCheck
 from gale.lb.floating.reach_monitor import ReachMonitor
 from gale.lb.loop.controller import Controller
-from gale.log import Refusals
 from gale.net.probe import Result
 from gale.raft.consensus import RaftConsensus
+from gale.runtime.log import Refusals
 from gale.types import Counters
 from tests.sim.disk import Drive, SimDisk
 from tests.sim.machine import SimClock

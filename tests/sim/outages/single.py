@@ -16,8 +16,8 @@ from gale.lb.changes.hostnames import HostnameLookups
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.loop.controller import Controller
-from gale.log import Refusals
 from gale.raft.consensus import RaftConsensus
+from gale.runtime.log import Refusals
 from tests.sim.disk import Drive, SimDisk
 from tests.sim.machine import SimClock
 from tests.sim.network import Network

@@ -96,7 +96,7 @@ class Site:
             "pysyncobj.syncobj.PIPE_NOTIFIER_ENABLED": False,
             "pysyncobj.syncobj.createPoller": lambda kind: SimpleNamespace(poll=lambda timeout_s: None),
             "gale.core.apply.SLOTS": 7,
-            "gale.runner.SLICE_S": math.inf,  # The real clock must not decide anything.
+            "gale.runtime.runner.SLICE_S": math.inf,  # The real clock must not decide anything.
             "gale.lb.checks.prober.probe": probe,
             "gale.net.prober.probe": probe_program,
             **({"gale.lb.loop.controller.STEP_S": 2 * TICK_S, "tests.sim.loop.TURN_S": 0.0005} if self.log else {}),

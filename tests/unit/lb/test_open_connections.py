@@ -11,7 +11,7 @@ from gale.core.state.cluster_state import Reference
 from gale.errors import DataplaneError
 from gale.lb.status import open_connections
 from gale.lb.status.open_connections import OpenConnectionCounter, by_name
-from gale.runner import run_steps
+from gale.runtime.runner import run_steps
 from gale.types import FlowChoice, FlowCounts, OpenConnections
 from tests.support.timeouts import eventually
 from tests.unit.statuses import SHARED, node, seen

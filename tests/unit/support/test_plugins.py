@@ -27,7 +27,7 @@ def test_release(): pass
 """
 DAEMONS = """
 import contextlib, traceback, pytest, structlog
-import gale.log
+import gale.runtime.log
 from gale_lab.options import LabOptions
 from gale_lab.store import LabRecord, Store
 
@@ -36,7 +36,7 @@ def daemon(folder):
     store = Store("lab", folder)
     store.create(LabRecord(LabOptions()))
     with store.log("lb-1").open("a") as file, contextlib.redirect_stderr(file):
-        gale.log.configure()
+        gale.runtime.log.configure()
         yield structlog.get_logger()
     store.remove()
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
-from gale.manual import with_manual_paths
+from gale.installed.manual import with_manual_paths
 
 PAUSE_S = 1.0
 

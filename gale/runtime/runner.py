@@ -107,7 +107,7 @@ class Job:
 
     With `every_ms`, `advance` also starts a run at its first call, and when that long has passed since the end of the
     last run. An interval of whole seconds is counted from the last whole second of the clock, when a resting loop wakes
-    anyway (gale/pacing.py). A shorter one is kept only while the loop does not rest, or after `keep_pace`.
+    anyway (gale/runtime/pacing.py). A shorter one is kept only while the loop does not rest, or after `keep_pace`.
 
     An error ends the run and is kept in `error` until a run succeeds. If `retry_s` is given, the job tries again after
     that time. `ended` is called with `error` after each run.

@@ -6,7 +6,8 @@ once. Two rules make a forgotten deadline or event harmless:
 - After an event, the loop keeps its full pace for ACTIVE_MS, which covers most of the event's consequences.
 - A rest never lasts beyond the next whole second of the monotonic clock, so no work is delayed by more than that.
 
-Periodic work is due at whole seconds too (`Job` in gale/runner.py, and `Period`), so that it shares one wake-up.
+Periodic work is due at whole seconds too (`Job` in gale/runtime/runner.py, and `Period`), so that it shares one
+wake-up.
 """
 
 import asyncio

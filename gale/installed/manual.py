@@ -9,12 +9,12 @@ import re
 import sys
 from pathlib import Path
 
-from gale.installation import installation
+from gale.installed.installation import installation
 
 _CITATION = re.compile(r"(?<![^\s(])docs/((?:reference/)?[\w-]+\.md)\b(#[\w-]+)?")
 _RENAMED = {"reference/repairs.md": "RECOVERY.md"}
 """Load balancers up to 0.7.0 cite this page in the messages that they send. Its sections have kept their names."""
-_GALE = Path(__file__).parent
+_GALE = Path(__file__).parents[1]
 _DEBIAN_PREFIX, _DEBIAN_MANUAL = "/usr/lib/gale", Path("/usr/share/doc/gale")
 
 

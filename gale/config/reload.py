@@ -13,7 +13,7 @@ import structlog
 from gale.config.lb import LbConfig
 from gale.config.node import NodeConfig
 from gale.core.text.listing import abridged, join_some
-from gale.systemd import ServiceManager
+from gale.runtime.systemd import ServiceManager
 from gale.types import ReloadEffects
 
 log = structlog.get_logger()

@@ -21,7 +21,7 @@ from typing import TextIO, cast
 
 import structlog
 
-from gale.manual import with_manual_paths
+from gale.installed.manual import with_manual_paths
 
 LINES_MAX = 10  # This is the limit per second for each kind of line that unauthenticated peers can cause.
 WAITING_MAX = 5_000  # So many lines wait while standard error is blocked. Further ones are dropped, and counted.

@@ -1,0 +1,1 @@
+"""Finds out how gale is installed, where its manual is, and which versions it runs on."""
