@@ -39,10 +39,12 @@ from tests.packet.packets import (
     SECOND_VIP,
     SIX,
     SOURCE,
+    SPORT,
     TLS,
     VIP,
     WEB,
     WEB_ON_NODES,
+    FrameBuilder,
     difference,
     six,
 )
@@ -100,6 +102,21 @@ SYN, SYN_ACK = 0x02, 0x12
 WORD = 8
 
 
+def mac(text: str) -> bytes:
+    return bytes.fromhex(text.replace(":", ""))
+
+
+def same(got: bytes, expected: Packet | bytes) -> None:
+    """Assert that two frames are equal, and show their differences if they are not."""
+    assert not (text := difference(got, bytes(expected))), text
+
+
+def with_listeners(settings: DataplaneSettings, only: str = "", **fields: Any) -> DataplaneSettings:
+    """Return the settings with these fields changed in every listener, or in those of the service `only`."""
+    changed = (replace(entry, **fields) if only in ("", entry.service) else entry for entry in settings.listeners)
+    return replace(settings, listeners=tuple(changed))
+
+
 @dataclass(frozen=True)
 class Outcome:
     """An Outcome is the name of a frame's verdict, and the frame as the program left it."""
@@ -110,7 +127,7 @@ class Outcome:
     def must_be(self, verdict: str, packet: Packet | bytes) -> None:
         """Assert the verdict and the whole frame, with lengths and checksums as scapy computes them."""
         assert self.verdict == verdict
-        assert not (text := difference(self.packet, bytes(packet))), text
+        same(self.packet, packet)
 
 
 @dataclass(frozen=True)
@@ -238,10 +255,19 @@ class Balancer:
         for service in settings.services:
             self.set_slots(NODE_A, service)
 
+    def change_listeners(self, **fields: Any) -> None:
+        """Start again with these fields changed in every listener. The flows stay."""
+        self.begin(with_listeners(self.settings, **fields))
+
     def set_idle_timeout(self, seconds: int) -> None:
-        """Give every listener this `idle_timeout`. The flows stay."""
-        changed = tuple(replace(listener, idle_timeout_s=seconds) for listener in self.settings.listeners)
-        self.begin(replace(self.settings, listeners=changed))
+        self.change_listeners(idle_timeout_s=seconds)
+
+    def establish(self, builder: FrameBuilder, client_port: int = SPORT, source: str = SOURCE) -> None:
+        """Make a handshake for a flow that keeps its client's port, and that has this SNAT address."""
+        reply = builder.from_node("SA", to=source, dport=client_port, seq=9, ack=2)
+        assert self.public(builder.from_client("S", sport=client_port, seq=1)).verdict == "opened"
+        assert self.private(reply).verdict == "returned"
+        assert self.public(builder.from_client("A", sport=client_port, seq=2, ack=10)).verdict == "forwarded"
 
     def reset_nodes(self) -> None:
         for address, number in NUMBERS.items():
@@ -330,7 +356,7 @@ class Balancer:
         """Write a node that is on the link for both IP versions. `hop` overrides fields of its next hop."""
         next_hop = NO_HOP
         if address != NODE_C:
-            macs = bytes.fromhex((NODE_MACS.get(address, NODE_MACS[NODE_A]) + PRIVATE_MAC).replace(":", ""))
+            macs = mac(NODE_MACS.get(address, NODE_MACS[NODE_A]) + PRIVATE_MAC)
             next_hop = Hop(**{"macs": macs, "link": PRIVATE_LINK, "mtu": MTU, "on_link": True, **hop})
         address6 = six(address) if address6 is None else address6
         accepts_prefix = bool(self.settings.tunnel_sources)

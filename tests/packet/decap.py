@@ -13,7 +13,6 @@ from gale.dataplane.programs.program import load_source
 from gale.linux.bpf.compiler import source
 from gale.linux.bpf.headers import BPF_DIRECTORY
 from gale.linux.bpf.test_run import run_program
-from tests.packet.packets import difference
 
 BALANCER, BALANCER6 = "10.0.0.1", "2001:db8::1"
 NODE, NODE6 = "10.0.0.11", "2001:db8::11"
@@ -86,8 +85,3 @@ def raw(packet: Packet, at: int, value: bytes) -> bytes:
     """Return a frame with the bytes at an offset replaced."""
     frame = bytes(packet)
     return frame[:at] + value + frame[at + len(value) :]
-
-
-def same(got: bytes, expected: Packet | bytes) -> None:
-    """Assert that two frames are equal, and show their differences if they are not."""
-    assert not (text := difference(got, bytes(expected))), text

@@ -7,14 +7,17 @@ node differs from the normal one in one respect.
 import os
 import socket
 import struct
-from collections.abc import Iterator, Mapping
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import product
 from typing import Any
 
-from scapy.layers.inet import IP, TCP, UDP
-from scapy.layers.inet6 import IPv6, IPv6ExtHdrDestOpt, IPv6ExtHdrFragment
+import pytest
+from scapy.layers.inet import ICMP, IP, TCP, UDP
+from scapy.layers.inet6 import ICMPv6PacketTooBig, IPv6, IPv6ExtHdrDestOpt
 from scapy.layers.l2 import Dot1Q, Ether
 from scapy.packet import Packet, Raw
 
@@ -23,16 +26,28 @@ from gale.dataplane.balancing.slot_pages import SlotPages
 from gale.dataplane.encoding.address import packed
 from gale.dataplane.encoding.links import NO_HOP, PUBLIC_LINK, Hop
 from gale.dataplane.inspection.explain import explainers
-from gale.dataplane.listening.directory_map import chain_of
+from gale.dataplane.listening import directory_map
+from gale.dataplane.listening.listeners import assign_numbers
 from gale.dataplane.programs.program import Program, load
-from gale.dataplane.settings import IPV6_TABLES, MODES, PROTOCOLS, DataplaneSettings, Listener
-from gale.linux.bpf.headers import Action, verdicts
+from gale.dataplane.settings import IPV6_TABLES, PROTOCOLS, DataplaneSettings, Listener
 from gale.linux.bpf.test_run import run_program
-from tests.packet.balancer import seeded_secrets
+from tests.packet.balancer import ACTIONS, NAMES, XDP_ACTIONS, Outcome, mac, seeded_secrets
+from tests.packet.oracle import slot
 from tests.packet.oracle.build import flow_label
 from tests.packet.oracle.parse import parse, quoted
 from tests.packet.oracle.slots import flow_hash
-from tests.packet.packets import CLIENT, PRIVATE_MAC, PUBLIC_MAC, ROUTER_MAC, SOURCE, SPORT, VIP, difference
+from tests.packet.packets import (
+    CLIENT,
+    PRIVATE_MAC,
+    PUBLIC_MAC,
+    ROUTER,
+    ROUTER_MAC,
+    SOURCE,
+    SPORT,
+    VIP,
+    FrameBuilder,
+    six,
+)
 
 CLIENT6, VIP6, SOURCE6 = "2001:db8:c::7", "2001:db8:5::80", "2001:db8:1::1"
 PRIVATE_LINK, EMPTY_LINK = 2, 3
@@ -98,10 +113,10 @@ class Node:
 
 
 def a_node(number: int, vlan: int = 0, **hop: Any) -> Node:
-    mac = f"02:00:00:00:02:{number:02x}"
-    macs = bytes.fromhex((mac + PRIVATE_MAC).replace(":", ""))
+    own = f"02:00:00:00:02:{number:02x}"
+    macs = mac(own + PRIVATE_MAC)
     hop4 = Hop(**{"macs": macs, "link": PRIVATE_LINK, "vlan": vlan, "mtu": MTU, "on_link": True, **hop})
-    return Node(number, f"10.0.0.{number}", f"2001:db8:1::{number}", mac, hop4, hop4)
+    return Node(number, f"10.0.0.{number}", f"2001:db8:1::{number}", own, hop4, hop4)
 
 
 NODE, OTHER = a_node(11), a_node(12)
@@ -117,23 +132,6 @@ ONLY_BY_6 = replace(a_node(18), hop4=NO_HOP)
 LOW_MTU_NODE = a_node(19, mtu=LOW_MTU)
 NODES = (NODE, OTHER, TAGGED, BEHIND_A_ROUTER, UNKNOWN, UNPLUGGED, ONLY_4, ONLY_BY_6, LOW_MTU_NODE)
 
-XDP_ACTIONS = {Action.DROP: 1, Action.KEEP: 1, Action.PASS: 2, Action.REDIRECT: 4, Action.REPLY: 3}
-ACTIONS = {verdict.name: verdict.action for verdict in verdicts()}
-NAMES = tuple(ACTIONS)
-
-
-@dataclass(frozen=True)
-class Outcome:
-    """An Outcome is the name of a frame's verdict, and the frame as the program left it."""
-
-    verdict: str
-    packet: bytes
-
-    def must_be(self, verdict: str, packet: Packet | bytes) -> None:
-        """Assert the verdict and the whole frame, with lengths and checksums as scapy computes them."""
-        assert self.verdict == verdict
-        assert not (text := difference(self.packet, bytes(packet))), text
-
 
 class DsrBalancer:
     """A DsrBalancer is the loaded programs and maps of a load balancer with services of every mode.
@@ -145,7 +143,9 @@ class DsrBalancer:
         self.settings = settings
         self.program = load(settings, secrets=seeded_secrets(settings))
         self.maps = self.program.maps
-        self._fill_directory()
+        directory, own = self.maps["directory"].Leaf(), {4: SOURCE, 6: SOURCE6}
+        directory_map.write(assign_numbers(settings.listeners, settings.services), directory, own)
+        self.maps["directory"].update(0, directory)
         for index in (PUBLIC_LINK, PRIVATE_LINK):
             self.maps["links"].update(index, socket.if_nametoindex("lo"))
         self.reset()
@@ -172,6 +172,14 @@ class DsrBalancer:
         assert self.program.private_fd is not None
         run_program(self.program.private_fd, bytes(packet))
 
+    def must_forward(self, method: Method, packet: Packet, node: Node = NODE, verdict: str = "") -> None:
+        """Assert that a client's packet leaves for this node, with the method's verdict unless another is given."""
+        self.public(from_client(packet)).must_be(verdict or method.verdict, to_node(method, packet, node))
+
+    def must_not_forward(self, packet: Packet, verdict: str) -> None:
+        """Assert that a client's packet gets this verdict, and stays unchanged."""
+        self.public(from_client(packet)).must_be(verdict, from_client(packet))
+
     @cached_property
     def explainers(self) -> Program:
         """Return the programs that explain packets, and compile them on first use."""
@@ -183,7 +191,7 @@ class DsrBalancer:
 
     def set_node(self, node: Node) -> None:
         entry = self.maps["nodes"].Leaf()
-        entry.address = _native(packed(node.address)[12:])
+        entry.address = int.from_bytes(packed(node.address)[12:], sys.byteorder)
         entry.address6.bytes[:] = packed(node.address6)
         for mine, hop in ((entry.hop4, node.hop4), (entry.hop6, node.hop6)):
             mine.macs[:] = hop.macs
@@ -196,6 +204,10 @@ class DsrBalancer:
     def set_owner(self, node: Node | None) -> None:
         """Give every slot of every service to one node, or to no node."""
         self.set_owners([node.number if node else 0] * SLOTS)
+
+    def share_slots(self, *nodes: Node) -> None:
+        """Give the slots of every service to these nodes in turn."""
+        self.set_owners([nodes[number % len(nodes)].number for number in range(SLOTS)])
 
     def set_owners(self, numbers: list[int]) -> None:
         index = SlotPages(self.maps).add(FlaggedSlotTable.of(struct.pack(f"={SLOTS}H", *numbers)))
@@ -216,26 +228,6 @@ class DsrBalancer:
         totals = dict(zip(fields, table.totals([number])[number], strict=True))
         return {field: total for field, total in totals.items() if total}
 
-    def _fill_directory(self) -> None:
-        directory = self.maps["directory"].Leaf()
-        first = memoryview(directory).cast("B")[: 2 << 16].cast("H")
-        for number, listener in enumerate(self.settings.listeners, start=1):
-            entry = directory.listeners[number]
-            entry.address.bytes[:] = packed(listener.address)
-            entry.port = socket.htons(listener.port)
-            entry.target_port = socket.htons(listener.target_port)
-            entry.service = self.settings.services.index(listener.service)
-            entry.protocol, entry.mode = PROTOCOLS[listener.protocol], MODES[listener.mode]
-            entry.tunnel, entry.affinity = listener.tunnel, listener.affinity
-            chain = chain_of(listener.address, listener.port)
-            entry.next, first[chain] = first[chain], number
-        first.release()
-        self.maps["directory"].update(0, directory)
-
-
-def _native(packet_order: bytes) -> int:
-    return int(struct.unpack("=I", packet_order)[0])
-
 
 def ip(version: int, **fields: Any) -> Packet:
     """Return an IP header from the client to the service's address. `ttl` also sets the IPv6 hop limit."""
@@ -252,6 +244,47 @@ def tcp(method: Method, flags: str = "A", **fields: Any) -> Packet:
 
 def udp(method: Method, **fields: Any) -> Packet:
     return UDP(**{"sport": SPORT, "dport": method.dport, **fields})
+
+
+@dataclass(frozen=True)
+class Kind:
+    """A Kind of traffic is a forwarding method, an IP version and a transport protocol, which is `tcp` or `udp`."""
+
+    method: Method
+    version: int
+    transport: Callable[..., Packet]
+
+    def __str__(self) -> str:
+        return f"{self.method.name}, {self.transport.__name__}{self.version}"
+
+    def address(self, who: str) -> str:
+        return six(who) if self.version == 6 else who
+
+    def segment(self, **fields: Any) -> Packet:
+        return self.transport(self.method, **fields)
+
+    def packet(self, sport: int = SPORT, **fields: Any) -> Packet:
+        """Return a client's packet. `fields` are those of its IP header."""
+        return ip(self.version, **fields) / self.segment(sport=sport)
+
+    def reply(self, client_port: int = SPORT) -> Packet:
+        """Return a packet that a node has sent to the client."""
+        header = ip(self.version, src=self.address(VIP), dst=self.address(CLIENT))
+        return header / self.segment(sport=self.method.dport, dport=client_port) / bytes(64)
+
+    def error(self, icmp: Packet, quoted: Packet | bytes, **fields: Any) -> Packet:
+        """Return a router's ICMP error to the service's address."""
+        return ip(self.version, src=self.address(ROUTER), **fields) / icmp / Raw(bytes(quoted))
+
+    def slot(self, sport: int) -> int:
+        """Return the slot that the oracle computes for this port of the client."""
+        protocol = PROTOCOLS[self.transport.__name__]
+        return slot(self.address(CLIENT), sport, self.address(VIP), self.method.dport, SLOTS, protocol)
+
+
+def each_kind(methods: Iterable[Method] = METHODS, transports: Iterable[Callable] = (tcp, udp)) -> pytest.MarkDecorator:
+    """Return a mark that runs a test with these methods and transport protocols, in both IP versions."""
+    return pytest.mark.parametrize("kind", [Kind(*case) for case in product(methods, VERSIONS, transports)], ids=str)
 
 
 def from_client(packet: Packet, *tags: Packet) -> Packet:
@@ -306,6 +339,18 @@ def decrement_ttl(packet: Packet) -> Packet:
     return packet
 
 
+def too_big(packet: Packet, mtu: int, tags: Iterable[Packet] = ()) -> Packet:
+    """Return the error for a client's IP packet that is too big, which has the MTU and the start of the packet."""
+    frame = Ether(src=PUBLIC_MAC, dst=ROUTER_MAC)
+    for tag in tags:
+        frame = frame / tag
+    # The quote is given as bytes, or else scapy would compute the checksum over its own reading of it.
+    if packet.version == 4:
+        icmp = ICMP(type=3, code=4, nexthopmtu=mtu)
+        return frame / IP(src=VIP, dst=CLIENT, id=0, tos=0xC0, ttl=64) / icmp / bytes(packet)[:128]
+    return frame / IPv6(src=VIP6, dst=CLIENT6, tc=0xC0, hlim=64) / ICMPv6PacketTooBig(mtu=mtu) / bytes(packet)[:1232]
+
+
 def with_options(version: int) -> Packet:
     """Return an IP header with IPv4 options or an IPv6 extension header."""
     if version == 4:
@@ -315,16 +360,7 @@ def with_options(version: int) -> Packet:
 
 def fragments(version: int, transport: Packet, cut: int = 32) -> tuple[Packet, Packet]:
     """Split a packet into two fragments. The first has `cut` bytes, including the ports."""
-    data = bytes(ip(version) / transport)[20 if version == 4 else 40 :]
-    if version == 4:
-        protocol = ip(4, flags="MF") / transport
-        number = IP(bytes(protocol)).proto
-        first, last = ip(4, flags="MF", proto=number), ip(4, frag=cut // 8, proto=number)
-    else:
-        number = IPv6(bytes(ip(6) / transport)).nh
-        first = ip(6) / IPv6ExtHdrFragment(nh=number, m=1, offset=0, id=9)
-        last = ip(6) / IPv6ExtHdrFragment(nh=number, m=0, offset=cut // 8, id=9)
-    return first / Raw(data[:cut]), last / Raw(data[cut:])
+    return FrameBuilder(version).fragments(ip(version) / transport, cut)
 
 
 def swap_addresses(packet: Packet) -> Packet:

@@ -92,10 +92,7 @@ def source_of(builder: FrameBuilder) -> str:
 
 
 def establish(balancer: Balancer, builder: FrameBuilder, client_port: int = SPORT) -> None:
-    reply = builder.from_node("SA", to=source_of(builder), dport=client_port, seq=9, ack=2)
-    assert balancer.public(builder.from_client("S", sport=client_port, seq=1)).verdict == "opened"
-    assert balancer.private(reply).verdict == "returned"
-    assert balancer.public(builder.from_client("A", sport=client_port, seq=2, ack=10)).verdict == "forwarded"
+    balancer.establish(builder, client_port, source_of(builder))
 
 
 def move(old: SyncingBalancer, new: SyncingBalancer) -> None:

@@ -1,22 +1,17 @@
 """Provide helpers for tests of which member gets a new flow."""
 
 from collections import Counter
-from dataclasses import replace
 from typing import Any
 
 from gale.dataplane.balancing.ejections import Ejections, MemberPort
 from gale.linux.bpf.test_run import run_program
-from tests.packet.balancer import SETTINGS, Balancer
-from tests.packet.packets import (
-    BUILDER,
-    WEB_ON_NODES,
-    FrameBuilder,
-)
+from tests.packet.balancer import SETTINGS, Balancer, with_listeners
+from tests.packet.packets import BUILDER, WEB_ON_NODES, FrameBuilder
 
 
 def serve(balancer: Balancer, **keys: Any) -> None:
     """Start the load balancer afresh, with the fields in `keys` set in every listener."""
-    balancer.begin(replace(SETTINGS, listeners=tuple(replace(listener, **keys) for listener in SETTINGS.listeners)))
+    balancer.begin(with_listeners(SETTINGS, **keys))
 
 
 def open_flows(

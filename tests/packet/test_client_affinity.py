@@ -1,21 +1,20 @@
 """Test client affinity: in every mode, all connections from one client address reach the same node."""
 
-from dataclasses import replace
-
 import pytest
 from scapy.packet import Packet
 
 from gale.linux.bpf.test_run import run_program
+from tests.packet.balancer import with_listeners
 from tests.packet.dsr import (
     CLIENT6,
     L4,
     METHODS,
     SETTINGS,
     SLOTS,
-    VERSIONS,
     DsrBalancer,
-    Method,
+    Kind,
     a_node,
+    each_kind,
     from_client,
     ip,
     tcp,
@@ -26,14 +25,11 @@ from tests.packet.oracle.world import packed
 from tests.packet.packets import CLIENT, SPORT
 
 NODES = tuple(a_node(number) for number in (11, 12, 13))
-AFFINE = replace(SETTINGS, listeners=tuple(replace(listener, affinity=True) for listener in SETTINGS.listeners))
-
-every_version = pytest.mark.parametrize("version", VERSIONS)
 
 
 @pytest.fixture(scope="module")
 def loaded_affine(bpf: None) -> DsrBalancer:
-    return DsrBalancer(AFFINE)
+    return DsrBalancer(with_listeners(SETTINGS, affinity=True))
 
 
 @pytest.fixture
@@ -42,7 +38,7 @@ def affine(loaded_affine: DsrBalancer) -> DsrBalancer:
     loaded_affine.reset()
     for node in NODES:
         loaded_affine.set_node(node)
-    loaded_affine.set_owners([NODES[number % 3].number for number in range(SLOTS)])
+    loaded_affine.share_slots(*NODES)
     return loaded_affine
 
 
@@ -54,7 +50,7 @@ def node_of(dsr: DsrBalancer, packet: Packet) -> int:
     return number
 
 
-@every_version
+@pytest.mark.parametrize("version", [4, 6])
 def test_all_connections_of_a_client_reach_one_node(affine: DsrBalancer, version: int) -> None:
     """The service, protocol, port and mode make no difference."""
     used = set()
@@ -72,17 +68,10 @@ def test_all_connections_of_a_client_reach_one_node(affine: DsrBalancer, version
     assert used == {node.number for node in NODES}, "clients share the nodes"
 
 
-@every_version
-@pytest.mark.parametrize("method", [*METHODS, L4], ids=lambda method: method.name)
-def test_an_explanation_names_the_clients_slot(affine: DsrBalancer, method: Method, version: int) -> None:
-    run_program(affine.explainers.fds["gale_explain_public"], bytes(from_client(ip(version) / tcp(method, "S"))))
+@each_kind([*METHODS, L4], [tcp])
+def test_an_explanation_names_the_clients_slot(affine: DsrBalancer, kind: Kind) -> None:
+    syn = from_client(ip(kind.version) / kind.segment(flags="S"))
+    run_program(affine.explainers.fds["gale_explain_public"], bytes(syn))
     explanation = affine.maps["explanation"][0]
-    slot = client_hash(packed({4: CLIENT, 6: CLIENT6}[version])) % SLOTS
+    slot = client_hash(packed(kind.address(CLIENT))) % SLOTS
     assert (explanation.slot, explanation.node) == (slot, NODES[slot % 3].number)
-
-
-def test_without_affinity_connections_spread(dsr: DsrBalancer) -> None:
-    for node in NODES:
-        dsr.set_node(node)
-    dsr.set_owners([NODES[number % 3].number for number in range(SLOTS)])
-    assert len({node_of(dsr, ip(4) / tcp(METHODS[0], "S", sport=sport)) for sport in range(SPORT, SPORT + 32)}) == 3

@@ -1,220 +1,132 @@
 """Test modes l2 and l3 by comparing whole frames, for every forwarding method, IP version and protocol."""
 
-from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
 from scapy.layers.inet import ICMP
 from scapy.layers.inet6 import ICMPv6EchoRequest, IPv6ExtHdrHopByHop, IPv6ExtHdrRouting
-from scapy.packet import Packet, Padding, Raw
+from scapy.packet import Padding, Raw
 
 from tests.packet.dsr import (
     BEHIND_A_ROUTER,
-    CLIENT6,
     L2,
     L3_4,
     L3_6,
-    METHODS,
     NODE,
     ONLY_4,
     ONLY_BY_6,
     OTHER,
     SETTINGS,
-    SLOTS,
     UNKNOWN,
     UNPLUGGED,
-    VERSIONS,
-    VIP6,
     DsrBalancer,
+    Kind,
     Method,
-    Node,
+    each_kind,
     fragments,
     from_client,
     ip,
     tcp,
     to_node,
-    udp,
     with_options,
 )
-from tests.packet.oracle import slot
-from tests.packet.packets import CLIENT, NOT_A_VIP, SPORT, VIP
+from tests.packet.packets import NOT_A_VIP, SPORT
 
-Transport = Callable[..., Packet]
-
-every_method = pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
-every_tunnel = pytest.mark.parametrize("method", [L3_4, L3_6], ids=lambda method: method.name)
-every_version = pytest.mark.parametrize("version", VERSIONS)
-every_protocol = pytest.mark.parametrize("transport", [tcp, udp], ids=["tcp", "udp"])
+every_kind, every_tcp = each_kind(), each_kind(transports=[tcp])
 
 
-@every_protocol
-@every_version
-@every_method
-class TestEveryCell:
-    """These tests run for every combination of forwarding method, IP version and protocol."""
-
-    def test_a_packet(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
-        packet = ip(version) / transport(method) / b"data"
-        dsr.public(from_client(packet)).must_be(method.verdict, to_node(method, packet))
-
-    def test_options(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
-        packet = with_options(version) / transport(method) / b"x"
-        dsr.public(from_client(packet)).must_be(method.verdict, to_node(method, packet))
-
-    def test_fragments_follow_their_first(
-        self, dsr: DsrBalancer, method: Method, version: int, transport: Transport
-    ) -> None:
-        dsr.set_owners([(NODE, OTHER)[number % 2].number for number in range(SLOTS)])
-        for sport in range(SPORT, SPORT + 4):
-            first, last = fragments(version, transport(method, sport=sport) / Raw(bytes(64)))
-            owner = owner_of(version, method, sport, first)
-            dsr.public(from_client(first)).must_be(method.verdict, to_node(method, first, owner, sport=sport))
-            dsr.public(from_client(last)).must_be(method.verdict, to_node(method, last, owner, sport=sport))
-
-    def test_a_fragment_without_its_first(
-        self, dsr: DsrBalancer, method: Method, version: int, transport: Transport
-    ) -> None:
-        _, last = fragments(version, transport(method) / Raw(bytes(64)))
-        dsr.public(from_client(last)).must_be("later_fragment", from_client(last))
-
-    def test_ttl(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
-        """A TTL of 1 is enough, because the service's address is the packet's final destination."""
-        packet = from_client(ip(version, ttl=0) / transport(method))
-        dsr.public(packet).must_be("ttl_expired", packet)
-        for hops in (1, 2, 255):
-            packet = ip(version, ttl=hops) / transport(method)
-            dsr.public(from_client(packet)).must_be(method.verdict, to_node(method, packet))
-
-    def test_no_node(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
-        packet = from_client(ip(version) / transport(method))
-        dsr.set_owner(None)
-        dsr.public(packet).must_be("no_node", packet)
-        dsr.set_owner(NODE)
-        dsr.clear_node(NODE)
-        dsr.public(packet).must_be("no_node", packet)
-
-    def test_no_neighbour(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
-        packet = from_client(ip(version) / transport(method))
-        for node in (UNKNOWN, UNPLUGGED):
-            dsr.set_owner(node)
-            dsr.public(packet).must_be("no_neighbour", packet)
-
-    def test_packets_for_no_service_are_passed(
-        self, dsr: DsrBalancer, method: Method, version: int, transport: Transport
-    ) -> None:
-        elsewhere = {4: NOT_A_VIP, 6: CLIENT6}[version]
-        for packet in (
-            ip(version, dst=elsewhere) / transport(method),
-            ip(version) / transport(method, dport=method.dport + 1),
-        ):
-            dsr.public(from_client(packet)).must_be("no_service", from_client(packet))
-
-    def test_traffic_is_counted(self, dsr: DsrBalancer, method: Method, version: int, transport: Transport) -> None:
-        packet = ip(version) / transport(method) / bytes(100)
-        before = dsr.traffic(method), dsr.node_traffic(NODE)
-        dsr.public(from_client(packet) / Padding(bytes(10)))
-        for old, new in zip(before, (dsr.traffic(method), dsr.node_traffic(NODE)), strict=True):
-            grown = {name: value - old.get(name, 0) for name, value in new.items() if value != old.get(name, 0)}
-            assert grown == {"in_packets": 1, "in_bytes": len(packet)}
+@every_kind
+def test_packets_are_forwarded(dsr: DsrBalancer, kind: Kind) -> None:
+    longest_header = (
+        ip(4, options=b"\x01" * 40) if kind.version == 4 else ip(6) / IPv6ExtHdrHopByHop() / IPv6ExtHdrRouting()
+    )
+    for packet in (
+        kind.packet() / b"data",
+        with_options(kind.version) / kind.segment() / b"x",
+        longest_header / kind.segment(),
+        # A TTL of 1 is enough, because the service's address is the packet's final destination.
+        *(kind.packet(ttl=hops) for hops in (1, 2, 255)),
+        # The traffic class is copied to the outer header.
+        *(kind.packet(**{"tos" if kind.version == 4 else "tc": bits}) for bits in (0x01, 0x02, 0x03, 0xB8, 0xFF)),
+        # A wrong checksum is left for the node to detect.
+        *(ip(kind.version) / kind.segment(chksum=checksum) for checksum in (0, 1, 0xFFFE)),
+    ):
+        dsr.must_forward(kind.method, packet)
 
 
-def owner_of(version: int, method: Method, sport: int, packet: Packet) -> Node:
-    """Return the packet's node according to the oracle's hash, if NODE and OTHER own the slots in turn."""
-    client, address = {4: (CLIENT, VIP), 6: (CLIENT6, VIP6)}[version]
-    udp_inside = packet.proto == 17 if version == 4 else packet.lastlayer().underlayer.nh == 17
-    number = slot(client, sport, address, method.dport, SLOTS, 17 if udp_inside else 6)
-    return (NODE, OTHER)[number % 2]
+@every_kind
+def test_fragments_follow_their_first(dsr: DsrBalancer, kind: Kind) -> None:
+    dsr.share_slots(NODE, OTHER)
+    dsr.must_not_forward(fragments(kind.version, kind.segment() / bytes(64))[1], "later_fragment")
+    for sport in range(SPORT, SPORT + 4):
+        owner = (NODE, OTHER)[kind.slot(sport) % 2]
+        for part in fragments(kind.version, kind.segment(sport=sport) / bytes(64)):
+            dsr.public(from_client(part)).must_be(kind.method.verdict, to_node(kind.method, part, owner, sport=sport))
 
 
-@every_version
-@every_method
-def test_a_syn_counts_as_a_flow(dsr: DsrBalancer, method: Method, version: int) -> None:
-    before = dsr.traffic(method).get("flows", 0)
+@every_kind
+def test_packets_that_cannot_be_forwarded_stay_unchanged_and_count_as_no_traffic(dsr: DsrBalancer, kind: Kind) -> None:
+    before = dsr.traffic(kind.method)
+    dsr.must_not_forward(kind.packet(ttl=0), "ttl_expired")
+    dsr.must_not_forward(kind.packet(dst=kind.address(NOT_A_VIP)), "no_service")
+    dsr.must_not_forward(ip(kind.version) / kind.segment(dport=kind.method.dport + 1), "no_service")
+    dsr.clear_node(NODE)
+    for owner, verdict in (
+        (None, "no_node"),
+        (NODE, "no_node"),
+        (UNKNOWN, "no_neighbour"),
+        (UNPLUGGED, "no_neighbour"),
+    ):
+        dsr.set_owner(owner)
+        dsr.must_not_forward(kind.packet(), verdict)
+    assert dsr.traffic(kind.method) == before
+
+
+@every_kind
+def test_padding_is_forwarded_but_not_counted(dsr: DsrBalancer, kind: Kind) -> None:
+    method, packet, padding = kind.method, kind.packet() / bytes(100), Padding(bytes(10))
+    before = dsr.traffic(method), dsr.node_traffic(NODE)
+    dsr.public(from_client(packet) / padding).must_be(method.verdict, to_node(method, packet) / padding)
+    for old, new in zip(before, (dsr.traffic(method), dsr.node_traffic(NODE)), strict=True):
+        grown = {name: value - old.get(name, 0) for name, value in new.items() if value != old.get(name, 0)}
+        assert grown == {"in_packets": 1, "in_bytes": len(packet)}
+
+
+@every_tcp
+def test_a_syn_counts_as_a_flow(dsr: DsrBalancer, kind: Kind) -> None:
+    before = dsr.traffic(kind.method).get("flows", 0)
     for flags in ("S", "A", "SA", "FA", "SEC"):
-        dsr.public(from_client(ip(version) / tcp(method, flags)))
-    assert dsr.traffic(method)["flows"] - before == 2
+        dsr.public(from_client(ip(kind.version) / kind.segment(flags=flags)))
+    assert dsr.traffic(kind.method)["flows"] - before == 2
 
 
-@every_version
-@every_tunnel
-def test_what_was_not_sent_is_not_counted(dsr: DsrBalancer, method: Method, version: int) -> None:
-    dsr.set_owner(UNKNOWN)
-    before = dsr.traffic(method)
-    dsr.public(from_client(ip(version) / tcp(method)))
-    assert dsr.traffic(method) == before
-
-
-@every_version
-def test_l2_reaches_only_nodes_on_the_link(dsr: DsrBalancer, version: int) -> None:
-    packet = ip(version) / tcp(L2)
+@every_tcp
+def test_only_a_tunnel_reaches_beyond_routers(dsr: DsrBalancer, kind: Kind) -> None:
     dsr.set_owner(BEHIND_A_ROUTER)
-    dsr.public(from_client(packet)).must_be("not_on_link", from_client(packet))
+    if kind.method.outer:
+        dsr.must_forward(kind.method, kind.packet(), BEHIND_A_ROUTER)
+    else:
+        dsr.must_not_forward(kind.packet(), "not_on_link")
 
 
-@every_version
-@every_tunnel
-def test_a_tunnel_reaches_beyond_routers(dsr: DsrBalancer, method: Method, version: int) -> None:
-    packet = ip(version) / tcp(method)
-    dsr.set_owner(BEHIND_A_ROUTER)
-    dsr.public(from_client(packet)).must_be("tunnelled", to_node(method, packet, BEHIND_A_ROUTER))
-
-
-@every_version
-def test_l2_uses_the_ipv6_neighbour_if_there_is_no_other(dsr: DsrBalancer, version: int) -> None:
-    packet = ip(version) / tcp(L2)
+@each_kind([L2], [tcp])
+def test_l2_uses_the_ipv6_neighbour_if_there_is_no_other(dsr: DsrBalancer, kind: Kind) -> None:
     dsr.set_owner(ONLY_BY_6)
-    dsr.public(from_client(packet)).must_be("bridged", to_node(L2, packet, ONLY_BY_6))
+    dsr.must_forward(L2, kind.packet(), ONLY_BY_6)
 
 
-@every_version
-def test_a_tunnel_to_a_node_without_ipv6(dsr: DsrBalancer, version: int) -> None:
-    packet = ip(version) / tcp(L3_6)
+@each_kind([L3_6], [tcp])
+def test_a_tunnel_to_a_node_without_ipv6(dsr: DsrBalancer, kind: Kind) -> None:
     dsr.set_owner(ONLY_4)
-    dsr.public(from_client(packet)).must_be("tunnelled", to_node(L3_6, packet, ONLY_4, outer=4))
-
-
-@every_tunnel
-@every_version
-@pytest.mark.parametrize("traffic_class", [0x01, 0x02, 0x03, 0xB8, 0xFF])
-def test_the_traffic_class_is_copied_to_the_outer_header(
-    dsr: DsrBalancer, method: Method, version: int, traffic_class: int
-) -> None:
-    packet = ip(version, **{"tos" if version == 4 else "tc": traffic_class}) / tcp(method)
-    dsr.public(from_client(packet)).must_be("tunnelled", to_node(method, packet))
-
-
-@every_method
-def test_padding_is_forwarded(dsr: DsrBalancer, method: Method) -> None:
-    packet = ip(4) / tcp(method)
-    frame = bytes(from_client(packet)) + bytes(6)
-    dsr.public(frame).must_be(method.verdict, to_node(method, packet) / Padding(bytes(6)))
-
-
-@every_method
-@pytest.mark.parametrize("checksum", [0, 1, 0xFFFE])
-def test_a_wrong_checksum_is_left_for_the_node_to_detect(dsr: DsrBalancer, method: Method, checksum: int) -> None:
-    packet = ip(4) / tcp(method, chksum=checksum)
-    dsr.public(from_client(packet)).must_be(method.verdict, to_node(method, packet))
+    dsr.public(from_client(kind.packet())).must_be("tunnelled", to_node(L3_6, kind.packet(), ONLY_4, outer=4))
 
 
 @pytest.mark.thorough("it tries every checksum")
-@every_tunnel
+@pytest.mark.parametrize("method", [L3_4, L3_6], ids=lambda method: method.name)
 def test_the_inner_checksum_for_every_sum(dsr: DsrBalancer, method: Method) -> None:
     """Decrementing the TTL may carry into every bit of the checksum."""
     for number in range(0, 65536, 251):
-        packet = ip(4, id=number) / tcp(method)
-        dsr.public(from_client(packet)).must_be("tunnelled", to_node(method, packet))
-
-
-@every_method
-@every_version
-def test_extension_headers(dsr: DsrBalancer, method: Method, version: int) -> None:
-    """IPv6 has extension headers before the ports, and IPv4 has the longest possible header."""
-    if version == 4:
-        packet = ip(4, options=b"\x01" * 40) / tcp(method)
-    else:
-        packet = ip(6) / IPv6ExtHdrHopByHop() / IPv6ExtHdrRouting() / tcp(method)
-    dsr.public(from_client(packet)).must_be(method.verdict, to_node(method, packet))
+        dsr.must_forward(method, ip(4, id=number) / tcp(method))
 
 
 UNTOUCHED = {
@@ -229,22 +141,14 @@ UNTOUCHED = {
 
 @pytest.mark.parametrize("case", UNTOUCHED)
 def test_other_packets_stay_unchanged(dsr: DsrBalancer, case: str) -> None:
-    packet, verdict = UNTOUCHED[case]
-    dsr.public(from_client(packet)).must_be(verdict, from_client(packet))
+    dsr.must_not_forward(*UNTOUCHED[case])
 
 
-def test_slots_choose_the_node(dsr: DsrBalancer) -> None:
-    """The choice matches the oracle's, for both IP versions and both protocols."""
-    nodes = (NODE, OTHER)
-    dsr.set_owners([nodes[number % 2].number for number in range(SLOTS)])
-    for version in VERSIONS:
-        for transport in (tcp, udp):
-            for sport in range(1, 60000, 1999):
-                packet = ip(version) / transport(L2, sport=sport)
-                client, address = {4: (CLIENT, VIP), 6: (CLIENT6, VIP6)}[version]
-                protocol = 6 if transport is tcp else 17
-                number = slot(client, sport, address, L2.dport, SLOTS, protocol)
-                dsr.public(from_client(packet)).must_be("bridged", to_node(L2, packet, nodes[number % 2]))
+@each_kind([L2])
+def test_the_slot_that_the_oracle_computes_chooses_the_node(dsr: DsrBalancer, kind: Kind) -> None:
+    dsr.share_slots(NODE, OTHER)
+    for sport in range(1, 60000, 1999):
+        dsr.must_forward(L2, kind.packet(sport), (NODE, OTHER)[kind.slot(sport) % 2])
 
 
 def test_a_load_balancer_without_ipv6() -> None:
