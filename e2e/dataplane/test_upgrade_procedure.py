@@ -183,7 +183,7 @@ def test_a_table_with_several_addresses_waits_for_the_upgrade(released_lab: Lab,
         with lab.store.config("lb-0").open("a") as file:
             file.write(table)
         lab.start("lb-0")
-        await_output("status", "one of these keys")
+        await_output("status", "does not know several addresses of one IP version")
         assert "10.77.1.60" not in ctl("address list")
         assert_serving()
         wait_for_standbys(lab)

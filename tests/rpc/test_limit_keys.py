@@ -113,7 +113,7 @@ async def test_a_cluster_with_an_older_load_balancer_refuses_each_key(edit: str)
         await ctl(box, f"service set db --port 5432 --node {A}")
         before = box.consensus.state.revision
         (line,) = (await run_ctl(box, edit, code=1)).stderr.splitlines()
-        assert line.endswith("runs gale 0.8.0, which does not know one of these keys: upgrade it first")
+        assert line.endswith("runs gale 0.8.0, which does not know this key: upgrade it first")
         assert box.consensus.state.revision == before
 
 

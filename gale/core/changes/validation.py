@@ -8,10 +8,10 @@ from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, replace
 
 from gale.core.config.address_ranges import RANGED_MAX, overlap
-from gale.core.config.config_change import SERVICES_MAX
+from gale.core.config.config_change import SERVICES_MAX, Change
 from gale.core.config.endpoints import Endpoint, EndpointClaims
 from gale.core.config.hostnames import DNS_PREFIX, HOSTNAMES_MAX
-from gale.core.config.keys import InvalidKeyError, require, within
+from gale.core.config.keys import InvalidKeyError, newest_addition, require, within
 from gale.core.config.listed_node import ListedNode
 from gale.core.config.networks import NETWORKS_MAX
 from gale.core.config.server_names import SERVER_NAMES_MAX
@@ -31,6 +31,18 @@ class Reserved:
     endpoints: frozenset[Endpoint] = frozenset()  # These are where they listen for nodes, operators and each other.
     load_balancers: tuple[str, ...] | None = None  # These are their private addresses, or None if those are unknown.
     agents: bool = True  # Nodes that run gale-node can check in.
+
+
+def require_known(state: ClusterState, change: Change) -> Steps[None]:
+    """Raise InvalidKeyError if the change has a key or a value that one of the load balancers does not know.
+
+    Only the proposer applies this rule. Once the change is in the log, the older replicas would already disagree.
+    """
+    for name, entry in {"node_health": change.shared.health, **change.shared.entries}.items():
+        addition = newest_addition(entry)
+        if reason := state.why_unsupported(addition.since, addition.what):
+            raise InvalidKeyError(addition.key, addition.value, reason).inside(f"{name}: ")
+        yield
 
 
 def validate_config(

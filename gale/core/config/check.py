@@ -178,7 +178,7 @@ class Check:
     """
     steps: tuple[Step, ...] = key(read_steps, (), since=(0, 5))
     """The check runs up to 16 [steps](#step-keys) in order, over `tcp`, `tls` or `udp`."""
-    protocol: str = key(one_of(*check_protocols.PROTOCOLS), "", since=(0, 5))
+    protocol: str = key(one_of(added=check_protocols.PROTOCOLS), "", since=(0, 5))
     """This chooses a [ready-made check](docs/HEALTH-CHECKS.md#ready-made-checks): `"redis"`, `"mysql"`, `"postgresql"`,
     `"smtp"` or `"dns"`. It goes to the member's port, unless `tcp`, `udp` or `tls` names another. In `node.toml`,
     always name the port in that way.

@@ -9,7 +9,8 @@ from functools import partial
 from gale.core.config.check_steps import Step
 from gale.core.config.keys import string
 
-PROTOCOLS = ("redis", "mysql", "postgresql", "smtp", "dns")
+PROTOCOLS = {"redis": (0, 5), "mysql": (0, 5), "postgresql": (0, 5), "smtp": (0, 5), "dns": (0, 5)}
+"""This maps each value of the key `protocol` to the first version of gale that knows it."""
 RECORD_TYPES = {"A": 1, "NS": 2, "CNAME": 5, "SOA": 6, "PTR": 12, "MX": 15, "TXT": 16, "AAAA": 28, "SRV": 33}
 _DNS_ERRORS = {2: "SERVFAIL", 3: "NXDOMAIN", 5: "REFUSED"}
 _MYSQL_ERROR = r"(?s)^.{4}\xff..(?:#.{5})?(.+)"

@@ -4,6 +4,9 @@ Each field declares how its key is read, its default, and the first version that
 hashing and comparison follow from these declarations. A class may have a method `validated`, which checks the rules
 between its keys and fills in derived values. It may also have a class attribute `ADVICE`, which explains keys that
 people expect in the table although they belong elsewhere.
+
+Every replica validates each change with its own version's readers. A value that an older version would reject must
+therefore declare its first version too, just like a new key: a word does so in `one_of`, and any other value as a Form.
 """
 
 import json
@@ -13,7 +16,7 @@ from contextlib import contextmanager
 from dataclasses import MISSING, dataclass, field, fields, is_dataclass, replace
 from functools import cache, lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from gale.core.text.names import is_name
 from gale.core.text.redaction import redact_value
@@ -62,6 +65,14 @@ def within(table: str) -> Iterator[None]:
         raise error.inside(table) from None
 
 
+class Form(NamedTuple):
+    """A Form is a kind of value that a key has accepted only since a later version than its own."""
+
+    since: Version
+    what: str  # This completes the sentence "gale 0.4.0 does not know ...".
+    is_used: Callable[[Any], object]  # It takes the entry that has the key, so it can look at the other keys too.
+
+
 @dataclass(frozen=True, slots=True)
 class DeclaredKey:
     """A DeclaredKey holds the arguments of `key`, in the metadata of a field."""
@@ -70,6 +81,7 @@ class DeclaredKey:
     default: Any
     name: str
     since: Version
+    forms: tuple[Form, ...]
     write: Callable[[Any], Any] | None
 
 
@@ -79,14 +91,16 @@ def key(
     *,
     name: str = "",
     since: Version = (),
+    forms: tuple[Form, ...] = (),
     write: Callable[[Any], Any] | None = None,
 ) -> Any:
     """Declare a dataclass field as a configuration key.
 
-    The key has the field's name without "_ms", unless `name` is given. `since` is the first version that knows it.
-    `write` is the inverse of `read`, and is needed if the value is neither plain nor a duration.
+    The key has the field's name without "_ms", unless `name` is given. `since` is the first version that knows it,
+    and `forms` are the kinds of values that came later. `write` is the inverse of `read`, and is needed if the value is
+    neither plain nor a duration.
     """
-    return field(default=default, metadata={"key": DeclaredKey(read, default, name, since, write)})
+    return field(default=default, metadata={"key": DeclaredKey(read, default, name, since, forms, write)})
 
 
 def keys_of(kind: type) -> Mapping[str, tuple[str, DeclaredKey]]:
@@ -152,17 +166,36 @@ def as_of(entry: T, version: Version) -> T:
     return replace(entry, **newer)  # type: ignore[type-var]
 
 
-def first_version(entry: Any) -> Version:
-    """Return the first version that knows all keys in use, including those of nested tables."""
-    if isinstance(entry, tuple):
-        return max(map(first_version, entry), default=())
-    keys = keys_of(type(entry)).values() if is_dataclass(entry) else ()
-    used = (
-        (declaration.since, value)
-        for name, declaration in keys
-        if (value := getattr(entry, name)) != declaration.default
-    )
-    return max((max(since, first_version(value)) for since, value in used), default=())
+class Addition(NamedTuple):
+    """An Addition is a key or a value in an entry, with the first version that knows it."""
+
+    since: Version = ()
+    key: str = ""  # This is its path in the entry, such as "nodes[2].check.protocol".
+    value: object = None  # It is None for a new key, unless its value is a word.
+    what: str = ""
+
+
+def newest_addition(entry: Any) -> Addition:
+    """Return the key or value that needs the latest version, among those that the entry and its nested tables use."""
+    return max(_additions(entry, ""), key=lambda addition: addition.since, default=Addition())
+
+
+def _additions(entry: Any, table: str) -> Iterator[Addition]:
+    for name, (attribute, declaration) in keys_of(entry.__class__).items():
+        if (value := getattr(entry, attribute)) == declaration.default:
+            continue
+        path = table + name
+        if isinstance(declaration.read, Words):
+            yield Addition(declaration.since, path, value, "this key")
+            yield Addition(declaration.read.versions.get(value, ()), path, value, "this value")
+        else:
+            yield Addition(declaration.since, path, None, "this key")
+        yield from (Addition(form.since, path, value, form.what) for form in declaration.forms if form.is_used(entry))
+        if is_dataclass(value):
+            yield from _additions(value, f"{path}.")
+        elif isinstance(value, tuple) and value and is_dataclass(value[0]):
+            for index, item in enumerate(value):
+                yield from _additions(item, f"{path}[{index}].")
 
 
 def texts(entry: Any) -> dict[str, str]:
@@ -213,13 +246,22 @@ def number(minimum: int, maximum: int) -> Callable[[Any], int]:
 port_number = number(1, 65_535)
 
 
-def one_of(*words: str) -> Callable[[Any], str]:
-    def read_word(value: object) -> str:
-        if value not in words:
-            raise ValueError(f"must be {', '.join(map(json.dumps, words[:-1]))} or {json.dumps(words[-1])}")
-        return str(value)
+@dataclass(frozen=True, slots=True)
+class Words:
+    """Words is the reader that `one_of` returns. It maps each word to the first version that knows it."""
 
-    return read_word
+    versions: Mapping[str, Version]
+
+    def __call__(self, value: object) -> str:
+        if not isinstance(value, str) or value not in self.versions:
+            *others, last = map(json.dumps, self.versions)
+            raise ValueError(f"must be {', '.join(others)} or {last}")
+        return value
+
+
+def one_of(*words: str, added: Mapping[str, Version] | None = None) -> Words:
+    """Accept these words, which are as old as their key, and the `added` ones, which have their own first versions."""
+    return Words({**dict.fromkeys(words, ()), **(added or {})})
 
 
 def boolean(value: object) -> bool:

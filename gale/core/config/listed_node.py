@@ -12,6 +12,7 @@ from typing import ClassVar
 from gale.core.config.check import TCP, Check
 from gale.core.config.hostnames import host_name
 from gale.core.config.keys import (
+    Form,
     boolean,
     identifier,
     key,
@@ -25,6 +26,7 @@ from gale.core.config.keys import (
     to_table,
 )
 from gale.core.text.names import is_name
+from gale.core.versions import IP_VERSIONS_SINCE
 
 PORT_ELSEWHERE = (
     "a node has no port of its own: set forwarding.target_port, or target_port in a [[service]]. If the nodes' ports"
@@ -56,7 +58,9 @@ class ListedNode:
 
     Default: the node's address or host name.
     """
-    address: str = key(_address, "")
+    address: str = key(
+        _address, "", forms=(Form(IP_VERSIONS_SINCE, "nodes with only IPv6", lambda node: ":" in node.address),)
+    )
     """This is the node's IPv4 address, or its IPv6 address if it has no other. Leave it and `hostname` out to give a
     node with gale-node a second check, from the load balancers. Both checks must then pass.
     """

@@ -17,6 +17,7 @@ from gale.core.config.address_ranges import RANGES_MAX, address_range, bounds, e
 from gale.core.config.check import TCP, Check
 from gale.core.config.hostnames import DNS_PREFIX, host_name
 from gale.core.config.keys import (
+    Form,
     boolean,
     duration,
     duration_text,
@@ -52,6 +53,7 @@ from gale.core.config.networks import AccessList, allowed_networks, networks, su
 from gale.core.config.ports import PORT_MAX, merged, port_range, span
 from gale.core.config.server_names import WILDCARD, read_server_names
 from gale.core.text.host_port import with_port
+from gale.core.versions import CHOICES_SINCE, HOSTNAMES_SINCE, IP_VERSIONS_SINCE
 
 NODES_MAX = 1_000  # One service may list this many nodes.
 OWN = "own"  # In `addresses`, this stands for each load balancer's own addresses.
@@ -90,7 +92,13 @@ def _node_name(text: str) -> str:
 class Member:
     """A Member is a node's part in one service."""
 
-    node: str = key(lambda value: _node_name(string(value)))
+    node: str = key(
+        lambda value: _node_name(string(value)),
+        forms=(
+            Form(HOSTNAMES_SINCE, "host names", lambda member: member.node.startswith(DNS_PREFIX)),
+            Form(IP_VERSIONS_SINCE, "nodes with only IPv6", lambda member: ":" in member.node),
+        ),
+    )
     """This is a node's name, a server's address, or `"dns+HOST"` for all addresses of a [host name](#nodehostname). A
     word without `dns+` is never looked up.
     """
@@ -296,7 +304,7 @@ class Service:
     Default: the node's check, or else a TCP connection. A service with only UDP has no default for servers without
     gale-node, and is refused without a check.
     """
-    balance: str = key(one_of("hash", "least_connections", "round_robin"), "hash", since=(0, 4))
+    balance: str = key(one_of("hash", "least_connections", added={"round_robin": (0, 5)}), "hash", since=(0, 4))
     """gale chooses a member by `"hash"`, `"round_robin"` or `"least_connections"`. The last two need mode `l4`, and
     exclude `affinity`.
 
@@ -359,7 +367,7 @@ class Service:
     a TCP segment at the service's port. It counts as dead after `fall` failed checks without such a sign, or three if
     that is not set. If a firewall or NAT answers in place of a dead server, its clients wait as with `"keep"`.
     """
-    on_recovery: str = key(one_of(KEEP, RESET, STAY), KEEP, since=(0, 5))
+    on_recovery: str = key(one_of(KEEP, RESET, added={STAY: CHOICES_SINCE}), KEEP, since=(0, 5))
     """When a member with a lower `priority` number gets the new flows, gale can `"keep"` or `"reset"` those of the
     backup. `"reset"` needs mode `l4`, and also moves UDP flows. It applies too if you add such a member or lower a
     member's number. A member that you drain or remove keeps its connections.
@@ -747,13 +755,21 @@ def read_service(written: dict[str, object]) -> Service:
 class FloatingAddress:
     """A FloatingAddress is a VIP that one load balancer at a time answers for (core/floating/)."""
 
-    public: tuple[str, ...] = key(list_of(service_address), ())
+    public: tuple[str, ...] = key(
+        list_of(service_address),
+        (),
+        forms=(Form((0, 8), "several addresses of one IP version", lambda floating: floating.is_group),),
+    )
     """Clients connect to the addresses in this list, which move together. Each one is answered on the interface
     whose subnet contains it, or else on the first public interface.
 
     Required, unless there are `ranges`. With `announce = "route"`, only one table needs it.
     """
-    source: tuple[str, ...] = key(list_of(service_address), ())
+    source: tuple[str, ...] = key(
+        list_of(service_address),
+        (),
+        forms=(Form((0, 5), "a public address as the source", lambda floating: floating.own_sources),),
+    )
     """Nodes see connections come from these private addresses, which move along. Mode `l4` needs one for each IP
     version in use. Choose unused addresses. If one interface serves both sides, you can also repeat the public ones.
 

@@ -10,25 +10,15 @@ from gale.contracts import ChangeReview
 from gale.core.admin.admin_commands import WHO_MAX, WHY_MAX
 from gale.core.changes.file_edits import FileVersion
 from gale.core.changes.owners import Preview, effects, owner_of, preview_change, why_change_refused, with_file_defaults
-from gale.core.changes.validation import Reserved
+from gale.core.changes.validation import Reserved, require_known
 from gale.core.config.config_change import Change, Changed
-from gale.core.config.keys import InvalidKeyError, first_version, require
+from gale.core.config.keys import InvalidKeyError
 from gale.core.config.shared_config import SharedConfig
 from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import AuditInfo, Barrier, Configure
 from gale.core.state.outcome import Applied, Outcome, Rejected
 from gale.core.steps import Steps
-from gale.core.versions import (
-    ADDRESS_AS_SOURCE_SINCE,
-    ADDRESS_GROUPS_SINCE,
-    ADOPTION_SINCE,
-    CHOICES_SINCE,
-    CONFIGURATION_SINCE,
-    HOSTNAMES_SINCE,
-    IP_VERSIONS_SINCE,
-    ROUND_ROBIN_SINCE,
-    parse_version,
-)
+from gale.core.versions import ADOPTION_SINCE, CONFIGURATION_SINCE, parse_version
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.lb.changes.file_sync import FileSync
 from gale.lb.changes.loaded_files import LoadedFiles
@@ -127,34 +117,20 @@ class Configurator(Feature):
     def _prepare(self, change: Change) -> Steps[tuple[Preview, list[Change]]]:
         """Validate a change, and split it into parts that fit into log entries.
 
-        Raises InvalidKeyError, also for a key that an older load balancer in the cluster does not know.
+        Raises InvalidKeyError, also for a key or value that an older load balancer in the cluster does not know.
         """
         state = self._consensus.state
         if change.takes and (reason := state.why_unsupported(ADOPTION_SINCE, "a change of owners")):
             name = change.takes[0]
             raise InvalidKeyError(name, None, f"belongs to {owner_of(state, name)}, and {reason}")
         preview = yield from preview_change(state, change, self._reserved)
+        enters_log = state.config_in_log or not state.why_unsupported(CONFIGURATION_SINCE)
+        if enters_log and state.why_unsupported(parse_version(self._controller.me.version)):
+            yield from require_known(state, change)
         pieces = []
         # With a roster, another load balancer may join at any moment.
         has_peers = len(self._controller.me.members) > 1 or self._controller.state.roster.version > 0
         for piece in parts(change, limited=has_peers):
-            enters_log = state.config_in_log or not state.why_unsupported(CONFIGURATION_SINCE)
-            if enters_log and state.why_unsupported(parse_version(self._controller.me.version)):
-                since = first_version((piece.health, piece.services, piece.floating, piece.nodes))
-                if any(floating.own_sources for floating in piece.floating):
-                    since = max(since, ADDRESS_AS_SOURCE_SINCE)
-                if any(floating.is_group for floating in piece.floating):
-                    since = max(since, ADDRESS_GROUPS_SINCE)
-                if any(service.balance == "round_robin" for service in piece.services):
-                    since = max(since, ROUND_ROBIN_SINCE)
-                if any(service.on_recovery == "stay" for service in piece.services):
-                    since = max(since, CHOICES_SINCE)
-                if piece.shared.hostnames:
-                    since = max(since, HOSTNAMES_SINCE)
-                if piece.shared.has_ipv6_only_nodes:
-                    since = max(since, IP_VERSIONS_SINCE)
-                reason = state.why_unsupported(since, "one of these keys")
-                require(not reason, change.owner, None, reason)
             pieces.append(piece)
             yield
         return preview, pieces

@@ -17,7 +17,7 @@ from gale.cli.kubernetes import main
 from gale.core.apply import apply_in_steps
 from gale.core.changes.validation import Reserved, validate_config
 from gale.core.config.config_change import FILE, Change, change_of
-from gale.core.config.keys import first_version, from_table, keys_of
+from gale.core.config.keys import from_table, keys_of, newest_addition
 from gale.core.health.member_health import checks_to_run, next_report
 from gale.core.state.cluster_state import UP, ClusterState
 from gale.core.state.commands import Configure, NotServing, Passed
@@ -255,7 +255,7 @@ def test_newer_keys_wait_for_all_load_balancers(upgraded: bool) -> None:
     rounds.known.failure_keys, rounds.pods = upgraded, [(1, {})]
     tcp, udp = rounds(service("a", ports=ports, **LOCAL))[0].tables
     assert (tcp.get("on_failure"), udp.get("on_failure")) == ("keep" if upgraded else None, None)
-    assert (first_version(rounds.change.services) > (0, 4)) == upgraded
+    assert any(newest_addition(entry).since > (0, 4) for entry in rounds.change.services) == upgraded
 
 
 def test_without_kube_proxys_health_port_the_node_ports_are_checked() -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from gale.core.changes.edits import Edit, edited, node_removal
 from gale.core.changes.owners import undo, with_file_defaults
-from gale.core.config.keys import InvalidKeyError, first_version
+from gale.core.config.keys import InvalidKeyError, newest_addition
 from gale.core.machine.hosts import Host, ban_warnings
 from gale.core.state.commands import Announce
 from tests.unit.service_log import NODES, ONE, TWO, WEB, Log, file_of
@@ -102,9 +102,9 @@ def test_the_last_node_of_an_owner_does_not_leave_its_services_to_the_nodes_of_t
 
 def test_edits_wait_for_what_all_load_balancers_accept() -> None:
     log = cluster("file, all nodes")
-    assert first_version(edited(log.state, Edit("web", "drain", (ONE,))).services) == (0, 5)
+    assert newest_addition(*edited(log.state, Edit("web", "drain", (ONE,))).services).since == (0, 5)
     listed = cluster("file, by name")
-    assert first_version(edited(listed.state, Edit("web", "drain", (ONE,))).services) == (0, 4)
+    assert newest_addition(*edited(listed.state, Edit("web", "drain", (ONE,))).services).since == (0, 4)
     log.put(Announce(0, A, "", "0.5.0", replace(log.file, nodes=()), True, True, (A, B, C)))
     assert "enforce_single_configuration" in edit(log, "drain", ONE)
 

@@ -6,7 +6,7 @@ import pytest
 from gale.codec.fields import from_message, to_message
 from gale.config.health import Health, read_health
 from gale.core.config.check import Check
-from gale.core.config.keys import InvalidKeyError, first_version, from_table, to_table
+from gale.core.config.keys import InvalidKeyError, from_table, to_table
 from gale.core.config.service import check_text
 from gale.rpc.v1.state_pb2 import HealthCheck
 from tests.unit.service_log import file_of
@@ -26,7 +26,6 @@ def test_a_check_survives_the_log_and_an_export_and_shows_no_secret(keys: dict[s
     check = from_table(Check, keys)
     assert keys.items() <= to_table(check).items()
     assert from_table(Check, to_table(check)) == check == from_message(Check, to_message(check, HealthCheck))
-    assert first_version(check) == (0, 5)
     assert not check.on(80).needs_port
     shown = f"{check} {check.steps} {check_text(check)} {check_text(check, True)} {check.on(80).at('10.0.0.1')}"
     assert "Sesame" not in shown

@@ -13,7 +13,6 @@ from gale.core.apply import apply_in_steps
 from gale.core.changes.file_edits import is_due
 from gale.core.changes.owners import HISTORY_MAX, owner_of, undo
 from gale.core.config.config_change import FILE, OPERATOR, Change, change_of
-from gale.core.config.keys import first_version
 from gale.core.config.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
 from gale.core.health.member_health import checks_to_run
 from gale.core.replication.next_proposal import next_proposal
@@ -294,11 +293,6 @@ def test_a_file_whose_services_have_no_nodes_gets_a_warning(tmp_path: Path) -> N
 def test_wrong_members_are_refused(tmp_path: Path, keys: str, words: str) -> None:
     with pytest.raises(ConfigError, match=rf"service\[0\]\.nodes.*{words}"):
         loaded(tmp_path, SERVICE + keys)
-
-
-def test_the_keys_in_use_say_which_version_is_needed() -> None:
-    services = file_of(WEB, {**WEB, "affinity": "client"}, {**WEB, "nodes": ["one"]}).services
-    assert [first_version(services[:count]) for count in (1, 2, 3)] == [(), (0, 3), (0, 4)]
 
 
 def test_with_routes_only_l4_is_limited_once_every_load_balancer_knows_that() -> None:

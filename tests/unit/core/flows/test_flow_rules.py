@@ -6,8 +6,6 @@ from typing import Any
 
 import pytest
 
-from gale.core.config.keys import first_version
-from gale.core.config.service import read_service
 from gale.core.flows.flow_rules import COPY_AGE_MAX_S, FlowRules, Reason, idle_limit_s
 from gale.core.state.cluster_state import NodeInfo
 from gale.core.state.commands import Announce, Ban, Drain, Goodbye, NotServing, Passed, Report
@@ -206,14 +204,6 @@ def test_turning_on_recovery_on_ends_flows_although_no_slot_moves() -> None:
 def test_keys_that_cannot_work_are_refused(keys: dict[str, Any], refusal: str) -> None:
     with pytest.raises(ValueError, match=refusal):
         serving(**keys)
-
-
-@pytest.mark.parametrize(
-    "keys", [{"idle_timeout": "24d"}, {"on_recovery": "reset"}, {"nodes": [{"node": "one", "priority": 1}]}]
-)
-def test_the_keys_wait_for_the_upgrade_of_every_load_balancer(keys: dict[str, Any]) -> None:
-    assert first_version(read_service(DNS)) == (0, 4)
-    assert first_version(read_service({**DNS, **keys})) == (0, 5)
 
 
 def test_the_timestamp_of_a_copy_does_not_prove_that_a_connection_is_idle() -> None:
