@@ -14,7 +14,7 @@ names, or is a placeholder if there is none.
 
 import itertools
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence, Set
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import cached_property
 from hashlib import blake2b
 from types import MappingProxyType
@@ -22,7 +22,7 @@ from types import MappingProxyType
 from gale.core.config.endpoints import LISTENERS_MAX
 from gale.dataplane.encoding.address import canonical, packed
 from gale.dataplane.encoding.jiffies import JIFFIES_MODULUS, age
-from gale.dataplane.settings import SPLICE, DataplaneSettings, Listener, ListenerOption, Splicing
+from gale.dataplane.settings import SPLICE, DataplaneSettings, Listener, ListenerFeatures, ListenerOption, Splicing
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 
@@ -48,7 +48,7 @@ Key = tuple[str, int, str]
 
 
 @dataclass(frozen=True, slots=True)
-class ListenerEntry:
+class ListenerEntry(ListenerFeatures):
     """A ListenerEntry is one listener as the packet path sees it."""
 
     address: str
@@ -58,6 +58,7 @@ class ListenerEntry:
     target_port: int
     tunnel: int
     """In mode l3, this is the IP version of the outer header."""
+    _: KW_ONLY
     previous: int = NO_LISTENER
     """This is the number that the listener had before its last incompatible change (`is_compatible_with`). Older
     connections use that entry.
@@ -74,17 +75,9 @@ class ListenerEntry:
     """In mode l4, nodes see this address as the client's. If it is empty, they see the load balancer's own address."""
     floating: int = 0
     """This is the number of its floating address, or 0 if the address does not float."""
-    affinity: bool = False
-    """With affinity, the client's address alone picks the slot."""
-    options: ListenerOption = ListenerOption.NONE
     access: int = 0
     """This is the digest of its access list, or 0 if it has none."""
-    idle_timeout_s: int = 0
-    """In mode l4, this is the service's `idle_timeout`, or 0 if it has none."""
     splicing: Splicing = Splicing.NONE
-    server_names: tuple[str, ...] = field(default=(), repr=False)
-    """These are the names of a named listener. The map `directory` does not have them."""
-    bypass: bool = False
 
     @property
     def key(self) -> Key:
@@ -628,6 +621,9 @@ def _entry(listener: Listener, services: Mapping[str, int], floating: Mapping[st
     """Return the directory's entry for a listener of the settings."""
     address = canonical(listener.address)
     number, source = floating.get(address, _NOT_A_FLOATING_ADDRESS)
+    features = listener.features()
+    if listener.limits:
+        features["options"] |= ListenerOption.LIMITED
     return ListenerEntry(
         address=address,
         port=listener.port,
@@ -638,11 +634,7 @@ def _entry(listener: Listener, services: Mapping[str, int], floating: Mapping[st
         service=services[listener.service],
         source=source if listener.mode == "l4" else "",
         floating=number,
-        affinity=listener.affinity,
-        options=listener.options | ListenerOption.LIMITED if listener.limits else listener.options,
         access=listener.access.digest if listener.access else 0,
-        idle_timeout_s=listener.idle_timeout_s,
         splicing=Splicing.NAMED if listener.server_names else listener.cookies,
-        server_names=listener.server_names,
-        bypass=listener.bypass,
+        **features,
     )

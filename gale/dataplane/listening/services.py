@@ -16,8 +16,8 @@ from gale.dataplane.settings import (
     DataplaneSettings,
     Destinations,
     Listener,
-    ListenerOption,
     Splicing,
+    features_for,
     required_features,
 )
 from gale.errors import DataplaneError, HostError
@@ -151,23 +151,6 @@ def merge_listeners(
     return tuple(listener for service_listeners in chosen.values() for listener in service_listeners)
 
 
-def _options(service: Service, port: int) -> ListenerOption:
-    options = ListenerOption.NONE
-    if service.proxy_protocol:
-        options |= ListenerOption.PROXY_PROTOCOL
-    if service.header_version == 1:
-        options |= ListenerOption.PROXY_TEXT
-    if service.log:
-        options |= ListenerOption.LOGGED
-    if port in service.ports_in_ranges:
-        options |= ListenerOption.IN_RANGE
-    if service.balance == "least_connections":
-        options |= ListenerOption.LEAST_CONNECTIONS
-    if service.balance == "round_robin":
-        options |= ListenerOption.ROUND_ROBIN
-    return options
-
-
 def _cookies(service: Service, protocol: str) -> Splicing:
     cookies = {"auto": Splicing.COOKIES_AUTO, "always": Splicing.COOKIES_ALWAYS}
     return cookies.get(service.syn_cookies, Splicing.NONE) if protocol == "tcp" else Splicing.NONE
@@ -188,14 +171,10 @@ def listeners(services: Iterable[Service], public_addresses: tuple[str, ...], in
             target_port=target_port,
             mode=service.mode,
             access=service.access,
-            idle_timeout_s=service.idle_timeout_ms // 1_000,
             tunnel=6 if service.tunnel == "ipv6" else 4,
-            affinity=service.affinity == "client",
-            options=_options(service, port),
             cookies=_cookies(service, protocol),
-            server_names=service.server_names,
-            bypass=service.bypass,
             limits=service.limits,
+            **features_for(service, port),
         )
         for service in services
         for address in service.addresses or public_addresses
