@@ -138,7 +138,7 @@ class PathRunner:
     def switch_tap_on(self, kind: str) -> None:
         """Start a tap of one of the kinds in TAPS, which lasts until the next load."""
         from gale.dataplane.inspection import taps
-        from gale.dataplane.listening.listeners import Directory
+        from gale.dataplane.listening.directory import Directory
         from gale.types import PacketFilter
 
         taps.DEADLINE_S = 3_600

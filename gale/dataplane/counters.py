@@ -16,7 +16,7 @@ from gale.core.flows.syn_floods import SHARED_PORTS
 from gale.core.flows.unanswered import HandshakeCounts
 from gale.core.steps import Steps
 from gale.dataplane.encoding.jiffies import age
-from gale.dataplane.listening.listeners import Directory
+from gale.dataplane.listening.directory import Directory
 from gale.dataplane.programs.program import COUNT_FLOWS_PROGRAM, Program
 from gale.dataplane.settings import IPV6_TABLES
 from gale.errors import DataplaneError

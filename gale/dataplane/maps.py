@@ -23,7 +23,7 @@ from gale.dataplane.encoding.links import PUBLIC_LINK, VIA_TC, Hop
 from gale.dataplane.encoding.mirrored_array import MirroredArray, describe_value
 from gale.dataplane.listening import directory_map, listeners
 from gale.dataplane.listening.access import AccessRules
-from gale.dataplane.listening.listeners import Directory
+from gale.dataplane.listening.directory import Directory
 from gale.dataplane.listening.offers import Offers
 from gale.dataplane.listening.server_names import ServerNames
 from gale.dataplane.programs.program import Program

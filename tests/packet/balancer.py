@@ -21,7 +21,7 @@ from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags, flags_of, generation_of
 from gale.dataplane.flows.migration import index_program
 from gale.dataplane.host.reply_hook import ReplyCard, forward_replies
-from gale.dataplane.listening import listeners
+from gale.dataplane.listening.directory import Directory
 from gale.dataplane.maps import Maps
 from gale.dataplane.programs.program import PUBLIC_PROGRAM, REPLIES_PROGRAM, Program, Secrets, load, load_source
 from gale.dataplane.settings import DataplaneSettings, Listener
@@ -246,7 +246,7 @@ class Balancer:
         """Return a live view of the other holders' MAC addresses, by the number of the floating address."""
         return self.table("globals").field("holders").cast("Q")
 
-    def begin(self, settings: DataplaneSettings, directory: listeners.Directory | None = None) -> None:
+    def begin(self, settings: DataplaneSettings, directory: Directory | None = None) -> None:
         """Write the maps as a start of gale-lb with these settings would."""
         self.settings = settings
         self.maps = Maps(self.program, settings, directory)

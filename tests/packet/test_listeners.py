@@ -7,8 +7,9 @@ from dataclasses import replace
 import pytest
 
 from gale.core.config.endpoints import LISTENERS_MAX
+from gale.dataplane.listening.directory import NO_LISTENER, NO_SERVICE, Directory, ListenerEntry
 from gale.dataplane.listening.directory_map import read, write
-from gale.dataplane.listening.listeners import NO_LISTENER, NO_SERVICE, Directory, ListenerEntry, assign_numbers
+from gale.dataplane.listening.listeners import assign_numbers
 from gale.dataplane.settings import Listener
 from gale.errors import DataplaneError
 from gale.linux.bpf.c_types import ctype

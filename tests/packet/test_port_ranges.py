@@ -10,8 +10,9 @@ from scapy.layers.l2 import Ether
 
 from gale.core.config.endpoints import LISTENERS_MAX
 from gale.dataplane.inspection.explain import explain, explainers
+from gale.dataplane.listening.directory import Directory
 from gale.dataplane.listening.directory_map import read, write
-from gale.dataplane.listening.listeners import Directory, assign_numbers
+from gale.dataplane.listening.listeners import assign_numbers
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.types import PacketQuery
 from tests.packet.dsr import (

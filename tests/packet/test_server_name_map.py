@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from gale.dataplane.listening import directory_map
-from gale.dataplane.listening.listeners import NO_LISTENER, assign_numbers, number_services, with_changed_services
+from gale.dataplane.listening.directory import NO_LISTENER
+from gale.dataplane.listening.listeners import assign_numbers, number_services, with_changed_services
 from gale.dataplane.settings import Listener, Splicing
 from gale.errors import DataplaneError
 from tests.packet.balancer import SETTINGS, Balancer

@@ -17,7 +17,7 @@ from gale.dataplane.encoding.links import VIA_TC
 from gale.dataplane.host.reply_hook import ReplyCard
 from gale.dataplane.inspection import taps
 from gale.dataplane.inspection.taps import Reader, Tapped, Taps
-from gale.dataplane.listening import listeners
+from gale.dataplane.listening.directory import Directory
 from gale.errors import DataplaneError
 from gale.linux.bpf.test_run import run_program
 from gale.types import CapturedPacket, PacketFilter, PacketSample
@@ -105,7 +105,7 @@ def test_a_reply_has_one_record_whether_xdp_forwards_it_or_not(balancer: Balance
 @pytest.mark.parametrize("version", direct.VERSIONS)
 @pytest.mark.parametrize("method", direct.METHODS, ids=lambda method: method.name)
 def test_direct_server_return(dsr: DsrBalancer, method: direct.Method, version: int) -> None:
-    programs = [Tapped(dsr.program, lambda: listeners.Directory({}, services=dsr.settings.services))]
+    programs = [Tapped(dsr.program, lambda: Directory({}, services=dsr.settings.services))]
     frames = [direct.from_client(direct.ip(version) / direct.tcp(method, flags)) for flags in "SA"]
     tap, sent = Taps(lambda: programs), list[bytes]()
     packets = captured(tap, PacketFilter(), lambda: sent.extend(dsr.public(frame).packet for frame in frames))
@@ -236,7 +236,7 @@ def test_a_quiet_site_gives_every_forwarded_packet_to_each_reader(balancer: Bala
 
 def test_samples_of_bursts_are_few_and_unbiased(dsr: DsrBalancer) -> None:
     """One client sends early in each burst, another one late, and a third one opens a few connections in between."""
-    programs = [Tapped(dsr.program, lambda: listeners.Directory({}, services=dsr.settings.services))]
+    programs = [Tapped(dsr.program, lambda: Directory({}, services=dsr.settings.services))]
     plan = {"198.51.100.1": ("A", 20_000), "198.51.100.2": ("S", 5), "198.51.100.3": ("A", 20_000)}
     frames = {
         client: bytes(direct.from_client(direct.ip(4, src=client) / direct.tcp(direct.L2, flags)))

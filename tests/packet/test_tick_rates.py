@@ -10,7 +10,7 @@ from gale.core.config.service import IDLE_TIMEOUT_MAX_MS
 from gale.core.floating.port_shares import udp_port_share
 from gale.dataplane.flows.entry_state import idle_timeouts_s
 from gale.dataplane.flows.table import idle_seconds
-from gale.dataplane.listening.listeners import idle_jiffies
+from gale.dataplane.listening.directory import idle_jiffies
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.headers import BPF_DIRECTORY
 from tests.packet.floating import FLOATING, OTHERS, SOURCE, SyncingBalancer, adopt

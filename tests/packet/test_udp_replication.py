@@ -10,7 +10,7 @@ from scapy.layers.l2 import Ether
 
 from gale.core.floating.port_shares import udp_port_share
 from gale.dataplane.flows.migration import TableMigration
-from gale.dataplane.listening.listeners import STAMP_LAG_S
+from gale.dataplane.listening.directory import STAMP_LAG_S
 from gale.linux.bpf.test_run import run_program
 from gale.types import FlowChoice
 from tests.packet.floating import SOURCE, TCP4, SyncingBalancer, adopt, flow_admin, move

@@ -8,7 +8,7 @@ import structlog
 from gale.core.forwarding.view import StickyMembers
 from gale.core.steps import Steps
 from gale.dataplane.counters import run_on_flows
-from gale.dataplane.listening.listeners import service_tag
+from gale.dataplane.listening.directory import service_tag
 from gale.dataplane.programs.program import Program
 from gale.errors import DataplaneError
 from gale.runtime.runner import Job

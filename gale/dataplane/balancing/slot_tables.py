@@ -13,7 +13,7 @@ from gale.dataplane.balancing import slot_moves
 from gale.dataplane.balancing.slot_moves import FlaggedSlotTable
 from gale.dataplane.balancing.slot_pages import SlotPages
 from gale.dataplane.encoding.mirrored_array import MirroredArray
-from gale.dataplane.listening.listeners import Directory
+from gale.dataplane.listening.directory import Directory
 from gale.dataplane.settings import IPV6_TABLES, DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies

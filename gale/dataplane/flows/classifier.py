@@ -16,7 +16,7 @@ from gale.dataplane.encoding.address import is_stand_in, unpacked, version
 from gale.dataplane.flows.entry_state import generation_of
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.table import TableSlice, idle_seconds
-from gale.dataplane.listening.listeners import NO_SERVICE, Directory, ListenerEntry
+from gale.dataplane.listening.directory import NO_SERVICE, Directory, ListenerEntry
 from gale.dataplane.maps import NodeIncarnation
 from gale.linux.bpf import jiffies
 

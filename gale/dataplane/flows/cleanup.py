@@ -16,7 +16,7 @@ from gale.core.steps import Steps
 from gale.dataplane.balancing.slot_moves import FlaggedSlotTable
 from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, PinnedConnections, is_needed, pins_listener
 from gale.dataplane.flows.table import flow_filter, forget, idle_seconds, matching_flows, table_slices
-from gale.dataplane.listening.listeners import NO_SERVICE, ListenerEntry
+from gale.dataplane.listening.directory import NO_SERVICE, ListenerEntry
 from gale.dataplane.maps import Maps
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap

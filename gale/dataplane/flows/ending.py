@@ -36,7 +36,7 @@ from gale.dataplane.flows.probe_numbers import Numbers, numbers_of
 from gale.dataplane.flows.segment_socket import Server
 from gale.dataplane.flows.server_resets import ServerResets
 from gale.dataplane.flows.table import FlowFilter, TableSlice, flow_filter, matching_flows, state_of, table_slices
-from gale.dataplane.listening.listeners import Directory
+from gale.dataplane.listening.directory import Directory
 from gale.dataplane.maps import NodeIncarnation
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies

@@ -11,7 +11,7 @@ from gale.core.steps import Steps
 from gale.dataplane.counters import KINDS
 from gale.dataplane.flows.entry_state import VERSION_SHIFT, flags, flags_of, handshake_ack
 from gale.dataplane.flows.table import idle_seconds
-from gale.dataplane.listening.listeners import Directory
+from gale.dataplane.listening.directory import Directory
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
 

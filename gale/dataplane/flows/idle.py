@@ -13,7 +13,7 @@ from gale.core.flows.flow_rules import COPY_AGE_MAX_S, EndCause, Reason, idle_li
 from gale.dataplane.flows.entry_state import flags, flags_of
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.table import TableSlice, idle_seconds
-from gale.dataplane.listening.listeners import NO_SERVICE, STAMP_LAG_S, Directory
+from gale.dataplane.listening.directory import NO_SERVICE, STAMP_LAG_S, Directory
 from gale.linux.bpf import jiffies
 
 PAUSE_MIN_S, PAUSE_MAX_S = 1.0, 60.0

@@ -26,7 +26,7 @@ from gale.dataplane.flows.entry_state import (
     idle_timeouts_s,
     same_version,
 )
-from gale.dataplane.listening.listeners import Directory, ListenerEntry, idle_jiffies
+from gale.dataplane.listening.directory import Directory, ListenerEntry, idle_jiffies
 from gale.dataplane.settings import PROTOCOLS
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap

@@ -13,7 +13,7 @@ from gale.core.text.listing import join_some
 from gale.dataplane.balancing.limits import LIMIT_OF_VERDICT
 from gale.dataplane.encoding.packets import build, dissect
 from gale.dataplane.flows.entry_state import flags
-from gale.dataplane.listening.listeners import NO_LISTENER
+from gale.dataplane.listening.directory import NO_LISTENER
 from gale.dataplane.listening.own_ports import conflicts
 from gale.dataplane.next_hops.resolver import NextHop
 from gale.dataplane.programs.builds import EXPLAIN_FLAG

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from gale.core.flows.captured_frames import headers_only, without_padding
 from gale.dataplane.encoding.address import packed
-from gale.dataplane.listening.listeners import Directory
+from gale.dataplane.listening.directory import Directory
 from gale.dataplane.programs.program import Program
 from gale.errors import DataplaneError
 from gale.linux.bpf import headers, jiffies

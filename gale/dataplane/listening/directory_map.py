@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from gale.dataplane.encoding.address import packed, unpacked, version
-from gale.dataplane.listening.listeners import (
+from gale.dataplane.listening.directory import (
     NO_LISTENER,
     NO_SERVICE,
     STAMP_LAG_S,

@@ -13,7 +13,7 @@ from itertools import islice
 
 from gale.core.config.server_names import WILDCARD, patterns_for
 from gale.core.steps import Steps
-from gale.dataplane.listening.listeners import NO_LISTENER, Directory, service_tag
+from gale.dataplane.listening.directory import NO_LISTENER, Directory, service_tag
 from gale.linux.bpf.bpf_map import BpfMap
 
 _KEY = struct.Struct("=IH254s")

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from gale.core.config.endpoints import LISTENERS_MAX
 from gale.core.config.server_names import NAME_ENTRIES_MAX
 from gale.core.config.service import in_ranges
-from gale.dataplane.listening.listeners import Key
+from gale.dataplane.listening.directory import Key
 from gale.dataplane.settings import PROXY, DataplaneSettings, Listener, count_l4, required_features
 
 AT_ONCE_MAX = 4_096

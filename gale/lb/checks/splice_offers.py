@@ -17,7 +17,7 @@ from gale.core.config.service import ip_version
 from gale.core.flows.splice_offers import TcpOptions, best_options, common_options, drawbacks
 from gale.core.forwarding.view import View, table_for
 from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.listening.listeners import Directory
+from gale.dataplane.listening.directory import Directory
 from gale.dataplane.settings import SPLICE
 from gale.lb.checks.syn_probe import ask_for_options
 from gale.lb.loop.feature import Feature

@@ -11,7 +11,7 @@ from gale.core.machine.bypass import at_ports_of, has_never_served, is_ready, ri
 from gale.core.machine.hosts import Host
 from gale.core.state.cluster_state import ClusterState
 from gale.core.text.listing import join_some
-from gale.dataplane.listening.listeners import service_tag
+from gale.dataplane.listening.directory import service_tag
 from gale.dataplane.manager import DataplaneManager
 from gale.errors import HostError
 from gale.lb.loop.controller import Controller

@@ -7,14 +7,8 @@ from random import Random
 import pytest
 
 from gale.core.config.networks import AccessList
-from gale.dataplane.listening.listeners import (
-    NO_SERVICE,
-    Directory,
-    assign_numbers,
-    number_services,
-    service_tag,
-    with_changed_services,
-)
+from gale.dataplane.listening.directory import NO_SERVICE, Directory, service_tag
+from gale.dataplane.listening.listeners import assign_numbers, number_services, with_changed_services
 from gale.dataplane.listening.services import merge_listeners
 from gale.dataplane.settings import DataplaneSettings, Listener, Splicing
 from gale.errors import DataplaneError

@@ -6,7 +6,8 @@ from dataclasses import replace
 import pytest
 
 from gale.core.config.shared_config import FloatingAddress
-from gale.dataplane.listening.listeners import Directory, assign_numbers, with_changed_services
+from gale.dataplane.listening.directory import Directory
+from gale.dataplane.listening.listeners import assign_numbers, with_changed_services
 from gale.dataplane.replacing import stages
 from gale.dataplane.settings import PROXY, DataplaneSettings, Listener, ListenerOption
 

@@ -10,7 +10,7 @@ from gale.core.config.shared_config import Service
 from gale.core.machine.bypass import rivalled, with_bypasses
 from gale.core.machine.hosts import Host
 from gale.core.state.cluster_state import NodeInfo, Phase
-from gale.dataplane.listening.listeners import service_tag
+from gale.dataplane.listening.directory import service_tag
 from gale.lb.loop.controller import Controller
 from gale.lb.machine import bypasses
 from tests.support.fakes import MemoryDataplane

@@ -7,7 +7,7 @@ import pytest
 from gale.core.flows.splice_offers import TcpOptions
 from gale.core.forwarding.view import Addresses, View
 from gale.core.state.cluster_state import ClusterState
-from gale.dataplane.listening.listeners import Directory, ListenerEntry
+from gale.dataplane.listening.directory import Directory, ListenerEntry
 from gale.dataplane.settings import Splicing
 from gale.lb.checks import splice_offers
 from tests.support.fakes import ManualClock
