@@ -73,6 +73,7 @@ nav:
       - Alerts: docs/reference/alerts.md
       - Files: docs/reference/files.md
       - Limits: docs/reference/limits.md
+      - What is tested: docs/reference/tested.md
       - Glossary: docs/reference/glossary.md
       - gRPC API: docs/reference/api.md
   - Look up:

@@ -1,7 +1,8 @@
 """Runs the gate of a release, or other steps of the release check, and prints a table of their results.
 
-A step that has passed is not repeated until one of its inputs changes, so an interrupted check continues where it
-stopped. The results are kept in tests/release-check.json, which is committed.
+A step that has passed is not repeated until one of its inputs or gale's version changes, so an interrupted check
+continues where it stopped. The results are kept in tests/release-check.json, and the manual's page
+docs/reference/tested.md is generated from them. Commit both.
 """
 
 import argparse
@@ -17,6 +18,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, NamedTuple
 
+import gale
+from tests.support.release_claims import PAGE, page, selected
 from tests.support.release_inputs import RESULTS, RUNNER, changed_since, git, inputs_hash, is_concerned
 from tests.support.release_steps import STEPS, Step
 
@@ -29,13 +32,18 @@ COUNTS = re.compile(r"\d+ (?:passed|failed|errors?|skipped)")
 
 
 class Result(NamedTuple):
-    """A Result is the latest outcome of a step. `inputs` is a hash of the files that it ran on."""
+    """A Result is the latest outcome of a step. `inputs` is a hash of the files that it ran on.
+
+    `passed_on` is the newest version of gale whose last run of the step has passed, and `kernel` is the host's kernel.
+    """
 
     verdict: str = "due"
     seconds: int = 0
     commit: str = ""
     details: str = ""
     inputs: str = ""
+    passed_on: str = ""
+    kernel: str = ""
 
 
 def stored() -> dict[str, Result]:
@@ -43,13 +51,27 @@ def stored() -> dict[str, Result]:
     return {name: Result(**result) for name, result in results.items()}
 
 
+def manual_page(results: Mapping[str, Result], steps: Mapping[str, Step]) -> str:
+    kernels = {result.kernel for result in results.values() if result.verdict == "passed" and result.kernel}
+    return page({name: results.get(name, Result()).passed_on for name in steps}, kernels)
+
+
 def store(results: Mapping[str, Result]) -> None:
     lines = (f"{json.dumps(name)}: {json.dumps(result._asdict())}" for name, result in sorted(results.items()))
     RESULTS.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
+def with_version(result: Result, earlier: Result) -> Result:
+    """Add the version on which a step has last passed. A failure withdraws the claim only for the present version."""
+    if result.verdict == "passed":
+        return result._replace(passed_on=gale.__version__, kernel=".".join(re.findall(r"\d+", os.uname().release)[:2]))
+    return result if earlier.passed_on == gale.__version__ else result._replace(passed_on=earlier.passed_on)
+
+
 def current(name: str, steps: Mapping[str, Step]) -> Result:
     result = stored().get(name, Result(details="it has not run yet"))
+    if result.verdict == "passed" and result.passed_on != gale.__version__:
+        return result._replace(verdict="due", details=f"passed on {result.passed_on}")
     if not result.inputs or result.inputs == inputs_hash(steps[name], steps.values()):
         return result
     return result._replace(verdict="due", details=f"{result.verdict} before its inputs changed")
@@ -118,12 +140,12 @@ def main(arguments: Sequence[str], steps: Mapping[str, Step] = STEPS) -> int:
         "names", nargs="*", metavar="STEP", help="a step, a group such as faults, or all; by default gate"
     )
     parser.add_argument("--since", metavar="COMMIT", help="choose the steps whose inputs differ from this commit's")
-    parser.add_argument("--list", action="store_true", help="only print the table")
+    parser.add_argument("--list", action="store_true", help="run nothing, but print the table and write the page")
     parser.add_argument("--again", action="store_true", help="also repeat the steps that have passed")
     options = parser.parse_args(arguments)
     chosen: dict[str, Step] = {}
     for wanted in options.names or ["all" if options.since else "gate"]:
-        group = {name: step for name, step in steps.items() if wanted == "all" or f"{name}-".startswith(f"{wanted}-")}
+        group = steps if wanted == "all" else {name: steps[name] for name in selected(wanted, steps)}
         if not group:
             parser.exit(2, f"release-check: there is no step {wanted}; --list all shows the steps\n")
         chosen |= group
@@ -138,11 +160,12 @@ def main(arguments: Sequence[str], steps: Mapping[str, Step] = STEPS) -> int:
         for name in chosen:
             if not options.list and (options.again or current(name, steps).verdict != "passed"):
                 print(f"running {name}, with its output in {LOGS / name}.log", flush=True)
-                result = run(name, steps)
+                result = with_version(run(name, steps), stored().get(name, Result()))
                 store({other: earlier for other, earlier in stored().items() if other in steps} | {name: result})
+    PAGE.write_text(manual_page(stored(), steps))
 
     results = {name: current(name, steps) for name in chosen}
-    for name, (verdict, seconds, commit, details, _) in results.items():
+    for name, (verdict, seconds, commit, details, *_) in results.items():
         times = f"{seconds // 60:>3}:{seconds % 60:02} of {steps[name].minutes:>3g} min"
         print(f"{verdict:<8}{name:<26}{times}  {commit:<8}  {details}".rstrip())
     print(conclusion(list(results.values())))

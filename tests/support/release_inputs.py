@@ -7,11 +7,12 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from tests.support.release_claims import PAGE
 from tests.support.release_steps import Step
 
 RESULTS = Path("tests/release-check.json")
 RUNNER = "tests/support/release_*"
-NO_INPUTS = ":!bench/results", f":!{RUNNER}", f":!{RESULTS}"
+NO_INPUTS = ":!bench/results", f":!{RUNNER}", f":!{RESULTS}", f":!{PAGE}"
 """A change to these files makes no step due. A change to a step's own definition does."""
 _MODULE = re.compile(r"\b((?:tests|e2e|bench|gale_lab)(?:\.\w+)*)(?: import (\([^)]*|.*))?")
 """This matches a module of the test code, whether it is imported or named in a command."""

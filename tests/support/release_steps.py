@@ -1,9 +1,9 @@
 """Lists the steps of scripts/release-check, each with its inputs and its deadline on two cores.
 
-The steps of GATE must pass on the commit of a release, and their deadlines add up to two hours at most. Every other
-step is due when one of its inputs has changed. A release test belongs to the gate if that selects it, and otherwise to
-the step with the longest path that contains it. The part of a name before a hyphen is a group, which the command also
-accepts.
+The steps of GATE must pass on the commit of a release, and take two hours at most. Every other step must pass once for
+each version, and is due again when one of its inputs has changed. A release test belongs to the gate if that selects
+it, and otherwise to the step with the longest path that contains it. The part of a name before a hyphen is a group,
+which the command also accepts. release_claims.py says which claim of the manual each step supports.
 """
 
 import re
@@ -71,10 +71,13 @@ def _kernel(arguments: str, inputs: str, minutes: int = 20, variables: str = "")
 # These are inputs that several steps share.
 _PROGRAMS = "bpf/ gale/dataplane/programs/ gale/linux/bpf/"
 _PACKETS = "bpf/ gale/dataplane/ gale/linux/"
-_RAFT = "gale/raft/ gale/codec/ gale/core/cluster/"
-_DECISIONS = "gale/core/ gale/lb/"
-_FLOATING = "gale/core/floating/ gale/core/cluster/patience.py gale/lb/floating/ gale/dataplane/floating/"
-_CHECKS = "gale/net/ gale/core/health/ gale/lb/checks/"
+_RAFT = "gale/raft/ gale/codec/ gale/core/cluster/ gale/core/replication/ gale/lb/cluster/ gale/lb/loop/"
+_DECISIONS = "gale/core/ gale/lb/ gale/runtime/"
+_FLOATING = (
+    "bpf/failover/ gale/core/floating/ gale/core/cluster/patience.py gale/raft/leases.py gale/lb/floating/"
+    " gale/dataplane/floating/"
+)
+_CHECKS = "gale/net/ gale/core/health/ gale/core/balancing/ gale/core/config/check gale/lb/checks/"
 _COMMANDS = "gale/cli/ gale/config/ gale/rpc/ proto/ cmd/"
 _LAB = "gale_lab/"
 _BUILD = "pyproject.toml requirements/ setup.py MANIFEST.in scripts/install scripts/build scripts/deb"
@@ -85,6 +88,7 @@ _PRODUCT = "gale/ bpf/ proto/ requirements/runtime.lock"
 _NGINX = "nginx libnginx-mod-stream"
 _NSPAWN = "debootstrap slirp4netns systemd-container"
 _DATABASES = "mariadb-client-core mariadb-server-core pgbouncer postfix postgresql redis-server"
+_PARITY = f"{_NGINX} dnsmasq-base haproxy postgresql redis-server"
 DAY_PACKAGES = (
     f"{_NGINX} bind9-dnsutils conntrack haproxy keepalived openssh-server postgresql redis-server rsyslog unbound"
     " wireguard-go"
@@ -116,6 +120,7 @@ _SIMULATED_IN_GATE = (
 )
 GATE = {
     "gate-simulation": _tests("tests/sim", _PRODUCT, 11, only="|".join(_SIMULATED_IN_GATE), options="-n2"),
+    "gate-mutants": _tests("tests/sim/test_mutants.py", _PRODUCT, 20, options="-n2"),
     "gate-verifier": _kernel("verifier --quick", f"{_PROGRAMS} tests/packet/builds.py", 10),
     "gate-upgrades": _tests(
         "e2e/dataplane/test_upgrade_procedure.py tests/unit/core/test_released_state.py"
@@ -137,6 +142,8 @@ GATE = {
     "gate-chaos": _tests("e2e/chaos/test_seeds.py", f"{_PRODUCT} {_LAB}", 8, only=r"\[floating-(kill|gap)|\[pair-"),
     "gate-sustained-pair": _sustained("pair 1 4"),
     "gate-sustained-three": _sustained("three 2 3"),
+    "gate-parity": _tests("e2e/parity/test_parity.py", f"{_PRODUCT} {_LAB}", 8, apt=_PARITY),
+    "gate-day-bird": _day_with_bgp("bird"),
     "gate-day": _command(".venv/bin/python -m e2e.day --minutes 40", f"{_PRODUCT} {_LAB} e2e/day/", 43, DAY_PACKAGES),
 }
 
@@ -149,7 +156,6 @@ STEPS = {
     "sim-seeds": _tests("tests/sim", f"{_RAFT} {_DECISIONS}", 40, options="-n2"),
     "sim-outages": _tests("tests/sim/outages", f"{_RAFT} {_DECISIONS}", 80, options="-n2"),
     "sim-histories": _tests("tests/sim/outages/test_histories.py", f"{_RAFT} {_DECISIONS}", options="-n2"),
-    "sim-mutants": _tests("tests/sim/test_mutants.py", f"{_RAFT} {_FLOATING} gale/core/health/", options="-n2"),
     "packet-long": _tests("tests/packet", _PACKETS, 30, options="-n2"),
     "packet-fuzzer": _tests(
         "tests/packet/test_fuzz.py", "bpf/ tests/packet/fuzz/ tests/packet/oracle/", 40, options="-n2"
@@ -211,9 +217,7 @@ STEPS = {
         options="--monitoring",
         apt="chromium prometheus",
     ),
-    "parity": _tests(
-        "e2e/parity", f"bpf/ gale/dataplane/ {_CHECKS}", apt=f"{_NGINX} dnsmasq-base haproxy postgresql redis-server"
-    ),
+    "parity": _tests("e2e/parity", f"bpf/ gale/dataplane/ {_CHECKS}", apt=_PARITY),
     "parity-keepalived": _tests(
         _files("e2e/parity", "keepalived sync_group"), f"{_FLOATING} gale/importers/", 40, apt="curl haproxy keepalived"
     ),
@@ -226,7 +230,6 @@ STEPS = {
     "pair-ftp": _tests("e2e/pair/test_ftp.py", f"{_FLOATING} gale/dataplane/balancing/affinity.py", apt="curl vsftpd"),
     "pair-reunion": _tests("e2e/pair/test_reunion.py", _DECISIONS, 25, apt="curl haproxy keepalived"),
     "pair-survivor": _tests("e2e/pair/test_survivor.py", _DECISIONS, apt="curl dnsmasq-base redis-server"),
-    "day-bird": _day_with_bgp("bird"),
     "day-frr": _day_with_bgp("frr"),
     "chaos-seeds": _tests("e2e/chaos", f"bpf/ {_FLOATING} gale/core/flows/ gale/dataplane/flows/", 30, apt="bird2"),
     "chaos-standby": _tests("e2e/chaos/test_standby_faults.py", f"{_FLOATING} {_CHECKS}"),

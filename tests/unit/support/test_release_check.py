@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.release_check import main
+from tests.support.release_check import main, manual_page, stored
+from tests.support.release_claims import CLAIMS, PAGE, selected
 from tests.support.release_inputs import input_files, inputs_hash
 from tests.support.release_steps import GATE, STEPS, Step, owner
 from tests.support.released import COMMITS
@@ -34,6 +35,7 @@ def check(tmp_path, monkeypatch):
     Path(".gitignore").write_text("build\n")
     Path("build").mkdir()
     Path("tests").mkdir()
+    PAGE.parent.mkdir(parents=True)
     commit()
 
     def check(scripts, *arguments, minutes=1):
@@ -58,6 +60,28 @@ def test_a_step_that_has_passed_is_repeated_only_after_a_change_of_its_own(check
     assert check(repaired, "--list", "all") == (0, [])
     assert check(repaired) == (0, ["a"])
     assert check({"a": "true", "b": "true --with-another-option"}) == (0, ["b"])
+
+
+def test_the_manual_names_the_version_on_which_all_steps_of_a_claim_have_last_passed(check, monkeypatch):
+    monkeypatch.setattr("tests.support.release_claims.CLAIMS", {"Area": {"Both": "a b"}})
+    for version, b, chosen, ran, claimed in [
+        ("0.9.0", "true", "a", ["a"], "no recorded run"),
+        ("0.9.0", "true", "all", ["b"], "0.9.0"),
+        ("0.10.0", "false", "all", ["a", "b"], "0.9.0"),
+        ("0.10.0", "true", "all", ["b"], "0.10.0"),
+        ("0.10.0", "false", "all", ["b"], "no recorded run"),
+    ]:
+        monkeypatch.setattr("gale.__version__", version)
+        assert check({"a": "true", "b": b}, chosen)[1] == ran
+        assert PAGE.read_text().endswith(f"| Both | {claimed} |\n")
+
+
+def test_the_manual_says_what_the_record_says_and_has_a_claim_for_every_step(monkeypatch):
+    monkeypatch.chdir(ROOT)
+    names = " ".join(names for claims in CLAIMS.values() for names in claims.values())
+    assert not [name for name in names.split() if not selected(name, STEPS)]
+    assert selected(names, STEPS) == list(STEPS)
+    assert PAGE.read_text() == manual_page(stored(), STEPS), "run `scripts/release-check --list`"
 
 
 def test_since_chooses_the_steps_that_a_change_concerns(check):
@@ -94,8 +118,9 @@ def test_a_step_is_stopped_at_its_deadline_and_the_next_one_runs(check, capsys, 
     assert len(re.findall("FAILED .* stopped at its deadline", capsys.readouterr().out)) == 2
 
 
-def test_the_deadlines_of_the_gate_add_up_to_two_hours_at_most():
-    assert sum(step.minutes for step in GATE.values()) <= 120
+def test_the_recorded_gate_took_two_hours_at_most(monkeypatch):
+    monkeypatch.chdir(ROOT)
+    assert 0 < sum(result.seconds for name, result in stored().items() if name in GATE) <= 2 * 3600
 
 
 def test_a_change_to_the_readme_makes_only_the_steps_due_that_read_it():
