@@ -97,13 +97,14 @@ def main(config: Path, check: bool, detach: bool, ahead: bool, log_format: str, 
     use_one_heap()
     configure("debug" if debug else "info", log_format)
     from gale.lb import load_balancer  # loads Raft and gRPC, which only a running load balancer needs
+    from gale.lb.machine import programs
     from gale.lb.network.addresses import NewAddressError
 
     if ahead:
-        load_balancer.compile_for(settings)
+        programs.compile_for(settings)
         return
     if detach:
-        load_balancer.remove(settings)
+        programs.remove(settings)
         public, private = settings.public_interface, settings.private_interface
         subject = f"{public} no longer runs" if public == private else f"{public} and {private} no longer run"
         click.echo(f"{subject} gale's programs")

@@ -192,7 +192,7 @@ def _address_obstacles(config: LbConfig, with_ports: bool) -> Iterator[str]:
     """
     from gale.dataplane.host.interface_lock import is_gale_lb_running
     from gale.dataplane.listening.services import listeners, require_unassigned
-    from gale.lb.load_balancer import needed_ports, require_free  # loads Raft and gRPC
+    from gale.lb.api.ports import needed_ports, require_free
     from gale.lb.network.addresses import own_address, own_public_addresses, unlisted_remedy
     from gale.linux.netlink.interfaces import NoInterfaceError, interface_addresses, local_addresses
 

@@ -91,10 +91,11 @@ class NodeApi(services.NodeServiceServicer):
         state: Callable[[], ClusterState] = ClusterState,
         key: str = "",
         tunnels: TunnelPrefixes | None = None,
+        sockets: SocketGate | None = None,
     ) -> None:
         self._tunnels = tunnels
         self._key = key
-        self.sockets: SocketGate | None = None
+        self._sockets = sockets
         self._taking = asyncio.Lock()
         self._state = state
         self._load_balancer = load_balancer
@@ -155,7 +156,8 @@ class NodeApi(services.NodeServiceServicer):
             addresses=self._addresses,
             tunnel_sources=self._tunnels.prefixes if self._tunnels else (),
             revision=self._revision(),
-            wants_sockets=bool(self.sockets) and any(s.mode != "l4" and "tcp" in s.protocols for s in self._services()),
+            wants_sockets=bool(self._sockets)
+            and any(s.mode != "l4" and "tcp" in s.protocols for s in self._services()),
         )
 
     async def Checks(self, _: AsyncIterator[pb.Check], context: grpc.aio.ServicerContext) -> None:
@@ -200,7 +202,7 @@ class NodeApi(services.NodeServiceServicer):
 
     async def Sockets(self, _: AsyncIterator[pb.SocketReport], context: grpc.aio.ServicerContext) -> None:
         """Send a node its queries, and pass its reports on."""
-        if (gate := self.sockets) is None or (first := await context.read()) is grpc.aio.EOF:
+        if (gate := self._sockets) is None or (first := await context.read()) is grpc.aio.EOF:
             return
         await _require_own_name(first.node, caller(context), context)
         sender = first.node[:64], peer_address(context.peer())

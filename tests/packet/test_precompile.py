@@ -10,7 +10,7 @@ from gale.core.config.shared_config import SLOTS
 from gale.dataplane.listening.services import listeners
 from gale.dataplane.programs.program import is_compiled, load
 from gale.dataplane.settings import DataplaneSettings
-from gale.lb.load_balancer import compile_for
+from gale.lb.machine.programs import compile_for
 from gale.linux.bpf import program_cache
 
 pytestmark = pytest.mark.release("it compiles every build of a package")

@@ -15,6 +15,7 @@ from gale.core.state.cluster_state import ClusterState, LoadBalancer, Node, Node
 from gale.core.steps import at_once
 from gale.errors import DataplaneError
 from gale.lb.balancing.socket_reports import SocketReports
+from gale.lb.loop.reconciler import ProgrammedState
 from gale.runtime.clock import SystemClock
 from tests.packet.dsr import L2, NODE, OTHER, DsrBalancer
 from tests.packet.moving_slots import Client, MovingSlots
@@ -43,9 +44,9 @@ class Drain:
 
     def __init__(self, dsr: DsrBalancer, state: ClusterState, new_one_reports: bool = True) -> None:
         self.moving, self.state = MovingSlots(dsr), state
-        self.reconciler = SimpleNamespace(written=state, attached=True, generation=0, draining=SimpleNamespace())
-        self.controller = Mock(clock=SystemClock(), reconciler=self.reconciler, in_force=SimpleNamespace(private=None))
-        self.reports = SocketReports(self.controller, lambda: self.moving.pinned.reported)
+        self.programmed = ProgrammedState(written=state, attached=True)
+        self.lb, self.health = Mock(clock=SystemClock(), in_force=SimpleNamespace(private=None)), Mock()
+        self.reports = SocketReports(self.lb, Mock(), self.health, self.programmed, lambda: self.moving.pinned.reported)
         self.moving.assign_slots([NODE])
         self.moving.assign_slots([OTHER])
         self.stream = self.reports.stream(SENDER)
@@ -71,21 +72,21 @@ class Drain:
 
     @property
     def count(self):
-        counts = self.reconciler.draining.reported(self.state.nodes["old"])
+        counts = self.reports.counts(self.state.nodes["old"])
         return counts and counts.get(L2.name, "not reported")
 
 
 def test_a_complete_report_ends_the_learning_and_gives_the_drain_its_count(dsr: DsrBalancer) -> None:
     drain = Drain(dsr, cluster())
     assert drain.count is None
-    assert "old" in drain.reconciler.awaited_reports(drain.state)
+    assert "old" in drain.reports.missing_reports(drain.state)
     drain.answer(12)
     assert (drain.is_learning, drain.count) == (False, 12)
-    assert "old" not in drain.reconciler.awaited_reports(drain.state)
+    assert "old" not in drain.reports.missing_reports(drain.state)
     drain.stream.__exit__(None, None, None)
     drain.settle()
     assert drain.count == 12, "a drain does not end because the agent reconnects"
-    assert "old" in drain.reconciler.awaited_reports(drain.state)
+    assert "old" in drain.reports.missing_reports(drain.state)
 
 
 @pytest.mark.parametrize("change", [{"version": "0.8.0"}, {"reports_to": 1}], ids=str)

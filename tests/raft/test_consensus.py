@@ -36,7 +36,7 @@ async def test_a_tick_that_keeps_raising_is_a_problem_until_it_works_again(
 ) -> None:
     async with trio(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
-        monitor = ReplicaMonitor(Mock(consensus=leader), tmp_path)
+        monitor = ReplicaMonitor(leader, Mock(), Mock(), Mock(), tmp_path)
         with monkeypatch.context() as fault, capture_logs() as lines:
             fault.setattr(getattr(leader, part), "tick", tick := Mock(side_effect=KeyError(7)))
             await eventually(lambda: tick.call_count > 5)

@@ -19,12 +19,9 @@ from gale.core.state.cluster_state import Phase
 from gale.core.state.commands import Announce
 from gale.dataplane.settings import Listener
 from gale.lb.api.operations import Operations
-from gale.lb.changes.configuration import Configurator
-from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.cluster.backups import StateBackups
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
-from gale.lb.loop.controller import Controller
 from gale.net.probe import Result
 from gale.net.prober import Prober
 from gale.node.prepare.preparer import PreparationLoop, Preparer
@@ -38,6 +35,7 @@ from gale.rpc.node_service import NodeApi
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from gale.runtime.clock import SystemClock
+from tests.support.control_loop import ControlLoop
 from tests.support.ctl import keep_grpc_running
 from tests.support.fakes import MemoryConsensus, MemoryDataplane
 from tests.support.timeouts import WAIT_S
@@ -54,7 +52,8 @@ class Box:
         self,
         nodes: int,
         api: int,
-        controller: Controller,
+        controller: ControlLoop,
+        floating: FloatingAddresses,
         operator: Operations,
         consensus: MemoryConsensus,
         dataplane: MemoryDataplane,
@@ -62,7 +61,8 @@ class Box:
         self.nodes = f"127.0.0.1:{nodes}"
         self.api = Server(f"127.0.0.1:{api}")
         self.controller = controller
-        self.gate = HeartbeatReceiver(controller)
+        self.gate = controller.heartbeats
+        self.floating = floating
         self.operator = operator
         self.consensus = consensus
         self.dataplane = dataplane
@@ -96,18 +96,30 @@ async def load_balancer(
     structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.__stderr__))
     consensus, dataplane = MemoryConsensus(me), MemoryDataplane()
     announce = Announce(0, me, "127.0.0.1:1", gale.__version__, shared, enforces=False, leads=False)
-    controller = Controller(announce, consensus, dataplane, SystemClock())
-    floating = FloatingAddresses(
-        controller, flow_source=flow_source, replication_source=lambda api: fetch_replication(Server(api))
+    controller = ControlLoop(announce, consensus, dataplane, SystemClock())
+    floating = controller.floating_addresses(
+        flow_source=flow_source, replication_source=lambda api: fetch_replication(Server(api))
     )
-    controller.features += [floating, RouteAnnouncements(controller, floating, AsyncMock(return_value=Result()))]
-    changes = Configurator(controller, Reserved())
+    controller.features += [
+        floating,
+        RouteAnnouncements(
+            controller.local,
+            controller.scheduler,
+            dataplane,
+            controller.health,
+            controller.local_status,
+            floating,
+            AsyncMock(return_value=Result()),
+            lambda state: "",
+        ),
+    ]
+    changes = controller.configurator()
     controller.features += [changes] if configures else []
-    operator = Operations(controller, floating)
+    operator = controller.operations(floating)
     controller.features.append(operator.statistics)
     nodes, api = grpc.aio.server(), grpc.aio.server()
     ports = [server.add_insecure_port("127.0.0.1:0") for server in (nodes, api)]
-    add_NodeServiceServicer_to_server(NodeApi(ADDRESS, HeartbeatReceiver(controller), listeners, PRIVATE), nodes)
+    add_NodeServiceServicer_to_server(NodeApi(ADDRESS, controller.heartbeats, listeners, PRIVATE), nodes)
     management = ManagementApi(
         operator,
         quorum,
@@ -115,14 +127,14 @@ async def load_balancer(
         effective_config=lambda: in_force or EffectiveConfig(),
         wireguard=wireguard,
         changes=changes,
-        backups=directory and StateBackups(controller, directory, Reserved()),
+        backups=directory and StateBackups(controller.local, controller.scheduler, directory, Reserved()),
     )
     add_ManagementServiceServicer_to_server(management, api)
     await nodes.start()
     await api.start()
     loop = asyncio.create_task(controller.run())
     try:
-        yield Box(ports[0], ports[1], controller, operator, consensus, dataplane)
+        yield Box(ports[0], ports[1], controller, floating, operator, consensus, dataplane)
     finally:
         loop.cancel()
         stopping = [asyncio.create_task(server.stop(None)) for server in (nodes, api)]

@@ -14,13 +14,9 @@ from gale.codec.log import LogCodec
 from gale.core.cluster.handshake import Hello
 from gale.core.state.commands import Announce, AuditInfo
 from gale.errors import ConsensusError, RemoteError
-from gale.lb.api.operations import Operations
-from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.cluster.founding import end_founding, may_found
 from gale.lb.cluster.removal import RemovalMonitor
 from gale.lb.cluster.roster_keeper import RosterKeeper
-from gale.lb.floating.floating import FloatingAddresses
-from gale.lb.loop.controller import Controller
 from gale.net.identities import Role
 from gale.net.rate_limit import API_LIMITS
 from gale.raft.consensus import RaftConsensus
@@ -39,6 +35,7 @@ from gale.runtime.log import Refusals
 from tests.rpc.box import SHARED
 from tests.rpc.certificates import Folder
 from tests.rpc.ctl import ctl
+from tests.support.control_loop import ControlLoop
 from tests.support.fakes import MemoryDataplane
 from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S, eventually
@@ -82,19 +79,29 @@ class Member:
         self._running.push_async_callback(self.consensus.stop)
         tls.revoked = lambda: self.consensus.state.revoked
         me = Announce(0, self.address, self.api, gale.__version__, SHARED, False, False, self.contacts)
-        self.controller = controller = Controller(me, self.consensus, MemoryDataplane(), clock)
-        controller.features.append(RosterKeeper(controller, tls.who.key, partial(end_founding, self.directory)))
-        self.operator = Operations(controller, FloatingAddresses(controller))
+        self.controller = controller = ControlLoop(me, self.consensus, MemoryDataplane(), clock)
+        controller.features.append(
+            RosterKeeper(
+                controller.local,
+                controller.scheduler,
+                controller.programmed,
+                tls.who.key,
+                partial(end_founding, self.directory),
+            )
+        )
+        self.operator = controller.operations()
         server = await listen([self.api], API_LIMITS, tls)
         add_ManagementServiceServicer_to_server(
             ManagementApi(self.operator, self.contacts, self._api_port, tls), server
         )
-        nodes = NodeApi(self.address, HeartbeatReceiver(controller), state=lambda: controller.state, key=tls.who.key)
+        nodes = NodeApi(self.address, controller.heartbeats, state=lambda: controller.state, key=tls.who.key)
         add_NodeServiceServicer_to_server(nodes, server)
         await server.start()
         self._running.push_async_callback(server.stop, None)
-        await self.consensus.start(controller.wake)
-        controller.features.append(RemovalMonitor(controller, tls, self.directory, self._api_port))
+        await self.consensus.start(controller.scheduler.wake)
+        controller.features.append(
+            RemovalMonitor(controller.local, controller.conditions, tls, self.directory, self._api_port)
+        )
         self._running.callback(asyncio.create_task(controller.run()).cancel)
 
     async def stop(self) -> None:

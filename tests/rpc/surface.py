@@ -166,7 +166,7 @@ async def output_lines(folder: Path) -> set[str]:
     ):
         log = box.consensus
         await eventually(lambda: box.phase() is Phase.ROUTING and log.state.config_in_log and log.state.floating)
-        await eventually(lambda: box.controller.reconciler.generation == log.state.generation)
+        await eventually(lambda: box.controller.programmed.generation == log.state.generation)
         number = log.state.nodes["web"].number
         box.dataplane.flows.all = [Flow("192.0.2.7", 4, "tcp", "default", PUBLIC, 8080, number, 5, "established", 0.1)]
         lines.update(_shape("page /page.json ", json.loads((await site.get("/page.json?service=default"))[2])))

@@ -27,7 +27,7 @@ async def box() -> AsyncIterator[Box]:
         await box.consensus.propose(Announce(0, OTHER, "127.0.0.1:1", "0.5.0", FLOATING, False, False))
         await box.consensus.propose(Assign(0, PUBLIC, holding(box).index, ADDRESS, TERM, True, "it is new"))
         assert holding(box).holder == ADDRESS
-        await box.controller.stepped()  # Its log lines must not get into the output of gale-ctl.
+        await box.controller.scheduler.stepped()  # Its log lines must not get into the output of gale-ctl.
         yield box
 
 

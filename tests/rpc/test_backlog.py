@@ -55,16 +55,16 @@ async def test_a_silent_node_is_taken_out_only_when_the_queue_moves() -> None:
     queue = Queue()
     async with load_balancer() as box, serving(box, grpc.aio.server(interceptors=[queue])) as self_call:
         lb = box.controller
-        lb.features.append(HeartbeatBacklog(lb, [self_call]))
+        lb.features.append(HeartbeatBacklog(lb.clock, lb.health.detector, [self_call]))
         while box.phase() is not Phase.ROUTING:
             box.gate.check(NodeInfo("web", "127.0.0.1"), serving=True)
             await asyncio.sleep(0.02)
         while OVERLOADED not in lb.local_status().conditions:
-            await lb.stepped()
+            await lb.scheduler.stepped()
         assert box.phase() is Phase.ROUTING
         queue.moves.set()
         while box.phase() is Phase.ROUTING or OVERLOADED in lb.local_status().conditions:
-            await lb.stepped()
+            await lb.scheduler.stepped()
 
 
 @pytest.mark.parametrize(("tls", "refusal"), [(False, "IPv4 only"), (True, "TLS 1.3 only")])

@@ -17,8 +17,6 @@ from gale.core.state.cluster_state import Phase
 from gale.core.state.commands import Announce
 from gale.dataplane.settings import Listener
 from gale.errors import HostError, NoAnswerError, RemoteError
-from gale.lb.checks.heartbeats import HeartbeatReceiver
-from gale.lb.loop.controller import Controller
 from gale.net.prober import Prober
 from gale.net.rate_limit import NODE_LIMITS
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
@@ -31,6 +29,7 @@ from gale.rpc.v1 import node_pb2, node_pb2_grpc
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from gale.runtime.clock import SystemClock
 from tests.rpc.box import ADDRESS, PRIVATE, SHARED, load_balancer, node
+from tests.support.control_loop import ControlLoop
 from tests.support.fakes import MemoryConsensus, MemoryDataplane
 from tests.support.timeouts import WAIT_S, eventually
 
@@ -93,7 +92,7 @@ async def test_a_node_learns_a_shorter_timeout_without_failing() -> None:
     async with load_balancer() as box, node(box.nodes):
         await eventually(lambda: box.phase() is Phase.ROUTING)
         shared = replace(SHARED, health=replace(SHARED.health, checks_timeout_ms=240))  # less than the interval so far
-        box.controller.announce(Announce(0, ADDRESS, "127.0.0.1:1", "0.1.0", shared, enforces=False, leads=False))
+        box.controller.local.announce(Announce(0, ADDRESS, "127.0.0.1:1", "0.1.0", shared, enforces=False, leads=False))
         await asyncio.sleep(1.6)  # This is 600 ms longer than the previous timeout.
         assert box.phase() is Phase.ROUTING
         assert not box.consensus.state.nodes["web"].fails
@@ -101,7 +100,7 @@ async def test_a_node_learns_a_shorter_timeout_without_failing() -> None:
 
 async def test_a_stream_ends_if_the_settings_changed_just_before_it_began() -> None:
     announce = Announce(0, ADDRESS, "127.0.0.1:1", gale.__version__, SHARED, enforces=False, leads=False)
-    gate = HeartbeatReceiver(Controller(announce, MemoryConsensus(ADDRESS), MemoryDataplane(), SystemClock()))
+    gate = ControlLoop(announce, MemoryConsensus(ADDRESS), MemoryDataplane(), SystemClock()).heartbeats
     api, server = NodeApi(ADDRESS, gate), grpc.aio.server()
     port = server.add_insecure_port("127.0.0.1:0")
     add_NodeServiceServicer_to_server(api, server)
@@ -191,9 +190,9 @@ async def test_a_node_finds_a_load_balancer_that_starts_later() -> None:
     async with node(address):
         consensus = MemoryConsensus(ADDRESS)
         announce = Announce(0, ADDRESS, "127.0.0.1:1", "0.1.0", SHARED, enforces=False, leads=False)
-        controller = Controller(announce, consensus, MemoryDataplane(), SystemClock())
+        controller = ControlLoop(announce, consensus, MemoryDataplane(), SystemClock())
         server = await listen([address], NODE_LIMITS)
-        add_NodeServiceServicer_to_server(NodeApi(ADDRESS, HeartbeatReceiver(controller)), server)
+        add_NodeServiceServicer_to_server(NodeApi(ADDRESS, controller.heartbeats), server)
         await server.start()
         loop = asyncio.create_task(controller.run())
         await eventually(lambda: "web" in consensus.state.nodes and consensus.state.nodes["web"].phase is Phase.ROUTING)

@@ -187,7 +187,7 @@ async def test_a_drain_needs_the_count_of_every_load_balancer_that_forwards(shar
 
 async def test_a_load_balancer_that_lacks_the_newest_assignment_reports_no_count() -> None:
     async with load_balancer(shared=FLOATING) as box:
-        await eventually(lambda: box.controller.reconciler.attached and box.consensus.state.floating)
+        await eventually(lambda: box.controller.programmed.attached and box.consensus.state.floating)
         floating = box.consensus.state.floating
         box.consensus.leader = OTHER
         for ahead, counted in ((0, True), (1, False)):

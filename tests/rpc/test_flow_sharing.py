@@ -165,7 +165,7 @@ async def test_a_holder_with_an_expired_lease_does_not_claim_to_have_sent_every_
     await eventually(lambda: holder.controller.local_status().leases)
     index = holder.consensus.state.floating[PUBLIC].index
     holder.consensus.leases.ends_ms[index] = SystemClock().monotonic_ms() + 200
-    holder.consensus.leases.extended()  # A lease that is already over would not be written.
+    holder.floating.extend_leases()  # A lease that is already over would not be written.
     await eventually(lambda: not holder.controller.local_status().leases)
     (address,) = free_addresses(1)
     async with api(holder, address), aclosing(follow_flows(Server(address), OTHER)) as messages:
@@ -350,8 +350,8 @@ async def test_flows_that_arrive_before_their_service_are_sent_again(holder: Box
             await eventually(lambda: other.controller.local_status().sharing.received >= 2)
             assert not late.adopted
             other.dataplane.loading = True
-            other.controller.wake()
-            await other.controller.stepped()
+            other.controller.scheduler.wake()
+            await other.controller.scheduler.stepped()
             assert other.controller.local_status().sharing.replication[ADDRESS].delay_ms == NEVER_MS
             late.known = known
             await eventually(lambda: late.adopted == {1, 2})

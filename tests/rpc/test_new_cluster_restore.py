@@ -63,7 +63,7 @@ async def test_a_restore_neither_drains_a_new_machine_nor_takes_its_address_unas
 async def test_a_restore_right_after_the_start_waits_for_the_first_configuration(backup: Path) -> None:
     async with cluster(backup.parent, OLD) as box:
         assert not box.consensus.state.config_in_log
-        backups = StateBackups(box.controller, backup.parent, Reserved())
+        backups = StateBackups(box.controller.local, box.controller.scheduler, backup.parent, Reserved())
         content = await asyncio.to_thread(backup.read_bytes)
         await backups.restore(await backups.read(content), content, AuditInfo(), force=False, dry_run=False)
         assert box.consensus.state.shared.by_name.keys() == {"web", "shop"}
@@ -78,12 +78,17 @@ async def test_nothing_is_forwarded_before_the_first_restore(backup: Path, monke
     file.write_bytes(content[:-1])
     async with cluster(backup.parent, NEW) as box:
         controller = box.controller
-        feature = FirstRestore(controller, StateBackups(controller, backup.parent, Reserved()), backup.parent)
+        feature = FirstRestore(
+            controller.local,
+            StateBackups(controller.local, controller.scheduler, backup.parent, Reserved()),
+            backup.parent,
+        )
         controller.features.append(feature)
+        controller.new_reconciler(is_held_back=feature.blocks_forwarding)
         await eventually(lambda: any("checksum is wrong" in condition.text for condition in feature.conditions()))
-        assert not controller.reconciler.attached
+        assert not controller.programmed.attached
         file.write_bytes(content)
-        await eventually(lambda: controller.reconciler.attached)
+        await eventually(lambda: controller.programmed.attached)
         services = box.consensus.state.shared.services
         assert {service.name: service.addresses for service in services} == {"web": (NEW,), "shop": (NEW,)}
         await eventually(lambda: not file.exists())

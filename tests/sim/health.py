@@ -242,7 +242,7 @@ class Servers:
         await asyncio.sleep(SAMPLE_S)
         with self._trace.deferring_violations():
             for machine in self._machines:
-                if machine.process and machine.process.controller and machine.process.controller.reconciler.attached:
+                if machine.process and machine.process.controller and machine.process.controller.programmed.attached:
                     self._check_slots(machine, asyncio.get_running_loop().time())
 
     def _check_slots(self, machine: Machine, now_s: float) -> None:

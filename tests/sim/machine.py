@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 import gale
 from gale.codec.log import LogCodec
-from gale.core.changes.validation import Reserved
 from gale.core.cluster.handshake import Hello
 from gale.core.config.shared_config import SharedConfig
 from gale.core.state.cluster_state import ClusterState, NodeInfo
@@ -15,12 +14,8 @@ from gale.core.state.commands import Announce
 from gale.errors import GaleError
 from gale.lb.changes.configuration import Configurator
 from gale.lb.changes.loaded_files import LoadedFiles
-from gale.lb.checks.heartbeats import HeartbeatReceiver
-from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.cluster.roster_keeper import RosterKeeper
-from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.leader_placement import LeaderPlacement
-from gale.lb.loop.controller import Controller
 from gale.raft.consensus import RaftConsensus
 from gale.raft.disk import DiskError
 from gale.raft.replica import Replica
@@ -30,6 +25,7 @@ from tests.sim.disk import Drive, SimDisk
 from tests.sim.holders import Holders
 from tests.sim.loop import VirtualLoop, World
 from tests.sim.network import Host, Network
+from tests.support.control_loop import ControlLoop
 from tests.support.fakes import MemoryDataplane
 
 if TYPE_CHECKING:
@@ -93,7 +89,7 @@ class Process:
         self.host = host
         self.disk = disk
         self.consensus: RaftConsensus | None = None
-        self.controller: Controller | None = None
+        self.controller: ControlLoop | None = None
         self.configurator: Configurator | None = None
         self.dataplane = dataplane
         self.refused = ""  # why it refused to start
@@ -196,11 +192,11 @@ class Machine:
     def receive_heartbeat(self, info: NodeInfo, serving: bool) -> None:
         """Deliver a node's heartbeat, if gale-lb runs."""
         if self.process and self.process.controller:
-            HeartbeatReceiver(self.process.controller).check(info, serving)
+            self.process.controller.heartbeats.check(info, serving)
 
     def receive_goodbye(self, info: NodeInfo) -> None:
         if self.process and self.process.controller:
-            self.spawn(HeartbeatReceiver(self.process.controller).goodbye(info))
+            self.spawn(self.process.controller.heartbeats.goodbye(info))
 
     def _end(self, silently: bool) -> bool:
         process, self.process = self.process, None
@@ -234,22 +230,21 @@ class Machine:
             conf.logCompactionMinEntries = self.entries_before_snapshot or conf.logCompactionMinEntries
             conf.appendEntriesBatchSizeBytes = self.append_bytes or conf.appendEntriesBatchSizeBytes
             process.consensus = consensus
-            process.controller = Controller(
-                me, consensus, process.dataplane, self.clock, self.takes_over_without_quorum
-            )
-            process.controller.features.append(FloatingAddresses(process.controller, self.takes_over_without_quorum))
-            process.controller.features.append(LeaderPlacement(process.controller))
+            takes_over = self.takes_over_without_quorum
+            process.controller = controller = ControlLoop(me, consensus, process.dataplane, self.clock, takes_over)
+            lb, scheduler = controller.local, controller.scheduler
+            floating = controller.floating_addresses(takes_over_without_quorum=takes_over)
+            controller.features += [floating, LeaderPlacement(lb)]
             if self.key:
-                process.controller.features.append(RosterKeeper(process.controller, self.key, self._founded))
+                controller.features.append(RosterKeeper(lb, scheduler, controller.programmed, self.key, self._founded))
             if self.configures:
-                process.configurator = Configurator(process.controller, Reserved(), loaded=self.loaded)
-                process.controller.features.append(process.configurator)
+                process.configurator = controller.configurator(loaded=self.loaded)
+                controller.features.append(process.configurator)
             if self.servers:
-                sources, probe = partial(self.servers.sources, self), partial(self.servers.answer, self)
-                checks = NodeChecks(process.controller, sources, probe)
-                process.controller.features.append(checks)
+                checks = controller.node_checks(partial(self.servers.sources, self), partial(self.servers.answer, self))
+                controller.features.append(checks)
                 self.spawn(checks.run())
-            await consensus.start(changed=process.controller.wake, status_changed=process.controller.hurry)
+            await consensus.start(scheduler.wake, scheduler.hurry, floating.extend_leases)
         except GaleError as error:
             process.refused = str(error)
             process.because_of_disk = isinstance(error, DiskError)

@@ -113,7 +113,7 @@ class Editors:
         self._files[file.digest] = file
         self._edits[machine.address, file.digest] += 1
         if rng.random() < 0.7 and machine.process and controller:
-            machine.process.loop.call_soon(controller.announce, replace(controller.me, shared=file))
+            machine.process.loop.call_soon(controller.local.announce, replace(controller.me, shared=file))
 
     async def _command(self, machine: Machine) -> None:
         assert machine.process

@@ -10,11 +10,11 @@ from gale.core.conditions import Condition
 from gale.core.config.shared_config import HealthPolicy
 from gale.core.floating.lease import EXPIRY_WAIT_MS
 from gale.core.state.cluster_state import NodeInfo, Phase
-from gale.lb.loop.controller import Controller
 from gale.raft.voting import ELECTION_MAX_S
 from tests.sim.cluster import Cluster, Setting
 from tests.sim.machine import Machine
 from tests.sim.network import Host
+from tests.support.control_loop import ControlLoop
 
 pytestmark = pytest.mark.thorough("simulated clusters")
 
@@ -48,7 +48,7 @@ class Scene:
     def run_until_all_rest(self) -> None:
         for _ in range(1_500):
             self.run(TURN_S)
-            loops = [loop for machine in self.machines for loop in (controller(machine), machine.consensus)]
+            loops = [loop for machine in self.machines for loop in (controller(machine).scheduler, machine.consensus)]
             if all(loop._pacer.is_resting for loop in loops):
                 return
         pytest.fail("a load balancer does not come to rest")
@@ -74,7 +74,7 @@ class Scene:
         return {node.address for view in views for node in view.nodes.values()}
 
 
-def controller(machine: Machine) -> Controller:
+def controller(machine: Machine) -> ControlLoop:
     assert machine.process
     assert machine.process.controller
     return machine.process.controller
@@ -181,7 +181,7 @@ def test_a_rest_does_not_delay_the_move_from_an_ineligible_holder(scene: Scene, 
     faulty = scene.with_role(leads)
     assert faulty.address in scene.holders()
     controller(faulty).conditions.report(Condition("injected", "eth0 is down", blocks_addresses=True))
-    controller(faulty).hurry()
+    controller(faulty).scheduler.hurry()
     assert scene.seconds_until_served_without(faulty) < 0.15
 
 
@@ -212,7 +212,7 @@ def test_one_late_reply_keeps_the_leader_awake_only_briefly(scene: Scene) -> Non
     assert not leader.consensus._pacer.is_resting
     scene.run(0.2)
     assert leader.consensus._pacer.is_resting
-    assert controller(leader)._pacer.is_resting
+    assert controller(leader).scheduler._pacer.is_resting
 
 
 @pytest.mark.parametrize(("size", "floating"), [(3, 1)])

@@ -325,7 +325,6 @@ class MemoryLeases:
 
     def __init__(self) -> None:
         self.ends_ms: dict[int, int] = {}
-        self.extended = self.link_report_changed = lambda: None
         self.swap_reports: dict[str, SwapReport] = {}
         self.ineligible_reason = "it starts"
         self.supports_leader = True

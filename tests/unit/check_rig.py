@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 import gale
-from gale.core.changes.validation import Reserved
 from gale.core.config.check import Check
 from gale.core.config.keys import from_table
 from gale.core.config.listed_node import ListedNode
@@ -22,15 +21,14 @@ from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import Announce, Command
 from gale.core.state.listed_nodes import nodes_to_show
 from gale.core.state.outcome import Outcome
-from gale.lb.changes.configuration import Configurator
 from gale.lb.checks.direct_probe import Way
-from gale.lb.checks.node_checks import NodeChecks, retire_delisted_nodes
+from gale.lb.checks.node_checks import retire_delisted_nodes
 from gale.lb.checks.prober import Prober
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
 from gale.net.probe import Result
 from gale.net.source_ports import SourcePorts
 from gale.types import NextHopStatus
+from tests.support.control_loop import ControlLoop
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 
 ME, A, B = "10.0.0.1:9090", "10.1.0.1", "10.1.0.2"
@@ -112,12 +110,20 @@ class Rig:
         shared = SharedConfig(from_table(HealthPolicy, health), services, nodes=nodes)
         if not self.tasks:
             me = Announce(0, ME, "", gale.__version__, shared, False, False, self.members)
-            self.lb = Controller(me, self.consensus, self.dataplane, self.clock)
-            checks = NodeChecks(self.lb, lambda: SOURCES, Prober(self.lb, lambda: SOURCES, find_way=self._way).probe)
-            self.lb.features += [Configurator(self.lb, Reserved()), checks]
-            work = self.lb.run(), checks.run(), retire_delisted_nodes(self.lb, self.count_flows)
+            self.lb = ControlLoop(me, self.consensus, self.dataplane, self.clock)
+            checks = self.lb.node_checks(
+                lambda: SOURCES, Prober(self.lb.local, self.lb.health, lambda: SOURCES, find_way=self._way).probe
+            )
+            self.lb.features += [self.lb.configurator(), checks]
+            work = (
+                self.lb.run(),
+                checks.run(),
+                retire_delisted_nodes(
+                    self.lb.local, self.lb.scheduler, self.lb.health, self.lb.reconciler, self.count_flows
+                ),
+            )
             self.tasks = [self.loop.create_task(coroutine) for coroutine in work]
-        self.lb.announce(replace(self.lb.me, shared=shared))
+        self.lb.local.announce(replace(self.lb.me, shared=shared))
         self.wait(wait_s)
 
     def stop(self) -> None:

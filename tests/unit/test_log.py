@@ -13,9 +13,9 @@ from structlog.testing import capture_logs
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state.cluster_state import NodeInfo, Transition
 from gale.core.state.commands import Announce
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.event_log import CHANGES_MAX, EventLog
 from gale.runtime.log import LINES_MAX, LogRateLimiter
+from tests.support.control_loop import ControlLoop
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 from tests.support.timeouts import WAIT_S
 
@@ -98,13 +98,13 @@ def test_suppressed_lines_are_reported_as_a_count() -> None:
 
 
 @pytest.fixture
-def controller() -> Controller:
+def controller() -> ControlLoop:
     shared = SharedConfig(HealthPolicy(3, 1_000), (Service("default", 8080, 80),))
     me = Announce(0, ME, "127.0.0.1:1", "0.2.0", shared, enforces=False, leads=False)
-    return Controller(me, MemoryConsensus(ME), MemoryDataplane(), ManualClock())
+    return ControlLoop(me, MemoryConsensus(ME), MemoryDataplane(), ManualClock())
 
 
-def test_refusals_with_ever_new_names_do_not_fill_the_disk(controller: Controller) -> None:
+def test_refusals_with_ever_new_names_do_not_fill_the_disk(controller: ControlLoop) -> None:
     with capture_logs() as lines:
         for number in range(5_000):
             controller.health.refusals.refuse(NodeInfo(f"stranger-{number}", "10.0.0.9"), "the name is taken")

@@ -21,8 +21,8 @@ from gale.dataplane.host.interface_lock import is_gale_lb_running
 from gale.dataplane.host.records import attached_interfaces
 from gale.errors import ConfigError, GaleError, HostError, RemoteError
 from gale.installed.installation import installation
-from gale.lb import load_balancer
 from gale.lb.floating.interface_addresses import ON_INTERFACE
+from gale.lb.machine import programs
 from gale.node import agent
 from gale.node.load_balancers import state_directory
 from gale.runtime.log import configure_for_cli
@@ -122,8 +122,8 @@ def _detach() -> None:
         if LB.config.exists():
             click.echo(f"warning: {error}; so a WireGuard interface would stay until a reboot", err=True)
     else:
-        load_balancer.remove(config)
+        programs.remove(config)
         if config.state_directory != STATE_DIRECTORY:
             click.echo(f"warning: {config.state_directory}: is not the usual state directory, so it stays", err=True)
     for public, private in attached_interfaces():  # gale-lb may have run with another file, as in the quick start.
-        load_balancer.remove_programs(public, private)
+        programs.remove_programs(public, private)

@@ -1,20 +1,31 @@
 """Answers operators' queries and commits their commands, for the gRPC API and the status page."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
-from gale.contracts import Capture, FlowTable
+from gale.contracts import Capture, Dataplane, FlowTable
 from gale.core.admin.admin_commands import apply_admin_command, truncate_texts, why_command_unsupported
+from gale.core.health.checks.tracker import HealthTracker
 from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import AdminCommand, Barrier
 from gale.core.state.outcome import Outcome, Rejected
 from gale.core.state.state_builder import StateBuilder
 from gale.lb.floating.floating import FloatingAddresses
-from gale.lb.loop.controller import Controller
+from gale.lb.loop.local import LocalLoadBalancer
+from gale.lb.loop.reconciler import Reconciler
 from gale.lb.status.open_connections import OpenConnectionCounter
 from gale.lb.status.statistics import Statistics
 from gale.runtime.runner import in_slices
-from gale.types import Counters, Explanation, NextHopStatus, PacketFilter, PacketQuery, PacketSample, Traffic
+from gale.types import (
+    Counters,
+    Explanation,
+    LocalStatus,
+    NextHopStatus,
+    PacketFilter,
+    PacketQuery,
+    PacketSample,
+    Traffic,
+)
 
 FLOWLESS = ("no_flow", "taking_over", "derived", "to_holder", "not_held", "flow_awaited", "cookie_unproved")
 """A client's packet gets one of these verdicts if it is from the middle of an unknown flow."""
@@ -23,22 +34,31 @@ FLOWLESS = ("no_flow", "taking_over", "derived", "to_holder", "not_held", "flow_
 class Operations:
     """Operations implements gale.contracts.Operator, whose methods are documented there."""
 
-    def __init__(self, controller: Controller, floating: FloatingAddresses) -> None:
-        self._consensus = controller.consensus
-        self._in_force = controller.in_force
-        self._dataplane = controller.dataplane
-        self._clock = controller.clock
-        self._reconciler = controller.reconciler
-        self.address = controller.address
-        self.local_status = controller.local_status
-        self.awaits_check = controller.health.awaits_check
+    def __init__(
+        self,
+        lb: LocalLoadBalancer,
+        dataplane: Dataplane,
+        health: HealthTracker,
+        reconciler: Reconciler,
+        local_status: Callable[[], LocalStatus],
+        floating: FloatingAddresses,
+        statistics: Statistics,
+    ) -> None:
+        self._consensus = lb.consensus
+        self._in_force = lb.in_force
+        self._dataplane = dataplane
+        self._clock = lb.clock
+        self._reconciler = reconciler
+        self.address = lb.address
+        self.local_status = local_status
+        self.awaits_check = health.awaits_check
         self.verify = self._reconciler.verify
         self.hand_over = self._consensus.hand_over
         self.recover = self._consensus.recover
         self.stream_flows = floating.exchange.stream
         self.confirm_flows = floating.confirmations.wait
         self.open_connections = OpenConnectionCounter(lambda: self.flows, lambda: self.state).get
-        self.statistics = Statistics(controller)
+        self.statistics = statistics
 
     @property
     def state(self) -> ClusterState:

@@ -14,14 +14,17 @@ from dataclasses import dataclass, replace
 
 from gale.core.conditions import Condition
 from gale.core.flows.sockets import UNKNOWN, ServiceSlots, SocketQuery, SocketReport
+from gale.core.health.checks.tracker import HealthTracker
 from gale.core.state.cluster_state import ClusterState, Node
 from gale.core.steps import Steps
 from gale.core.text.listing import join_some
 from gale.dataplane.balancing.slot_moves import MOVED
 from gale.dataplane.flows.reported_sockets import ReportedSockets, Runs
 from gale.errors import DataplaneError
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
+from gale.lb.loop.local import LocalLoadBalancer
+from gale.lb.loop.reconciler import ProgrammedState
+from gale.lb.loop.scheduler import StepScheduler
 from gale.runtime.runner import run_steps
 
 REVIEW_MS = 10_000  # The queries are reviewed this often, because learning periods end without a change of the maps.
@@ -57,16 +60,24 @@ class SocketReports(Feature):
 
     name = "socket queries"
 
-    def __init__(self, controller: Controller, table: Callable[[], ReportedSockets]) -> None:
-        super().__init__(controller.clock)
-        self._controller, self._reconciler = controller, controller.reconciler
+    def __init__(
+        self,
+        lb: LocalLoadBalancer,
+        scheduler: StepScheduler,
+        health: HealthTracker,
+        programmed: ProgrammedState,
+        table: Callable[[], ReportedSockets],
+    ) -> None:
+        super().__init__(lb.clock)
+        self._lb = lb
+        self._scheduler = scheduler
+        self._health = health
+        self._programmed = programmed
         self._table = table
         self._agents: dict[Sender, _Agent] = {}
         self._asked_for: object = None  # The queries are right for this result of `_inputs`.
         self._answered = set[Sender]()  # The learning periods do not follow these nodes' answers yet.
         self._asking = self.add_job(lambda: run_steps(self._ask()) if self._agents else None, REVIEW_MS)
-        self._reconciler.awaited_reports = self._awaited
-        self._reconciler.draining.reported = self._counts
 
     def step(self, state: ClusterState) -> None:
         if self._agents and (self._answered or self._asked_for != self._inputs()):
@@ -78,7 +89,7 @@ class SocketReports(Feature):
         changed = asyncio.Event()
         self._agents[sender] = agent = _Agent(changed)
         self._asking.request()
-        self._controller.hurry()
+        self._scheduler.hurry()
         try:
             yield changed
         finally:
@@ -117,12 +128,12 @@ class SocketReports(Feature):
                 table.sessions[agent.number] = query.session
         if self._answered or table.lacks_flags:
             self._asking.request()
-            self._controller.wake()
+            self._scheduler.wake()
 
     def _inputs(self) -> object:
         """Return everything that the queries depend on, apart from the time."""
-        table, nodes = self._table(), self._reconciler.written.nodes
-        return table, table.maps.slots.writes, table.maps.directory, table.failed, self._reconciler.attached, nodes
+        table, nodes = self._table(), self._programmed.written.nodes
+        return table, table.maps.slots.writes, table.maps.directory, table.failed, self._programmed.attached, nodes
 
     def _ask(self) -> Steps[None]:
         """Flag the reported slots, end the learning periods that are no longer needed, and then renew the queries."""
@@ -133,7 +144,7 @@ class SocketReports(Feature):
             if not table.maps.slots.has_moved and all(agent.is_steady for agent in self._agents.values()):
                 return
             yield from self._end_learning(table, answered)
-        inputs, state, services = self._inputs(), self._reconciler.written, []
+        inputs, state, services = self._inputs(), self._programmed.written, []
         for service in table.services():
             services.append(service)
             yield
@@ -157,8 +168,8 @@ class SocketReports(Feature):
         Connections from before a change of their service need the whole period. So does a member that reports nothing,
         because the period records its new connections for the case that their slots move again.
         """
-        state, slots = self._reconciler.written, table.maps.slots
-        if not answered or not self._reconciler.attached or table.maps.has_previous_listeners:
+        state, slots = self._programmed.written, table.maps.slots
+        if not answered or not self._programmed.attached or table.maps.has_previous_listeners:
             return
         complete = defaultdict[str, set[int]](set)
         for name, address in answered:
@@ -184,7 +195,7 @@ class SocketReports(Feature):
             if number and number not in table.failed.get(service.name, ())
         )
         query, target = agent.query, _target(table, number)
-        situation = self._reconciler.attached, [runs.get(number | MOVED) for _, runs in services]
+        situation = self._programmed.attached, [runs.get(number | MOVED) for _, runs in services]
         is_retry = agent.failed_ms is not None and self._clock.monotonic_ms() - agent.failed_ms >= RETRY_MS
         if not query or target != agent.target or is_retry:
             table.sessions.pop(agent.number, None)
@@ -197,24 +208,24 @@ class SocketReports(Feature):
         if agent.changed:
             agent.changed.set()
 
-    def _counts(self, node: Node) -> Mapping[str, int] | None:
+    def counts(self, node: Node) -> Mapping[str, int] | None:
         """Return a node's reported connections for each service that its agent sees, or None until it has answered."""
         agent = self._agents.get((node.info.id, node.info.address))
         if agent is None or (not agent.changed and self._clock.monotonic_ms() - agent.ended_ms >= RECONNECT_MS):
             return {}
         return agent.counts if self._asked_for == self._inputs() else None
 
-    def _awaited(self, state: ClusterState) -> str:
+    def missing_reports(self, state: ClusterState) -> str:
         """Return what this machine should wait for before it gets l2 and l3 clients, or an empty string.
 
         An agent opens its stream before it sends heartbeats, so one that has only done the latter is too old to report.
         """
         if not (table := self._table()).maps.directory.dsr_tcp_listeners:
             return ""
-        is_behind = self._controller.in_force.private or self._reconciler.generation != state.generation
-        if self._reconciler.attached and is_behind:
+        is_behind = self._lb.in_force.private or self._programmed.generation != state.generation
+        if self._programmed.attached and is_behind:
             return "its slots may be outdated"
-        detector, now_ms = self._controller.health.detector, self._clock.monotonic_ms()
+        detector, now_ms = self._health.detector, self._clock.monotonic_ms()
         is_current = self._asked_for == self._inputs() and not table.lacks_flags
 
         def is_known(node: Node) -> bool:

@@ -22,8 +22,9 @@ from gale.core.versions import ADOPTION_SINCE, CONFIGURATION_SINCE, parse_versio
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.lb.changes.file_sync import FileSync
 from gale.lb.changes.loaded_files import LoadedFiles
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
+from gale.lb.loop.local import LocalLoadBalancer
+from gale.runtime.conditions import ConditionTracker
 from gale.runtime.runner import run_steps
 from gale.types import ReloadEffects
 
@@ -38,26 +39,28 @@ class Configurator(Feature):
 
     def __init__(
         self,
-        controller: Controller,
+        lb: LocalLoadBalancer,
+        loop_conditions: ConditionTracker,
         reserved: Reserved,
         require_possible: Callable[[SharedConfig], object] = lambda _: None,
         loaded: LoadedFiles | None = None,
         file: FileVersion | None = None,
     ) -> None:
-        super().__init__(controller.clock)
+        super().__init__(lb.clock)
         self._require_possible = require_possible
-        self._controller = controller
-        self._consensus = controller.consensus
+        self._lb = lb
+        self._consensus = lb.consensus
         self._reserved = reserved
         self._lock = asyncio.Lock()  # The log collects the parts of only one change from each load balancer at a time.
         self.file = FileSync(
-            controller,
+            lb,
+            loop_conditions,
             self._lock,
             self._prepare,
             self._propose,
             require_possible,
             loaded or LoadedFiles(),
-            file or FileVersion(controller.me.shared),
+            file or FileVersion(lb.me.shared),
         )
         self._syncing = self.add_job(self.file.sync, every_ms=0)
 
@@ -73,9 +76,9 @@ class Configurator(Feature):
                 return Rejected(reason)
             # The local state may be behind, so catch up first. The leader can skip that if the change names its base
             # revision, because the log refuses a change that is based on an old one.
-            leads = self._controller.leads and self._consensus.status().quorum
+            leads = self._lb.leads and self._consensus.status().quorum
             if not (leads and 0 < change.base == self._consensus.state.revision):
-                await self._consensus.propose(Barrier(self._controller.clock.wall_ms()))
+                await self._consensus.propose(Barrier(self._lb.clock.wall_ms()))
             state = self._consensus.state
             if reason := why_change_refused(state, change):
                 return Rejected(reason)
@@ -125,11 +128,11 @@ class Configurator(Feature):
             raise InvalidKeyError(name, None, f"belongs to {owner_of(state, name)}, and {reason}")
         preview = yield from preview_change(state, change, self._reserved)
         enters_log = state.config_in_log or not state.why_unsupported(CONFIGURATION_SINCE)
-        if enters_log and state.why_unsupported(parse_version(self._controller.me.version)):
+        if enters_log and state.why_unsupported(parse_version(self._lb.me.version)):
             yield from require_known(state, change)
         pieces = []
         # With a roster, another load balancer may join at any moment.
-        has_peers = len(self._controller.me.members) > 1 or self._controller.state.roster.version > 0
+        has_peers = len(self._lb.me.members) > 1 or self._lb.state.roster.version > 0
         for piece in parts(change, limited=has_peers):
             pieces.append(piece)
             yield
@@ -138,7 +141,7 @@ class Configurator(Feature):
     async def _propose(self, command: Configure, pieces: list[Change]) -> Outcome:
         """Propose the parts in order, and return the outcome of the last one or of the first that is rejected."""
         for part, piece in enumerate(pieces):
-            time_ms = self._controller.clock.wall_ms()
+            time_ms = self._lb.clock.wall_ms()
             more = part + 1 < len(pieces)
             outcome = await self._consensus.propose(
                 replace(command, time_ms=time_ms, change=piece, part=part, more=more)

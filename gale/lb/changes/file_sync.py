@@ -31,7 +31,8 @@ from gale.core.text.redaction import program_of
 from gale.core.versions import CONFIGURATION_SINCE, parse_version
 from gale.errors import ConfigError, ConsensusError
 from gale.lb.changes.loaded_files import LoadedFiles
-from gale.lb.loop.controller import Controller
+from gale.lb.loop.local import LocalLoadBalancer
+from gale.runtime.conditions import ConditionTracker
 from gale.runtime.runner import Run, run_steps
 from gale.types import ReloadEffects
 
@@ -48,7 +49,8 @@ class FileSync:
 
     def __init__(
         self,
-        controller: Controller,
+        lb: LocalLoadBalancer,
+        loop_conditions: ConditionTracker,
         lock: asyncio.Lock,
         prepare: Callable[[Change], Steps[tuple[Preview, list[Change]]]],
         propose: Callable[[Configure, list[Change]], Awaitable[Outcome]],
@@ -56,15 +58,16 @@ class FileSync:
         loaded: LoadedFiles,
         file: FileVersion,
     ) -> None:
-        self._controller = controller
-        self._consensus = controller.consensus
+        self._lb = lb
+        self._loop_conditions = loop_conditions
+        self._consensus = lb.consensus
         self._lock = lock
         self._prepare = prepare
         self._propose = propose
         self._require_possible = require_possible
         self._loaded = loaded
         self._started_with = self._file = file
-        # A reload has accepted this file, and the controller may not know of it yet.
+        # A reload has accepted this file, and it may not be announced yet.
         self._admitted: FileVersion | None = None
         # These are the digest of a refused file and the reason. It is retried only after a reload, or after an upgrade
         # of the older load balancer that `_older_when_refused` describes.
@@ -77,7 +80,7 @@ class FileSync:
 
         Raises ConfigError or HostError if the file would be refused. This can take long, so call it in a thread."""
         state = self._consensus.state
-        if state.files.get(self._controller.address) != file.shared.digest:
+        if state.files.get(self._lb.address) != file.shared.digest:
             if reason := _why_unsupported(state, file.shared):
                 raise ConfigError(reason)
             self._require_possible(file.shared)
@@ -98,11 +101,11 @@ class FileSync:
         file = self._current_file()
         if self._older_when_refused and self._older_when_refused != self._describe_older(state):
             self._refused, self._older_when_refused = ("", ""), ""
-        self._controller.conditions.report(FILE_NOT_IN_FORCE.because(self._problem(state, file.shared)))
+        self._loop_conditions.report(FILE_NOT_IN_FORCE.because(self._problem(state, file.shared)))
 
     def sync(self) -> Run:
         """Start to propose or store the file, if it has changed and that is possible now."""
-        state, status, me, file = self._consensus.state, self._consensus.status(), self._controller.address, self._file
+        state, status, me, file = self._consensus.state, self._consensus.status(), self._lb.address, self._file
         digest, leads = file.shared.digest, status.leader == me
         situation = (digest, state.files.get(me), state.revision, state.enforced, leads)
         if situation == self._settled or self._refused[0] == digest:
@@ -125,8 +128,8 @@ class FileSync:
         return None
 
     def _current_file(self) -> FileVersion:
-        """Return the file that the controller announces. A reload gives a refused file another try."""
-        shared, admitted = self._controller.me.shared, self._admitted
+        """Return the file that this load balancer announces. A reload gives a refused file another try."""
+        shared, admitted = self._lb.me.shared, self._admitted
         if admitted and admitted.shared.digest == shared.digest:
             self._file = admitted
             self._admitted = None
@@ -139,7 +142,7 @@ class FileSync:
 
     def _describe_older(self, state: ClusterState) -> str:
         """Name the first load balancer whose version is older than this one's, or return an empty string."""
-        return state.why_unsupported(parse_version(self._controller.me.version))
+        return state.why_unsupported(parse_version(self._lb.me.version))
 
     def _problem(self, state: ClusterState, file: SharedConfig) -> str:
         """Return why the file is not in force, or which check command it lacks. The text is empty if all is well."""
@@ -158,7 +161,7 @@ class FileSync:
         """Return the edit, a line for each entry that it changes, and its parts for the log.
 
         Raises EditRefusedError or InvalidKeyError."""
-        me, previous = self._controller.address, self._loaded.versions
+        me, previous = self._lb.address, self._loaded.versions
         if replaces_all(state, file.shared, enforced):
             edit = FileEdit(replacement(state, me, file.shared, previous) if leads else None)
         else:
@@ -178,10 +181,10 @@ class FileSync:
 
     async def _propose_file(self, file: FileVersion) -> None:
         """Propose the file once. If the outcome is unknown, or another change came first, the next step tries again."""
-        me, digest = self._controller.address, file.shared.digest
+        me, digest = self._lb.address, file.shared.digest
         await self._loaded.keep(file, self._consensus.state.files.get(me))
         async with self._lock:
-            state, leads = self._consensus.state, self._controller.leads
+            state, leads = self._consensus.state, self._lb.leads
             if not (is_due(state, me, file.shared, leads=leads) and (state.config_in_log or leads)):
                 return
             try:

@@ -12,13 +12,15 @@ import structlog
 from gale.core.conditions import Condition, Severity
 from gale.core.dns.answers import ALL_SERVERS_MAX, has_lookup_request
 from gale.core.dns.tracking import Finding, NameTracker, Reply, possible_versions
+from gale.core.health.checks.tracker import HealthTracker
 from gale.core.state.cluster_state import Answer, ClusterState
 from gale.core.state.commands import REPORT_BYTES_MAX, Resolve
 from gale.core.text.listing import abridged
 from gale.core.versions import HOSTNAMES_SINCE, LOOKUP_REQUESTS_SINCE
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
+from gale.lb.loop.local import LocalLoadBalancer
 from gale.lb.loop.proposer import Proposer
+from gale.lb.loop.scheduler import StepScheduler
 
 log = structlog.get_logger()
 
@@ -39,11 +41,19 @@ class HostnameLookups(Feature):
 
     name = "host names"
 
-    def __init__(self, controller: Controller, look_up: Callable[[str, Collection[int]], Awaitable[Reply]]) -> None:
-        super().__init__(controller.clock)
-        self._lb = controller
+    def __init__(
+        self,
+        lb: LocalLoadBalancer,
+        scheduler: StepScheduler,
+        health: HealthTracker,
+        look_up: Callable[[str, Collection[int]], Awaitable[Reply]],
+    ) -> None:
+        super().__init__(lb.clock)
+        self._lb = lb
+        self._scheduler = scheduler
+        self._health = health
         self._look_up = look_up
-        self._proposer = Proposer(controller.in_force, lambda *_: controller.wake())
+        self._proposer = Proposer(lb.in_force, lambda *_: scheduler.wake())
         self._trackers: dict[str, NameTracker] = {}
         self._running: dict[str, asyncio.Task[None]] = {}
         self._to_review: dict[str, None] = {}  # the names whose finding may have changed, the oldest first
@@ -58,7 +68,7 @@ class HostnameLookups(Feature):
         """Have all names looked up again, by this load balancer or by the one that leads."""
         self._outdated.update(self._trackers)
         self._must_ask_leader = not self._lb.decides
-        self._lb.wake()
+        self._scheduler.wake()
 
     def step(self, state: ClusterState) -> None:
         if self._must_ask_leader and self._proposer.idle:
@@ -95,7 +105,7 @@ class HostnameLookups(Feature):
         for name in self._outdated - self._running.keys():
             self._trackers[name].hasten(RELOAD_PAUSE_MS)
         self._outdated.intersection_update(self._running)
-        for node_name, _ in self._lb.health.check_reasons:
+        for node_name, _ in self._health.check_reasons:
             if node := state.nodes.get(node_name):
                 for address in (node.info.address, node.info.address6):
                     for name in state.shared.hostnames_by_address.get(address, ()):

@@ -8,9 +8,10 @@ agent.
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
+from gale.contracts import Clock
 from gale.core.conditions import Condition
+from gale.core.health.checks.failure_detector import FailureDetector
 from gale.core.state.cluster_state import ClusterState
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
 
 PAUSE_MS = 100
@@ -25,9 +26,11 @@ class HeartbeatBacklog(Feature):
 
     name = "heartbeat backlog"
 
-    def __init__(self, controller: Controller, self_calls: Sequence[Callable[[], Awaitable[None]]]) -> None:
-        super().__init__(controller.clock)
-        self._detector = controller.health.detector
+    def __init__(
+        self, clock: Clock, detector: FailureDetector, self_calls: Sequence[Callable[[], Awaitable[None]]]
+    ) -> None:
+        super().__init__(clock)
+        self._detector = detector
         self._self_calls = self_calls
         self.add_job(lambda: self._call() if self._detector.needs_self_call else None, PAUSE_MS, early=True)
 

@@ -9,17 +9,22 @@ import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 
+from gale.contracts import Dataplane
 from gale.core.health.checks.data_paths import OwnSources
 from gale.core.health.checks.retirement import is_finishing_flows, may_leave, retiring_nodes
 from gale.core.health.checks.tally import CheckTally, CheckTarget, ProbeOutcome, Subject, usual_interval_s
+from gale.core.health.checks.tracker import HealthTracker
 from gale.core.state.cluster_state import ClusterState
 from gale.errors import DataplaneError
 from gale.lb.checks.port_probes import ClosedPortProber
 from gale.lb.checks.prober import Probe
 from gale.lb.checks.schedule import CheckSchedule
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
+from gale.lb.loop.local import LocalLoadBalancer
 from gale.lb.loop.proposer import Proposer
+from gale.lb.loop.reconciler import Reconciler
+from gale.lb.loop.scheduler import StepScheduler
+from gale.runtime.conditions import ConditionTracker
 from gale.runtime.runner import in_slices, run_steps
 
 REVIEW_S = 0.2  # This is less than a third of the shortest `checks_timeout`.
@@ -31,29 +36,41 @@ CountFlows = Callable[[str], Awaitable[Mapping[str, int | None]]]
 
 
 class NodeChecks(Feature):
-    """NodeChecks connects the controller's health tracker with the probes.
+    """NodeChecks connects the health tracker with the probes.
 
     `sources` returns the addresses that this load balancer currently sends from, and `probe` sends one probe.
     """
 
     name = "reports of checks"
 
-    def __init__(self, controller: Controller, sources: Callable[[], OwnSources], probe: Probe) -> None:
-        super().__init__(controller.clock)
-        self._lb = controller
-        self._health = controller.health
-        self._now_ms = controller.clock.monotonic_ms
+    def __init__(
+        self,
+        lb: LocalLoadBalancer,
+        scheduler: StepScheduler,
+        dataplane: Dataplane,
+        health: HealthTracker,
+        loop_conditions: ConditionTracker,
+        sources: Callable[[], OwnSources],
+        probe: Probe,
+    ) -> None:
+        super().__init__(lb.clock)
+        self._lb = lb
+        self._scheduler = scheduler
+        self._dataplane = dataplane
+        self._health = health
+        self._loop_conditions = loop_conditions
+        self._now_ms = lb.clock.monotonic_ms
         self._sources = sources
         self._schedule = CheckSchedule(self._health.tallies, self._interval_s, self._run_check)
-        self._port_prober = ClosedPortProber(controller, probe)
-        self._proposer = Proposer(controller.in_force, lambda *_: controller.wake())
+        self._port_prober = ClosedPortProber(lb, scheduler, dataplane, health, probe)
+        self._proposer = Proposer(lb.in_force, lambda *_: scheduler.wake())
         self._plan_is_outdated = asyncio.Event()
-        self._health.follow_listed_nodes(controller.state.in_force(controller.me.shared))
+        self._health.follow_listed_nodes(lb.state.in_force(lb.me.shared))
         self.add_job(lambda: self._watch_clients() if self._health.blocked_paths.direct.suspects else None, CLIENTS_MS)
 
     async def _watch_clients(self) -> None:
         """Find out whether the clients of the servers that do not answer at a service's address get anywhere."""
-        nodes = (await self._lb.dataplane.inspection.counters()).nodes
+        nodes = (await self._dataplane.inspection.counters()).nodes
         later = {number: traffic.in_packets - traffic.flows for number, traffic in nodes.items()}
         self._health.blocked_paths.direct.note_later_packets(later)
 
@@ -98,12 +115,12 @@ class NodeChecks(Feature):
         result = await self._port_prober.check(target, tally, timeout_s)
         took_ms = self._now_ms() - started_ms
         if result.problem and not target.service_address:  # Those may fail for good on a healthy site.
-            self._lb.hurry()
+            self._scheduler.hurry()
         if health.tallies.get(target) is not tally:
             return None
         outcome = ProbeOutcome(result.problem, result.drain, started_ms, result.has_run, result.was_answered, took_ms)
         pause_s = health.record_result(self._lb.state, target, outcome, self._now_ms())
-        self._lb.wake_if_health_changed()
+        self._scheduler.wake_if_health_changed(self._health, self._lb.state)
         return pause_s
 
     async def _review(self) -> None:
@@ -111,10 +128,10 @@ class NodeChecks(Feature):
             follow_up = self._health.review(self._lb.state, self._now_ms())
             self._schedule.add(follow_up.targets)
             for condition in self._health.conditions(self._lb.state):
-                self._lb.conditions.report(condition)
+                self._loop_conditions.report(condition)
             await self._evaluate(follow_up.subjects)
             self._health.expire_closed_ports(self._lb.state, self._now_ms())
-            await self._lb.pause(REVIEW_S)
+            await self._scheduler.pause(REVIEW_S)
 
     async def _repeat_verdicts(self) -> None:
         """Repeat the verdicts of checks that run less often than the failure detector needs a result."""
@@ -123,27 +140,33 @@ class NodeChecks(Feature):
             if self._now_ms() - repeated_ms >= 1_000 * (self._interval_s() - REVIEW_S):
                 repeated_ms = self._now_ms()
                 await self._evaluate(self._health.plan.slower_than(1_000 * self._interval_s()))
-            await self._lb.pause(REVIEW_S)
+            await self._scheduler.pause(REVIEW_S)
 
     async def _evaluate(self, subjects: Iterable[Subject]) -> None:
         async for subject in in_slices(subjects):
             self._health.evaluate(self._lb.state, subject, self._now_ms())
-            self._lb.wake_if_health_changed()
+            self._scheduler.wake_if_health_changed(self._health, self._lb.state)
 
 
-async def retire_delisted_nodes(lb: Controller, count_flows: CountFlows) -> None:
+async def retire_delisted_nodes(
+    lb: LocalLoadBalancer,
+    scheduler: StepScheduler,
+    health: HealthTracker,
+    reconciler: Reconciler,
+    count_flows: CountFlows,
+) -> None:
     """Drain and dismiss the nodes that the configuration no longer lists, until this task is cancelled.
 
     Every load balancer votes to drain such a node, but only the leader counts its flows and dismisses it.
     """
 
     async def count_own_flows(name: str) -> Mapping[str, int | None]:
-        return {lb.address: lb.reconciler.flows_left(lb.state, name)}
+        return {lb.address: reconciler.flows_left(lb.state, name)}
 
     while True:
-        await lb.pause(REVIEW_S)
-        lb.health.drain_delisted_nodes(lb.state, lb.clock.monotonic_ms())
-        nodes = retiring_nodes(lb.state, lb.health.plan)
+        await scheduler.pause(REVIEW_S)
+        health.drain_delisted_nodes(lb.state, lb.clock.monotonic_ms())
+        nodes = retiring_nodes(lb.state, health.plan)
         if not nodes:
             continue
         with suppress(TimeoutError, DataplaneError):
@@ -155,5 +178,5 @@ async def retire_delisted_nodes(lb: Controller, count_flows: CountFlows) -> None
                     count = count_own_flows if lb.in_force.private else count_flows
                     flows_left = await count(node.info.id) if is_finishing_flows(node) else {}
                     if may_leave(lb.state, node, flows_left):
-                        lb.health.dismiss(node.info.id, lb.clock.monotonic_ms())
-                        lb.wake()
+                        health.dismiss(node.info.id, lb.clock.monotonic_ms())
+                        scheduler.wake()

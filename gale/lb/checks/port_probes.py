@@ -7,13 +7,16 @@ import asyncio
 from collections.abc import Sequence
 from math import inf
 
+from gale.contracts import Dataplane
 from gale.core.health.checks.causes import ALIVE, cause_of, is_busy
 from gale.core.health.checks.closed_ports import Endpoint, life_probes
 from gale.core.health.checks.data_paths import tcp_check
 from gale.core.health.checks.tally import CheckTally, CheckTarget, usual_interval_s
+from gale.core.health.checks.tracker import HealthTracker
 from gale.core.state.cluster_state import DOWN, Node
 from gale.lb.checks.prober import Probe
-from gale.lb.loop.controller import Controller
+from gale.lb.loop.local import LocalLoadBalancer
+from gale.lb.loop.scheduler import StepScheduler
 from gale.net.probe import Result
 
 TIMEOUT_S = 0.5  # A live machine refuses at once, and the report of a failure waits for these probes.
@@ -23,10 +26,15 @@ AGENTS_PER_STEP = 25
 class ClosedPortProber:
     """A ClosedPortProber sends the port probes that failures wait for."""
 
-    def __init__(self, controller: Controller, probe: Probe) -> None:
-        self._lb = controller
+    def __init__(
+        self, lb: LocalLoadBalancer, scheduler: StepScheduler, dataplane: Dataplane, health: HealthTracker, probe: Probe
+    ) -> None:
+        self._lb = lb
+        self._scheduler = scheduler
+        self._dataplane = dataplane
+        self._health = health
         self._probe = probe
-        self._closed_ports = controller.health.closed_ports
+        self._closed_ports = health.closed_ports
         self._agents = set[str]()  # the nodes with gale-node whose ports are being probed
         self._due = asyncio.Event()
 
@@ -42,7 +50,7 @@ class ClosedPortProber:
 
         async def watch() -> None:
             await asyncio.sleep(min(TIMEOUT_S, limit_s / 2))
-            for name, key in () if target.is_data_path else self._lb.health.plan.subjects.get(target, ())[:1]:
+            for name, key in () if target.is_data_path else self._health.plan.subjects.get(target, ())[:1]:
                 if (node := self._lb.state.nodes.get(name)) and node.has_flows:
                     watched.append(node)
                     tally.activity = min(tally.activity, activity := self._activity(node))
@@ -68,7 +76,7 @@ class ClosedPortProber:
 
     async def _find_closed_ports(self, target: CheckTarget, problem: str, was_down: bool) -> None:
         found = {}
-        for subject in dict.fromkeys(self._lb.health.plan.subjects.get(target, ())):
+        for subject in dict.fromkeys(self._health.plan.subjects.get(target, ())):
             causes, left = self._closed_ports.probes_after_check(self._lb.state, subject, target, problem, was_down)
             found[subject] = causes | await self._causes_at(left)
         for subject, causes in found.items():  # Ports that were recorded before the failure counts would expire.
@@ -76,8 +84,8 @@ class ClosedPortProber:
 
     def _activity(self, node: Node) -> int:
         """Return a number that rises with each packet that a node sends to a client, and with each heartbeat."""
-        heard_ms = None if node.info.agentless else self._lb.health.detector.heard_ms(node.info.id)
-        return self._lb.dataplane.inspection.packets_from(node.numbers) + (heard_ms or 0)
+        heard_ms = None if node.info.agentless else self._health.detector.heard_ms(node.info.id)
+        return self._dataplane.inspection.packets_from(node.numbers) + (heard_ms or 0)
 
     def step(self) -> None:
         waiting = self._closed_ports.waiting_agents
@@ -101,8 +109,8 @@ class ClosedPortProber:
         causes, endpoints = self._closed_ports.probes_after_agent(self._lb.state, name, reason)
         causes |= await self._causes_at(endpoints)
         self._agents.discard(name)
-        self._lb.health.record_agent_ports(name, causes)
-        self._lb.wake()
+        self._health.record_agent_ports(name, causes)
+        self._scheduler.wake()
 
     async def _causes_at(self, endpoints: Sequence[Endpoint]) -> dict[Endpoint, str]:
         """Probe all endpoints at once, and return the cause of each failure. It is empty where a port accepts."""

@@ -8,11 +8,12 @@ from dataclasses import replace
 from gale.core.config.shared_config import SharedConfig
 from gale.core.health.checks.data_paths import OwnSources
 from gale.core.health.checks.tally import CheckTarget
+from gale.core.health.checks.tracker import HealthTracker
 from gale.core.text.host_port import host_of
 from gale.dataplane.encoding.packets import ACK
 from gale.lb.checks.direct_probe import DirectProbe, Way
 from gale.lb.checks.syn_probe import ask_for_options
-from gale.lb.loop.controller import Controller
+from gale.lb.loop.local import LocalLoadBalancer
 from gale.net.probe import Result, probe
 from gale.net.source_ports import HIGHEST, SourcePorts
 
@@ -29,12 +30,14 @@ class Prober:
 
     def __init__(
         self,
-        controller: Controller,
+        lb: LocalLoadBalancer,
+        health: HealthTracker,
         sources: Callable[[], OwnSources],
         source_for: Callable[[str, str], str] = lambda _address, source: source,
         find_way: Callable[[int, str, bool], Way | None] = lambda *_: None,
     ) -> None:
-        self._lb = controller
+        self._lb = lb
+        self._health = health
         self._sources = sources
         self._source_for = source_for
         self._find_way = find_way
@@ -74,7 +77,7 @@ class Prober:
         node = state.node_at(target.address)
         if node is None or node.info.address in map(host_of, state.load_balancers):
             return Result(skipped=True)  # A load balancer's machine does not treat the probe like a client's packet.
-        is_out = target in self._lb.health.blocked_paths.at_fault
+        is_out = target in self._health.blocked_paths.at_fault
         if (way := self._find_way(node.number, target.address, is_out)) is None:
             return Result(skipped=True)  # Without a next hop, the packets of clients are not sent there either.
         hop, prefix = way[0], way[1] if target.mode == "l3" else ()

@@ -7,10 +7,11 @@ from itertools import islice
 from gale.core.conditions import Condition
 from gale.core.health.checks.source_checks import CONFIRMING_MS, Answer, Comparison, SourceCheck
 from gale.core.health.checks.tally import usual_interval_s
+from gale.core.health.checks.tracker import HealthTracker
 from gale.core.text.listing import join_some
 from gale.lb.checks.prober import Probe
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
+from gale.lb.loop.local import LocalLoadBalancer
 from gale.net.probe import Result
 from gale.types import LocalStatus
 
@@ -24,10 +25,10 @@ class SourceChecks(Feature):
 
     name = "source checks"
 
-    def __init__(self, controller: Controller, probe: Probe) -> None:
-        super().__init__(controller.clock)
-        self._lb, self._probe = controller, probe
-        self._plan, self._tallies = controller.health.plan, controller.health.tallies
+    def __init__(self, lb: LocalLoadBalancer, health: HealthTracker, probe: Probe) -> None:
+        super().__init__(lb.clock)
+        self._lb, self._probe = lb, probe
+        self._plan, self._tallies = health.plan, health.tallies
         self._running: dict[SourceCheck, asyncio.Task[None]] = {}
         self._faults: dict[tuple[str, str], str] = {}
         self.add_job(self._round, ROUND_MS)

@@ -32,7 +32,8 @@ from gale.core.state.commands import AuditInfo, Barrier, Restore
 from gale.core.state.outcome import Outcome, Rejected
 from gale.core.steps import Steps, at_once
 from gale.errors import ConfigError, ConsensusError, HostError
-from gale.lb.loop.controller import Controller
+from gale.lb.loop.local import LocalLoadBalancer
+from gale.lb.loop.scheduler import StepScheduler
 from gale.runtime.files import dated_name, write_durably
 from gale.runtime.runner import on_disk, run_steps
 
@@ -40,7 +41,7 @@ START_WITHIN_S = 30.0
 
 
 class StateBackups:
-    """This class implements gale.contracts.Backups with the controller's log.
+    """This class implements gale.contracts.Backups with the replicated log.
 
     Before a restore, the current state is saved in `directory`. `require_possible` raises ConfigError or HostError for
     a configuration with which this machine would not start.
@@ -48,21 +49,23 @@ class StateBackups:
 
     def __init__(
         self,
-        controller: Controller,
+        lb: LocalLoadBalancer,
+        scheduler: StepScheduler,
         directory: Path,
         reserved: Reserved,
         require_possible: Callable[[SharedConfig], object] = lambda _: None,
     ) -> None:
-        self._controller = controller
-        self._consensus = controller.consensus
-        self._clock = controller.clock
+        self._lb = lb
+        self._scheduler = scheduler
+        self._consensus = lb.consensus
+        self._clock = lb.clock
         self._directory = directory
         self._reserved = reserved
         self._require_possible = require_possible
         self._lock = asyncio.Lock()  # The log collects the pieces of only one restore at a time.
 
     async def save(self, state: ClusterState) -> tuple[Origin, bytes]:
-        origin = Origin(self._clock.wall_ms(), self._controller.address, self._controller.me.version)
+        origin = Origin(self._clock.wall_ms(), self._lb.address, self._lb.me.version)
         return origin, await asyncio.to_thread(at_once, pack_backup(state, origin))
 
     async def read(self, content: bytes) -> Backup:
@@ -116,7 +119,7 @@ class StateBackups:
         with suppress(TimeoutError):
             async with asyncio.timeout(START_WITHIN_S):
                 while not self._consensus.state.config_in_log or self._unannounced(self._consensus.state):
-                    await self._controller.stepped()
+                    await self._scheduler.stepped()
 
     def _unannounced(self, state: ClusterState) -> str:
         """Return a refusal if a connected load balancer has not announced its version, because it may be too old."""

@@ -18,8 +18,8 @@ from gale.core.state.commands import AuditInfo
 from gale.core.state.outcome import Rejected
 from gale.errors import ConsensusError
 from gale.lb.cluster.founding import START_BACKUP
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
+from gale.lb.loop.local import LocalLoadBalancer
 from gale.runtime.files import read_bounded
 from gale.runtime.runner import Run, on_disk
 
@@ -36,21 +36,25 @@ class FirstRestore(Feature):
 
     name = "backup"
 
-    def __init__(self, controller: Controller, backups: Backups, directory: Path) -> None:
-        super().__init__(controller.clock)
-        self._controller = controller
+    def __init__(self, lb: LocalLoadBalancer, backups: Backups, directory: Path) -> None:
+        super().__init__(lb.clock)
+        self._lb = lb
         self._backups = backups
         self._file = directory / START_BACKUP
-        self._is_pending = controller.reconciler.held_back = self._file.exists()
+        self._is_pending = self._blocks_forwarding = self._file.exists()
         self._was_in_use: bool | None = None  # Changes after the first step do not keep the backup from being restored.
         self._restored_ms: int | None = None
         self.add_job(self._restore_if_due, every_ms=lambda _: RETRY_MS if any(self._conditions) else 0)
         self._deleting = self.add_job(self._delete, None)
 
+    def blocks_forwarding(self) -> bool:
+        """Return whether the programs must not be attached yet."""
+        return self._blocks_forwarding
+
     def step(self, state: ClusterState) -> None:
         if not self._is_pending:
             return
-        controller, now_ms = self._controller, self._controller.clock.monotonic_ms()
+        now_ms = self._clock.monotonic_ms()
         if self._was_in_use is None:
             self._was_in_use = bool(in_use(state))
         if self._restored_ms is None and any(event.subject == SUBJECT for event in state.transitions):
@@ -62,15 +66,15 @@ class FirstRestore(Feature):
         elif not self._file.exists():
             self._finish()
         elif self._was_in_use:
-            controller.reconciler.held_back = False
+            self._blocks_forwarding = False
             self._report(f"the cluster is in use: restore it with gale-ctl restore --force {quote(str(self._file))}")
 
     def _restore_if_due(self) -> Run:
         is_wanted = self._is_pending and self._restored_ms is None and not self._was_in_use
-        return self._restore() if is_wanted and self._controller.leads and self._state.config_in_log else None
+        return self._restore() if is_wanted and self._lb.leads and self._state.config_in_log else None
 
     def _finish(self) -> None:
-        self._controller.reconciler.held_back = False
+        self._blocks_forwarding = False
         self._conditions.clear(NOT_RESTORED)
         self._deleting.request()
         self._is_pending = False
@@ -96,7 +100,7 @@ class FirstRestore(Feature):
         self._conditions.report(NOT_RESTORED.because(f"{self._file} is not restored", remedy))
 
     def idle_ms(self, now_ms: int) -> float:
-        return 0 if self._controller.reconciler.held_back else math.inf
+        return 0 if self._blocks_forwarding else math.inf
 
     def conditions(self) -> Iterable[Condition]:
-        return (*self._conditions, *([RESTORING] if self._controller.reconciler.held_back else []))
+        return (*self._conditions, *([RESTORING] if self._blocks_forwarding else []))

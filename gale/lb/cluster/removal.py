@@ -11,10 +11,11 @@ from pathlib import Path
 from gale.core.machine.readiness import REMOVED
 from gale.core.text.host_port import host_of
 from gale.errors import ErrorKind, RemoteError
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
+from gale.lb.loop.local import LocalLoadBalancer
 from gale.net.tls import Credentials
 from gale.rpc.client import Server, fetch_local_status
+from gale.runtime.conditions import ConditionTracker
 from gale.runtime.files import read_bounded, write_durably
 from gale.runtime.runner import Run, on_disk
 
@@ -30,9 +31,17 @@ class RemovalMonitor(Feature):
 
     name = "removal check"
 
-    def __init__(self, controller: Controller, credentials: Credentials, directory: Path, api_port: int) -> None:
-        super().__init__(controller.clock)
-        self._controller = controller
+    def __init__(
+        self,
+        lb: LocalLoadBalancer,
+        loop_conditions: ConditionTracker,
+        credentials: Credentials,
+        directory: Path,
+        api_port: int,
+    ) -> None:
+        super().__init__(lb.clock)
+        self._lb = lb
+        self._loop_conditions = loop_conditions
         self._credentials = credentials
         self._directory = directory
         self._api_port = api_port
@@ -41,18 +50,18 @@ class RemovalMonitor(Feature):
             self._report_removal()
 
     def _check(self) -> Run:
-        if self._controller.conditions.text_of(REMOVED):
+        if self._loop_conditions.text_of(REMOVED):
             return None
         if self._credentials.who.key in self._state.revoked:
             return self._record_removal()
-        return None if self._controller.consensus.status().quorum else self._ask_others()
+        return None if self._lb.consensus.status().quorum else self._ask_others()
 
     async def _ask_others(self) -> None:
-        if await _refused(self._controller, self._credentials, self._api_port):
+        if await _refused(self._lb, self._credentials, self._api_port):
             await self._record_removal()
 
     def _report_removal(self) -> None:
-        self._controller.conditions.report(
+        self._loop_conditions.report(
             REMOVED.because(
                 "this load balancer was removed from the cluster, so it takes no floating address and follows no"
                 " changes",
@@ -78,9 +87,9 @@ def _record_of(key: str) -> bytes:
     return f"{FORMAT} {key}\n".encode()
 
 
-async def _refused(controller: Controller, credentials: Credentials, api_port: int) -> bool:
+async def _refused(lb: LocalLoadBalancer, credentials: Credentials, api_port: int) -> bool:
     """Return whether another load balancer says that this one's certificate is revoked."""
-    status, state = controller.consensus.status(), controller.state
+    status, state = lb.consensus.status(), lb.state
 
     async def refuses(address: str) -> bool:
         known = state.load_balancers.get(address)
@@ -91,5 +100,5 @@ async def _refused(controller: Controller, credentials: Credentials, api_port: i
             return error.kind is ErrorKind.REVOKED
         return False
 
-    others = {*state.roster.addresses, *controller.me.members, *status.ignored} - {controller.address}
+    others = {*state.roster.addresses, *lb.me.members, *status.ignored} - {lb.address}
     return any(await asyncio.gather(*map(refuses, others)))

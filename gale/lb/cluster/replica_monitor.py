@@ -4,10 +4,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from shlex import quote
 
+from gale.contracts import Clock, Consensus
 from gale.core.conditions import Condition, Severity
 from gale.core.state.cluster_state import ClusterState
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
+from gale.lb.loop.reconciler import Reconciler
+from gale.runtime.conditions import ConditionTracker
 from gale.runtime.runner import on_disk
 
 DISK_FAULT = Condition("disk")
@@ -29,10 +31,18 @@ class ReplicaMonitor(Feature):
 
     name = "replica"
 
-    def __init__(self, controller: Controller, directory: Path) -> None:
-        super().__init__(controller.clock)
-        self._controller = controller
-        self._consensus = controller.consensus
+    def __init__(
+        self,
+        consensus: Consensus,
+        clock: Clock,
+        reconciler: Reconciler,
+        loop_conditions: ConditionTracker,
+        directory: Path,
+    ) -> None:
+        super().__init__(clock)
+        self._reconciler = reconciler
+        self._loop_conditions = loop_conditions
+        self._consensus = consensus
         self._directory = directory
         self._replacements = 0
         self._looking = self.add_job(self._look_for_saved_states, POLL_MS)
@@ -44,7 +54,7 @@ class ReplicaMonitor(Feature):
             self._replacements = replacements
             self._looking.request()
             # The new state may have the same generation as the old one, so the reconciler would not notice it.
-            self._controller.reconciler.plan_again()
+            self._reconciler.plan_again()
 
     async def _look_for_saved_states(self) -> None:
         if kept := await on_disk(lambda: max(self._directory.glob("replaced-*.backup"), default=None)):
@@ -52,9 +62,9 @@ class ReplicaMonitor(Feature):
                 f"its state differed from the cluster's and was replaced. {kept} has the former state: compare them"
                 f" with gale-ctl restore --force --dry-run {quote(str(kept))}, and then move that file elsewhere"
             )
-            self._controller.conditions.report(STATE_REPLACED.because(message))
+            self._loop_conditions.report(STATE_REPLACED.because(message))
         else:
-            self._controller.conditions.clear(STATE_REPLACED)
+            self._loop_conditions.clear(STATE_REPLACED)
 
     def conditions(self) -> Iterator[Condition]:
         """Yield the faults that the replica has found and logged itself.

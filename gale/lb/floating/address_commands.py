@@ -21,8 +21,10 @@ from gale.core.floating.address_calls import GAINED, LOST, TIMEOUT_S, AddressCal
 from gale.core.state.cluster_state import Floating
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.reach_monitor import ReachMonitor
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
+from gale.lb.loop.local import LocalLoadBalancer
+from gale.lb.loop.reconciler import ProgrammedState
+from gale.lb.loop.scheduler import StepScheduler
 from gale.net.subprocesses import run_action
 from gale.runtime.files import write_durably
 from gale.runtime.runner import on_disk
@@ -62,14 +64,18 @@ class AddressCommands(Feature):
 
     def __init__(
         self,
-        controller: Controller,
+        lb: LocalLoadBalancer,
+        scheduler: StepScheduler,
+        programmed: ProgrammedState,
         floating: FloatingAddresses,
         monitor: ReachMonitor,
         config: Callable[[], AddressCommand],
         directory: Path,
     ) -> None:
-        super().__init__(controller.clock)
-        self._controller = controller
+        super().__init__(lb.clock)
+        self._lb = lb
+        self._scheduler = scheduler
+        self._programmed = programmed
         self._floating = floating
         self._monitor = monitor
         self._config = config
@@ -81,13 +87,11 @@ class AddressCommands(Feature):
         self.add_job(self._follow, 0, early=True)  # A start without a quorum has to report its lost addresses too.
 
     def _follow(self) -> None:
-        command, controller, now_ms = self._config(), self._controller, self._clock.monotonic_ms()
+        command, now_ms = self._config(), self._clock.monotonic_ms()
         is_configured = command != AddressCommand()
         if not (is_configured or self._followed):
             return
-        addresses = (
-            controller.me.shared.floating if controller.reconciler.floating is None else controller.reconciler.floating
-        )
+        addresses = self._lb.me.shared.floating if self._programmed.floating is None else self._programmed.floating
         present = {address.name: address for address in addresses if is_configured}
         for name, address in present.items():
             if name not in self._followed:
@@ -102,7 +106,7 @@ class AddressCommands(Feature):
                 del self._followed[name]
         self._exchange_stamps(present, now_ms)
         self._start_next(now_ms)
-        self._monitor.arriving = [name for name, followed in self._followed.items() if followed.calls.is_arriving]
+        self._monitor.suspend_probes([name for name, followed in self._followed.items() if followed.calls.is_arriving])
         problems = [
             ADDRESS_COMMAND.because(
                 f"the command for the {call.event} address {name} has not succeeded", why, subject=name
@@ -114,16 +118,16 @@ class AddressCommands(Feature):
 
     def _event(self, followed: _Followed, answers: bool, now_ms: int) -> str:
         """Return whether an address counts as gained or lost, or an empty string while that is not known."""
-        consensus = self._controller.consensus
+        consensus = self._lb.consensus
         if self._is_leaving and not (answers and self._floating.leaves_to_kernel(followed.address)):
             return LOST
         assigned = consensus.state.floating.get(followed.address.name, Floating())
-        is_elsewhere = consensus.ready and assigned.holder not in ("", self._controller.address)
+        is_elsewhere = consensus.ready and assigned.holder not in ("", self._lb.address)
         followed.possession.update(now_ms, answers, assigned.index, is_elsewhere, consensus.status().quorum)
         return followed.possession.event
 
     def _exchange_stamps(self, present: Mapping[str, FloatingAddress], now_ms: int) -> None:
-        me, quorum = self._controller.address, self._controller.consensus.status().quorum
+        me, quorum = self._lb.address, self._lb.consensus.status().quorum
         peers = {peer: reach.calls for peer, reach in self._floating.reaches.by_name.items() if peer != me}
         for number, name in enumerate(present):
             stamps = {peer: calls[number] for peer, calls in peers.items() if number < len(calls)}
@@ -154,7 +158,7 @@ class AddressCommands(Feature):
             failure = f"{error}; {await save_errors(errors, file)}"
         finally:
             calls.end(failure, self._clock.monotonic_ms(), self._clock.wall_ms(), random.random())
-            self._controller.wake()
+            self._scheduler.wake()
 
     def idle_ms(self, now_ms: int) -> float:
         waits_ms = (followed.calls.wait_ms(now_ms) for followed in self._followed.values())
@@ -165,14 +169,14 @@ class AddressCommands(Feature):
         self._is_leaving = True
         if not self._followed:
             return
-        self._controller.wake()
+        self._scheduler.wake()
         with suppress(TimeoutError):
             async with asyncio.timeout(STOP_S):
-                await self._controller.stepped()
+                await self._scheduler.stepped()
                 while any(
                     f.calls.running or not (f.calls.is_settled or f.calls.failure) for f in self._followed.values()
                 ):
-                    await self._controller.stepped()
+                    await self._scheduler.stepped()
                 self._follow()  # This sends the last stamps.
         if unfinished := [name for name, followed in self._followed.items() if not followed.calls.is_settled]:
             log.warning("stopping although the address command has not succeeded", addresses=", ".join(unfinished))

@@ -6,11 +6,10 @@ This module collects the machine's inputs, and carries its results to the kernel
 import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass, field
 
 import structlog
 
-from gale.core.config.shared_config import FloatingAddress
+from gale.contracts import Dataplane
 from gale.core.floating.address_state import (
     NEVER,
     AddressState,
@@ -31,62 +30,49 @@ from gale.core.floating.without_quorum import ASK_MS, AWAIT_MS
 from gale.core.state.cluster_state import Floating
 from gale.core.state.commands import Assign, Release
 from gale.errors import DataplaneError
-from gale.lb.loop.controller import Controller
+from gale.lb.floating.local_addresses import LocalAddress, LocalAddresses
+from gale.lb.loop.local import LocalLoadBalancer
+from gale.lb.loop.scheduler import StepScheduler
 
 log = structlog.get_logger()
 
 
-@dataclass(slots=True)
-class LocalAddress:
-    """A LocalAddress is a floating address with its state on this load balancer."""
-
-    number: int  # its position in the data plane's list
-    address: FloatingAddress
-    state: AddressState = field(default_factory=AddressState)
-    logged: Logged = field(default_factory=Logged)  # as of the last step
-    flushing: asyncio.Task[None] | None = None  # This sends the last flow updates before a move.
-
-
 class AddressKeeper:
-    """The AddressKeeper has the local state of all floating addresses. `start_flush` sends the last flow updates."""
+    """The AddressKeeper makes all changes to the state of `addresses`. `start_flush` sends the last flow updates."""
 
     def __init__(
-        self, controller: Controller, reaches: KnownReaches, start_flush: Callable[[], asyncio.Task[None] | None]
+        self,
+        lb: LocalLoadBalancer,
+        scheduler: StepScheduler,
+        dataplane: Dataplane,
+        addresses: LocalAddresses,
+        reaches: KnownReaches,
+        start_flush: Callable[[], asyncio.Task[None] | None],
     ) -> None:
-        self._controller = controller
-        self._consensus = controller.consensus
+        self._lb = lb
+        self._scheduler = scheduler
+        self._dataplane = dataplane
+        self._consensus = lb.consensus
+        self._addresses = addresses
         self._reaches = reaches
         self._start_flush = start_flush
         self._probed_ms = self._alone_ms = NEVER
         self.is_searching = False  # It probes for other holders although there is a quorum.
-        self.all: list[LocalAddress] = []
-        self.set_addresses(controller.me.shared.floating)
-
-    def set_addresses(self, addresses: tuple[FloatingAddress, ...]) -> None:
-        """Switch to a new list of addresses. Those that stay keep their state."""
-        before, self.all = self.all, []
-        for number, address in enumerate(addresses):
-            local = next((old for old in before if old.address.same(address)), LocalAddress(number, address))
-            local.number, local.address = number, address
-            self.all.append(local)
-
-    def names(self, *roles: Role) -> list[str]:
-        return [local.address.name for local in self.all if local.state.role in roles]
 
     def step(self, here: Situation, ineligible: str) -> None:
         """Take one step for each address. Raises DataplaneError."""
         if not here.quorum:
             self._alone_ms = here.now_ms
-        elif here.now_ms - self._alone_ms < AWAIT_MS and any(map(self._awaits_holder, self.all)):
+        elif here.now_ms - self._alone_ms < AWAIT_MS and any(map(self._awaits_holder, self._addresses.all)):
             here = here._replace(quorum=False)
         answered = self._search(here)
-        for local in self.all:
+        for local in self._addresses.all:
             local.logged = self._read_log(local)._replace(is_beaten=self._is_beaten(local, here))
             probe = None if answered is None else self._probe(local, here, local.number in answered, ineligible)
             self._change(local, transition(local.state, here, local.logged, probe), here.now_ms)
 
     def claims(self, here: Situation) -> tuple[Claim, ...]:
-        return tuple(filter(None, (local.state.claim(local.number, here) for local in self.all)))
+        return tuple(filter(None, (local.state.claim(local.number, here) for local in self._addresses.all)))
 
     def _holder(self, local: LocalAddress) -> str:
         return self._consensus.state.floating.get(local.address.name, Floating()).holder
@@ -94,7 +80,7 @@ class AddressKeeper:
     def _awaits_holder(self, local: LocalAddress) -> bool:
         """Return whether a stand-in lacks a report that the log's holder has sent since they lost contact."""
         holder = self._holder(local)  # The log may name another one only after the claim has begun.
-        if local.state.role not in (Role.STANDING_IN, Role.CLAIMING) or holder in ("", self._controller.address):
+        if local.state.role not in (Role.STANDING_IN, Role.CLAIMING) or holder in ("", self._lb.address):
             return False
         reach = self._reaches.by_name.get(holder)
         return reach is None or Claim(local.number) in reach.claims  # A claim without details predates the split.
@@ -102,14 +88,14 @@ class AddressKeeper:
     def _is_beaten(self, local: LocalAddress, here: Situation) -> bool:
         if not local.state.has_claim(here.now_ms) or not (own := local.state.claim(local.number, here)):
             return False
-        reaches = ((name, reach) for name, reach in self._reaches.by_name.items() if name != self._controller.address)
+        reaches = ((name, reach) for name, reach in self._reaches.by_name.items() if name != self._lb.address)
         others = {name: claim for name, reach in reaches if (claim := reach.claim_of(local.number))}
         return is_beaten(own, others, self._holder(local))
 
     def extend_leases(self, now_ms: int) -> None:
         """Write extended leases to the data plane at once, so that they need no step. All other changes need one."""
-        for local in self.all:
-            held = assignment(self._consensus.state, local.address, self._controller.address)
+        for local in self._addresses.all:
+            held = assignment(self._consensus.state, local.address, self._lb.address)
             if held is None or held.to:
                 continue
             end_ms = self._consensus.leases.until_ms(held.index)
@@ -117,21 +103,21 @@ class AddressKeeper:
                 with suppress(DataplaneError):  # The step reports the error.
                     self._change(local, local.state.with_lease(held.index, end_ms), now_ms)
                     continue
-            self._controller.hurry()
+            self._scheduler.hurry()
 
     def exit(self, here: Situation) -> None:
         """Take the last step of a planned stop. Routed addresses end with their routes."""
-        for local in (local for local in self.all if not local.address.routed):
+        for local in (local for local in self._addresses.all if not local.address.routed):
             with suppress(DataplaneError):  # The last log line then says that the address is not served.
                 self._change(local, transition(local.state, here._replace(exits=True), local.logged, None), here.now_ms)
 
     def supports_leader(self, here: Situation) -> bool:
-        return all(supports_leader(local.state, here, local.logged) for local in self.all)
+        return all(supports_leader(local.state, here, local.logged) for local in self._addresses.all)
 
     def proposal(self, time_ms: int) -> Assign | Release | None:
         """Return a release or a claim that the log lacks. Call it directly after a step."""
-        me, state = self._controller.address, self._consensus.state
-        for local in self.all:
+        me, state = self._lb.address, self._consensus.state
+        for local in self._addresses.all:
             name, role = local.address.name, local.state.role
             if role is Role.RELEASING and local.logged.is_flushed:
                 return Release(time_ms, me, name, local.logged.assignment)
@@ -141,7 +127,7 @@ class AddressKeeper:
 
     def _change(self, local: LocalAddress, new: AddressState, now_ms: int) -> None:
         """Write a new state to the kernel and adopt it. Every change of an address's state passes through here."""
-        old, serve = local.state, self._controller.dataplane.serve_address
+        old, serve = local.state, self._dataplane.serve_address
         restarts = old.until_ms > now_ms and must_announce_again(old, new)
         if restarts:
             serve(local.number, now_ms)  # The data plane announces an address whenever it begins to answer.
@@ -165,7 +151,7 @@ class AddressKeeper:
 
     def _read_log(self, local: LocalAddress) -> Logged:
         """Return what the log says about an address, and start to send the last flows if it has begun to leave."""
-        state, me = self._consensus.state, self._controller.address
+        state, me = self._consensus.state, self._lb.address
         held = assignment(state, local.address, me)
         if held is None:
             floating = state.floating.get(local.address.name)
@@ -183,13 +169,13 @@ class AddressKeeper:
             self._probed_ms = NEVER
             # There are two reasons to search despite a quorum. A pair that is losing contact needs the result as soon
             # as the quorum is gone. And a holder that is cut off must hold back its announcements, as a search does.
-            is_apart = here.is_cut_off and here.misses_peer and bool(self.names(Role.LEASED))
+            is_apart = here.is_cut_off and here.misses_peer and bool(self._addresses.names(Role.LEASED))
             self.is_searching = here.quorum and (is_apart or here.partner is not Partner.PRESENT)
             if self.is_searching:
-                self._controller.dataplane.find_holders(is_apart)
+                self._dataplane.find_holders(is_apart)
         elif here.now_ms - self._probed_ms >= ASK_MS or here.partner is Partner.GONE:
             self._probed_ms = here.now_ms
-            return self._controller.dataplane.find_holders(here.is_cut_off)
+            return self._dataplane.find_holders(here.is_cut_off)
         return None
 
     def _probe(self, local: LocalAddress, here: Situation, is_answered: bool, ineligible: str) -> Probe:

@@ -8,7 +8,8 @@ from gale.contracts import ReplicationSource
 from gale.core.conditions import Condition, Severity
 from gale.core.floating.confirmation import OVERDUE_MS, Confirmation, Move, ReceivedFlows, must_confirm
 from gale.errors import RemoteError
-from gale.lb.loop.controller import Controller
+from gale.lb.loop.local import LocalLoadBalancer
+from gale.lb.loop.scheduler import StepScheduler
 from gale.runtime.conditions import ConditionTracker
 from gale.types import Replication
 
@@ -51,10 +52,15 @@ class FlowConfirmations:
     """
 
     def __init__(
-        self, controller: Controller, own: Callable[[], Mapping[str, Replication]], source: ReplicationSource | None
+        self,
+        lb: LocalLoadBalancer,
+        scheduler: StepScheduler,
+        own: Callable[[], Mapping[str, Replication]],
+        source: ReplicationSource | None,
     ) -> None:
-        self._controller = controller
-        self._now_ms = controller.clock.monotonic_ms
+        self._lb = lb
+        self._scheduler = scheduler
+        self._now_ms = lb.clock.monotonic_ms
         self._own = own
         self._source = source
         self._targets: dict[str, _Target] = {}
@@ -78,10 +84,10 @@ class FlowConfirmations:
     async def wait(self, address: str, target: str) -> None:
         """Return when `target` has confirmed the flows of an address. A dead holder has none to wait for."""
         move, wanted_ms = None, 0
-        while floating := self._controller.state.floating.get(address):
+        while floating := self._lb.state.floating.get(address):
             if move is None or move.holder != floating.holder:
                 move, wanted_ms = Move(address, floating.holder, target), self._now_ms()
-            holder = self._controller.state.load_balancers.get(move.holder)
+            holder = self._lb.state.load_balancers.get(move.holder)
             if not holder or not holder.alive or move.holder == target or not self._unconfirmed(move, wanted_ms):
                 return
             await asyncio.sleep(ASK_MS / 4_000)
@@ -105,12 +111,12 @@ class FlowConfirmations:
 
     def _unconfirmed(self, move: Move, wanted_ms: int) -> list[str]:
         """Return the load balancers whose confirmation a move still needs."""
-        names = must_confirm(self._controller.state, move) if self._source else ()
+        names = must_confirm(self._lb.state, move) if self._source else ()
         return [name for name in names if not self._has_confirmed(name, move.holder, wanted_ms)]
 
     def _has_confirmed(self, name: str, holder: str, wanted_ms: int) -> bool:
         """Return whether a load balancer's last answer allows a move. If not, ask again when that is due."""
-        state, now_ms = self._controller.state, self._now_ms()
+        state, now_ms = self._lb.state, self._now_ms()
         target = self._targets.setdefault(name, _Target())
         if (received := target.by_holder.get(holder)) and received.confirms(wanted_ms, now_ms):
             return True
@@ -125,7 +131,7 @@ class FlowConfirmations:
         assert self._source
         target = self._targets[name]
         try:
-            answer = self._own() if name == self._controller.address else await self._source(api)
+            answer = self._own() if name == self._lb.address else await self._source(api)
         except RemoteError as error:
             target.by_holder, target.error = {}, str(error)
             return
@@ -134,4 +140,4 @@ class FlowConfirmations:
             holder: ReceivedFlows(target.asked_ms - copies.delay_ms, target.asked_ms - copies.lag_ms)
             for holder, copies in answer.items()
         }
-        self._controller.wake()
+        self._scheduler.wake()

@@ -12,8 +12,8 @@ from gale.core.conditions import Condition
 from gale.core.floating.local_program import Program, ProgramHistory
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.reach_monitor import ReachMonitor
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
+from gale.lb.loop.local import LocalLoadBalancer
 from gale.net.probe import Result
 from gale.net.prober import Prober
 
@@ -27,13 +27,13 @@ class LocalCheck(Feature):
 
     def __init__(
         self,
-        controller: Controller,
+        lb: LocalLoadBalancer,
         floating: FloatingAddresses,
         monitor: ReachMonitor,
         config: Callable[[], LocalProbe],
     ) -> None:
-        super().__init__(controller.clock)
-        self._me = controller.address
+        super().__init__(lb.clock)
+        self._me = lb.address
         self._floating = floating
         self._monitor = monitor
         self._config = config

@@ -4,32 +4,33 @@ from collections.abc import Callable
 from functools import lru_cache
 
 from gale.codec.fields import from_message, to_message
+from gale.contracts import Clock, Leases
 from gale.core.floating.link_check import REPORT_LIFETIME_MS, Beacons
 from gale.core.floating.reach import Reach
 from gale.core.replication.key_rotation import keys_in_force
+from gale.core.state.cluster_state import ClusterState
 from gale.dataplane.floating.beacon_socket import BeaconSocket
-from gale.lb.loop.controller import Controller
 from gale.rpc.v1 import raft_pb2 as pb
 
 
 class ReachExchange:
     """A ReachExchange sends this load balancer's Reach, and collects those of its peers."""
 
-    def __init__(self, controller: Controller, open_socket: Callable[[], BeaconSocket]) -> None:
-        self._controller = controller
+    def __init__(self, me: str, leases: Leases, clock: Clock, open_socket: Callable[[], BeaconSocket]) -> None:
+        self._me, self._leases, self._clock = me, leases, clock
         self._open_socket = open_socket
         self._socket: BeaconSocket | None = None
-        self._beacons = Beacons(controller.address)
+        self._beacons = Beacons(me)
         self._from_beacons: dict[str, tuple[Reach, int]] = {}  # each with the time of its arrival
         self._unread: list[bytes] = []  # These beacons have left the socket, and wait for the next round.
         self._last_sent = "", b""  # an interface and a beacon
         self.had_contact = False
 
-    def send(self, own: Reach, interface: str) -> None:
+    def send(self, state: ClusterState, own: Reach, interface: str) -> None:
         """Send one round. Without an interface there are no beacons, as routed addresses need no common link."""
-        controller, state, now_ms = self._controller, self._controller.state, self._controller.clock.monotonic_ms()
-        peers, encoded = sorted(state.load_balancers.keys() - {controller.address}), _encode(own)
-        controller.consensus.leases.report_link(peers, self._beacons.has_contact, encoded)
+        now_ms = self._clock.monotonic_ms()
+        peers, encoded = sorted(state.load_balancers.keys() - {self._me}), _encode(own)
+        self._leases.report_link(peers, self._beacons.has_contact, encoded)
         if peers and interface and state.secret:
             self._socket = self._socket or self._open_socket()
             received, self._unread = dict.fromkeys([*self._unread, *self._socket.received()]), []
@@ -43,18 +44,17 @@ class ReachExchange:
         else:
             self.close()
 
-    def send_change(self, own: Reach) -> None:
+    def send_change(self, state: ClusterState, own: Reach) -> None:
         """Send a Reach between two rounds, over the private network. An extra beacon would count as a round."""
-        peers = sorted(self._controller.state.load_balancers.keys() - {self._controller.address})
-        self._controller.consensus.leases.report_link(peers, self._beacons.has_contact, _encode(own))
+        peers = sorted(state.load_balancers.keys() - {self._me})
+        self._leases.report_link(peers, self._beacons.has_contact, _encode(own))
 
     def repeat_beacon(self) -> None:
         if self._socket:
             self._socket.broadcast(*self._last_sent)
 
-    def has_new_beacon(self) -> bool:
+    def has_new_beacon(self, state: ClusterState) -> bool:
         """Return whether a peer's beacon has arrived since the last call or round."""
-        state = self._controller.state
         new = self._socket.received() if self._socket else []
         self._unread += new
         return any(self._beacons.is_from_peer(beacon, state.secret, keys_in_force(state)) for beacon in new)
@@ -62,16 +62,15 @@ class ReachExchange:
     @property
     def has_contact(self) -> bool | None:
         """Return whether a peer answers on the public network, or None if none is known to send beacons."""
-        is_expected = self._socket and self._controller.consensus.leases.link_reports()
+        is_expected = self._socket and self._leases.link_reports()
         return self._beacons.has_contact if is_expected else None
 
-    def peers(self) -> dict[str, Reach]:
+    def peers(self, state: ClusterState) -> dict[str, Reach]:
         """Return the Reach of each other load balancer that has reported recently."""
-        controller = self._controller
-        oldest_ms = controller.clock.monotonic_ms() - REPORT_LIFETIME_MS
+        oldest_ms = self._clock.monotonic_ms() - REPORT_LIFETIME_MS
         reaches = {peer: reach for peer, (reach, at_ms) in self._from_beacons.items() if at_ms > oldest_ms}
-        reaches |= {peer: _decode(sent) for peer, sent in controller.consensus.leases.link_reports().items() if sent}
-        return {peer: reach for peer, reach in reaches.items() if peer in controller.state.load_balancers}
+        reaches |= {peer: _decode(sent) for peer, sent in self._leases.link_reports().items() if sent}
+        return {peer: reach for peer, reach in reaches.items() if peer in state.load_balancers}
 
     def close(self) -> None:
         if self._socket:

@@ -17,15 +17,17 @@ from gale.core.floating.evidence.traffic import Traffic
 from gale.core.floating.link_check import ROUND_MS
 from gale.core.floating.reach import PROBE_ROUND_MS, Reach, Witness
 from gale.core.health.checks.tally import CheckTarget
+from gale.core.health.checks.tracker import HealthTracker
 from gale.core.state.cluster_state import ClusterState
-from gale.dataplane.floating.beacon_socket import BeaconSocket
-from gale.dataplane.floating.public_network import PublicNetwork
 from gale.lb.checks.prober import Probe
 from gale.lb.floating.floating import FloatingAddresses
-from gale.lb.floating.partner_watch import PartnerWatch
+from gale.lb.floating.public_link import PublicLink, shares_public_link
 from gale.lb.floating.reach_exchange import ReachExchange
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
+from gale.lb.loop.local import LocalLoadBalancer
+from gale.lb.loop.reconciler import ProgrammedState
+from gale.lb.loop.scheduler import StepScheduler
+from gale.runtime.conditions import ConditionTracker
 from gale.runtime.pacing import ACTIVE_MS, BRIEFLY_MS, REST_MAX_MS, until_multiple_s
 from gale.types import LocalStatus
 
@@ -39,44 +41,52 @@ class ReachMonitor(Feature):
 
     def __init__(
         self,
-        controller: Controller,
+        lb: LocalLoadBalancer,
+        scheduler: StepScheduler,
+        health: HealthTracker,
+        programmed: ProgrammedState,
+        loop_conditions: ConditionTracker,
         floating: FloatingAddresses,
-        network: PublicNetwork,
-        open_socket: Callable[[], BeaconSocket],
+        link: PublicLink,
+        exchange: ReachExchange,
         interface: Callable[[], str],
         probe_server: Probe,
     ) -> None:
-        super().__init__(controller.clock)
-        self._controller = controller
+        super().__init__(lb.clock)
+        self._lb = lb
+        self._scheduler = scheduler
+        self._health = health
+        self._programmed = programmed
+        self._loop_conditions = loop_conditions
         self._floating = floating
-        self._network = network
+        self._link, self._network = link, link.network
         self._interface = interface
         self._probe_server = probe_server
-        self._own = OwnReach(controller.address)
         self._traffic = Traffic()
-        self._exchange = ReachExchange(controller, open_socket)
-        self._partner = PartnerWatch(controller, self._exchange, self._probe_last_witness)
-        floating.look_for_partner = self._partner.look
-        controller.in_force.peer_reaches = self._exchange.peers
+        self._exchange = exchange
         self._connected = frozenset[str]()
         self._servers: dict[Side, list[CheckTarget]] = {}
         self._servers_view: object = None
         self._local_error = ""
         self._published: dict[str, Any] = {}  # This has the fields of the Reach that other features supply.
-        self.arriving: Collection[str] = ()
-        """These addresses are not probed, because the command that routes them here has not finished yet."""
-        controller.consensus.leases.link_report_changed = self._follow_peers
+        self._suspended: Collection[str] = ()
         self.add_job(lambda: self._probe_round() if self._is_needed else None, PROBE_ROUND_MS)
         self._reports = self.add_job(self._report, REST_MAX_MS)
 
     @property
     def _is_needed(self) -> bool:
-        return bool(self._state.shared.floating) and self._controller.reconciler.attached
+        return bool(self._state.shared.floating) and self._programmed.attached
 
     @property
     def _shares_public_link(self) -> bool:
-        """Return False for routed addresses. Each load balancer may then have a link and a router of its own."""
-        return any(not address.routed for address in self._state.shared.floating)
+        return shares_public_link(self._state)
+
+    @property
+    def _own(self) -> OwnReach:
+        return self._link.own
+
+    def _peers(self) -> dict[str, Reach]:
+        return self._exchange.peers(self._lb.state)
 
     def idle_ms(self, now_ms: int) -> float:
         """Ask for no steps, because there is one each second, and the event loop runs the reports."""
@@ -84,18 +94,18 @@ class ReachMonitor(Feature):
 
     def step(self, state: ClusterState) -> None:
         """Send the own claims at once to a load balancer that has just connected, because it may wait for them."""
-        before, self._connected = self._connected, self._controller.consensus.status().connected
-        if self._connected - before and (own := self._floating.reaches.by_name.get(self._controller.address)):
-            self._exchange.send_change(replace(own, claims=self._floating.claims()))
+        before, self._connected = self._connected, self._lb.consensus.status().connected
+        if self._connected - before and (own := self._floating.reaches.by_name.get(self._lb.address)):
+            self._exchange.send_change(self._lb.state, replace(own, claims=self._floating.claims()))
 
     async def _probe_round(self) -> None:
         own, network, state = self._own, self._network, self._state
-        peers, routers = self._exchange.peers().values(), network.routers()
+        peers, routers = self._peers().values(), network.routers()
         if self._shares_public_link:
             witnesses = own.witnesses.to_probe(routers, network.askers(), peers, network.load_balancers())
         else:
             witnesses = own.witnesses.own_routers(routers, peers, network.load_balancers())
-        sides = own.addresses.due(state, (self._floating.leases().keys() & state.floating.keys()) - {*self.arriving})
+        sides = own.addresses.due(state, (self._floating.leases().keys() & state.floating.keys()) - {*self._suspended})
         probes: dict[tuple[Target, str], asyncio.Task[bool | None]] = {}
         targets, pings, errors = {}, list[Witness](), list[str]()
         async with asyncio.TaskGroup() as group:
@@ -121,13 +131,13 @@ class ReachMonitor(Feature):
         answers = {witness: results[witness, ""] for witness in witnesses}
         if not (self._shares_public_link or own.witnesses.is_conclusive(answers, peers)):
             answers = {}
-        servers = count_servers(self._controller.health, self._state, now_ms)
+        servers = count_servers(self._health, self._state, now_ms)
         best = {answers[witness] for witness in answers if witness.is_router} or {*answers.values()}
         traffic = self._sample_traffic(is_link_silent=best - {None} == {False})
         serves_clients = own.addresses.note_clients(state, network.served_clients(), traffic, now_ms)
         own.end_round(answers, serves_clients, bool(traffic), servers, self._exchange.has_contact, now_ms)
         self._floating.reaches.reaches_public = own.reaches_public if self._shares_public_link else None
-        own.addresses.review(self._state, self._exchange.peers(), now_ms)
+        own.addresses.review(self._state, self._peers(), now_ms)
 
     def _sample_traffic(self, is_link_silent: bool) -> dict[tuple[str, int], bool]:
         """Look for the clients of the addresses whose probes get no answer."""
@@ -164,26 +174,18 @@ class ReachMonitor(Feature):
             errors += [result.problem] if result.problem and source else []
             return None
         if source and not result.problem:
-            self._controller.health.blocked_paths.note_answer(source)
+            self._health.blocked_paths.note_answer(source)
         return not result.problem
-
-    async def _probe_last_witness(self, timeout_s: float) -> bool | None:
-        witness = self._own.witnesses.last_answering
-        if witness is None or not self._shares_public_link:
-            return None
-        has_replied = await self._network.probe(witness.address, "", False, timeout_s)
-        if has_replied is None:  # The ARP budget is spent. A ping may pass, but its loss proves nothing.
-            return await self._network.probe(witness.address, "", True, timeout_s) or None
-        return has_replied
 
     def _report(self) -> None:
         """Exchange reports with the others, and update the ranking's facts and the conditions."""
-        controller, state, now_ms = self._controller, self._state, self._clock.monotonic_ms()
+        state, now_ms = self._state, self._clock.monotonic_ms()
         known = self._floating.reaches
         if not state.shared.floating:
             if not known.by_name:
                 return
-            self._own, self._local_error = OwnReach(controller.address), ""  # This ends all conditions.
+            self._link.forget()  # This ends all conditions.
+            self._local_error = ""
             self._sample_traffic(is_link_silent=False)
         else:
             self._reports.start()
@@ -191,16 +193,16 @@ class ReachMonitor(Feature):
         own, interface = self._own.report(state, self._floating.would_take_over, now_ms), self._interface()
         links, faults = self._network.links(state.shared.floating)
         own = self._with_published(replace(own, links=links, claims=self._floating.claims()))
-        self._exchange.send(own, interface if self._shares_public_link else "")
-        by_name = self._exchange.peers()
+        self._exchange.send(self._lb.state, own, interface if self._shares_public_link else "")
+        by_name = self._peers()
         peers, witnesses = list(by_name.values()), self._own.witnesses
-        before, known.by_name = known.by_name, {**by_name, controller.address: own} if state.shared.floating else {}
+        before, known.by_name = known.by_name, {**by_name, self._lb.address: own} if state.shared.floating else {}
         known.silent_rounds = 0 if peers or not self._shares_public_link else witnesses.silent_rounds
         known.is_public_link_down = self._network.is_down()
         if (has_contact := self._exchange.has_contact) is not None:
             known.shares_no_public_link = not has_contact
         expected = witnesses.known if witnesses.last_answering else ()
-        controller.conditions.report(  # Only the controller's conditions can make this load balancer ineligible.
+        self._loop_conditions.report(  # Only these conditions can make this load balancer ineligible.
             reach_conditions.link_condition(state, interface, own, peers, expected, self._exchange.had_contact)
         )
         addresses = self._own.addresses
@@ -222,27 +224,32 @@ class ReachMonitor(Feature):
         after = self._floating.reaches.by_name
         if after != before:
             old, new = ([reach.without_probes() for _, reach in sorted(known.items())] for known in (before, after))
-            self._controller.hurry(BRIEFLY_MS if new == old else ACTIVE_MS)
+            self._scheduler.hurry(BRIEFLY_MS if new == old else ACTIVE_MS)
+
+    def suspend_probes(self, addresses: Collection[str]) -> None:
+        """Probe all addresses except these, because the command that routes them here has not finished yet."""
+        self._suspended = addresses
 
     def publish(self, **fields: Any) -> None:
         """Set fields of the own Reach. A change is sent at once, because clients may be waiting for its effect."""
-        known, me = self._floating.reaches, self._controller.address
+        known, me = self._floating.reaches, self._lb.address
         if fields.items() <= self._published.items():
             return
         self._published |= fields
         if me in known.by_name:
             known.by_name = {**known.by_name, me: self._with_published(known.by_name[me])}
-            self._exchange.send_change(known.by_name[me])
-            self._controller.hurry()
+            self._exchange.send_change(self._lb.state, known.by_name[me])
+            self._scheduler.hurry()
 
     def _with_published(self, own: Reach) -> Reach:
         changed = {name: value for name, value in self._published.items() if getattr(own, name) != value}
         return replace(own, **changed) if changed else own
 
-    def _follow_peers(self) -> None:
-        known, me = self._floating.reaches, self._controller.address
+    def update_peers(self) -> None:
+        """Read the reports of the other load balancers again. Call it whenever one of them has changed."""
+        known, me = self._floating.reaches, self._lb.address
         if me in known.by_name:
-            before, known.by_name = known.by_name, {**self._exchange.peers(), me: known.by_name[me]}
+            before, known.by_name = known.by_name, {**self._peers(), me: known.by_name[me]}
             self._hurry_if_changed(before)
 
     def status(self, status: LocalStatus) -> LocalStatus:
@@ -256,6 +263,5 @@ class ReachMonitor(Feature):
 
     def close(self) -> None:
         super().close()
-        self._partner.close()
         self._exchange.close()
         self._network.close()

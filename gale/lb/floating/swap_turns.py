@@ -9,8 +9,11 @@ from gale.core.floating.swap_turns import IDLE, PREPARING, SETTLE_MS, SWAPPING, 
 from gale.core.state.cluster_state import ClusterState
 from gale.dataplane.manager import DataplaneManager
 from gale.lb.floating.floating import FloatingAddresses
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
+from gale.lb.loop.local import LocalLoadBalancer
+from gale.lb.loop.reconciler import ProgrammedState
+from gale.lb.loop.scheduler import StepScheduler
+from gale.runtime.conditions import ConditionTracker
 
 log = structlog.get_logger()
 
@@ -20,31 +23,42 @@ class SwapTurns(Feature):
 
     name = "swap turns"
 
-    def __init__(self, controller: Controller, floating: FloatingAddresses, manager: DataplaneManager) -> None:
-        super().__init__(controller.clock)
-        self._controller = controller
+    def __init__(
+        self,
+        lb: LocalLoadBalancer,
+        scheduler: StepScheduler,
+        programmed: ProgrammedState,
+        loop_conditions: ConditionTracker,
+        floating: FloatingAddresses,
+        manager: DataplaneManager,
+    ) -> None:
+        super().__init__(lb.clock)
+        self._lb = lb
+        self._scheduler = scheduler
+        self._programmed = programmed
+        self._loop_conditions = loop_conditions
         self._floating = floating
         self._manager = manager
-        self._leases = controller.consensus.leases
+        self._leases = lb.consensus.leases
         self._swapped_ms = -TURN_MS
         self._was_unavailable = False  # It has lost its link or its quorum since the swap.
 
     def step(self, state: ClusterState) -> None:
-        controller, manager, now_ms = self._controller, self._manager, self._clock.monotonic_ms()
+        manager, now_ms = self._manager, self._clock.monotonic_ms()
         if manager.is_swapping:
             self._swapped_ms = now_ms
-        is_current = manager.settled and not manager.awaits_secret and controller.reconciler.written is state
+        is_current = manager.settled and not manager.awaits_secret and self._programmed.written is state
         stage = SWAPPING if self._has_turn(now_ms) else PREPARING if not is_current and self._takes_turns() else IDLE
-        self._leases.report_swap(SwapReport(now_ms, stage, controller.consensus.status().applied_index))
+        self._leases.report_swap(SwapReport(now_ms, stage, self._lb.consensus.status().applied_index))
         if stage != IDLE:
-            controller.hurry()
+            self._scheduler.hurry()
 
     def _has_turn(self, now_ms: int) -> bool:
         """Return whether the last swap may still keep this load balancer from taking over for another one."""
         if now_ms - self._swapped_ms >= TURN_MS:
             return False
-        is_ineligible = any(condition.blocks_addresses for condition in self._controller.conditions)
-        if is_ineligible or not self._controller.consensus.status().quorum:
+        is_ineligible = any(condition.blocks_addresses for condition in self._loop_conditions)
+        if is_ineligible or not self._lb.consensus.status().quorum:
             self._was_unavailable = True
             return True
         if self._was_unavailable and (self._floating.situation().is_cut_off or self._floating.exchange.lacking()):
@@ -61,14 +75,14 @@ class SwapTurns(Feature):
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
         """Wait for the peers that go first. The turn outlasts the block."""
-        me, reports, now_ms = self._controller.address, self._leases.swap_reports, self._clock.monotonic_ms
+        me, reports, now_ms = self._lb.address, self._leases.swap_reports, self._clock.monotonic_ms
         own, served = reports[me], {address.name for address in self._manager.settings.floating}
         logged = ""
         while self._takes_turns() and (peer := awaited(self._state, served, me, own, reports, now_ms())):
             if peer != logged:
                 log.info("the new programs wait for another load balancer", load_balancer=peer)
                 logged = peer
-            await self._controller.stepped()
+            await self._scheduler.stepped()
         self._swapped_ms, self._was_unavailable = now_ms(), False
         self.step(self._state)  # The report has to leave before the link goes down.
         yield

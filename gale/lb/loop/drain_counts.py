@@ -31,6 +31,8 @@ COUNT_FAILED = Condition(
 
 
 Member = tuple[str, int]  # the name of a service, and the member's number in the kernel
+SocketCounts = Callable[[Node], Mapping[str, int] | None]
+"""It returns the connections that a node's agent has reported for each service, or None while the report is due."""
 
 
 class DrainCounter:
@@ -39,12 +41,17 @@ class DrainCounter:
     `table` returns this load balancer's flow table, and `me` is its address in the log.
     """
 
-    def __init__(self, table: Callable[[], FlowTable], clock: Clock, me: str = "") -> None:
+    def __init__(
+        self,
+        table: Callable[[], FlowTable],
+        clock: Clock,
+        me: str = "",
+        reported_sockets: SocketCounts = lambda node: {},
+    ) -> None:
         self._me = me
         self._floating: Mapping[str, Floating] = {}  # The counts are valid for these holders.
         self._table = table
-        self.reported: Callable[[Node], Mapping[str, int] | None] = lambda node: {}
-        """socket_reports.py replaces this. It returns a node's connections by service, or None while they are due."""
+        self._reported_sockets = reported_sockets
         self._state = ClusterState()
         self._node_flows: Mapping[tuple[int, int], int] = {}  # by `_drain_id`
         self._member_flows: Mapping[Member, int] = {}
@@ -68,11 +75,11 @@ class DrainCounter:
         if node.phase is Phase.ROUTING or generation < state.generation:
             return None
         self._count_when_due(state)
-        return None if self.reported(node) is None else self._node_flows.get(_drain_id(node))
+        return None if self._reported_sockets(node) is None else self._node_flows.get(_drain_id(node))
 
     def sockets_left(self, state: ClusterState, name: str, service: str = "") -> int:
         """Return the number of connections that a node's agent has reported, in one service or in all."""
-        counts = (self.reported(node) if (node := state.nodes.get(name)) and node.has_flows else None) or {}
+        counts = (self._reported_sockets(node) if (node := state.nodes.get(name)) and node.has_flows else None) or {}
         return counts.get(service, 0) if service else sum(counts.values())
 
     def left_of_members(
@@ -84,7 +91,9 @@ class DrainCounter:
         members = [(service, number) for number in numbers]
         self._wanted_members.update(members)
         self._count_when_due(state)
-        is_reported = all(self.reported(node) is not None for node in state.nodes.values() if node.number in numbers)
+        is_reported = all(
+            self._reported_sockets(node) is not None for node in state.nodes.values() if node.number in numbers
+        )
         counted = is_reported and all(member in self._member_flows for member in members)
         return sum(self._member_flows[member] for member in members) if counted else None
 
@@ -119,7 +128,7 @@ class DrainCounter:
         """Return the members whose pins need no counting. An older load balancer that asks ignores `sockets_left`."""
         nodes = (node for node in self._state.nodes.values() if node.number in numbers)
         nodes = (node for node in nodes if self._state.reports_to_all(node))
-        return frozenset((service, node.number) for node in nodes for service in self.reported(node) or ())
+        return frozenset((service, node.number) for node in nodes for service in self._reported_sockets(node) or ())
 
     async def _count(self, nodes: list[Node], members: Collection[Member], floating: Mapping[str, Floating]) -> None:
         """Count the flows of these nodes and members, and keep the result unless a floating address has moved."""

@@ -8,7 +8,7 @@ steps.
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
 import structlog
 
@@ -31,7 +31,7 @@ from gale.core.status.problems import LOADING
 from gale.core.steps import Steps
 from gale.core.text.listing import join_some
 from gale.errors import DataplaneError
-from gale.lb.loop.drain_counts import DrainCounter
+from gale.lb.loop.drain_counts import DrainCounter, SocketCounts
 from gale.runtime.conditions import ConditionTracker
 from gale.runtime.log import LogRateLimiter
 from gale.runtime.runner import Job, run_slice
@@ -56,10 +56,28 @@ FLOWS_NOT_ENDED = Condition("flows")
 VERIFICATION_FAILED = Condition("verification")
 
 
+@dataclass(slots=True)
+class ProgrammedState:
+    """The ProgrammedState says what the kernel has been given so far. Only the Reconciler changes it."""
+
+    generation: int = 0
+    """This is the generation of the view that the maps hold."""
+    written: ClusterState = field(default_factory=ClusterState)
+    """This is the newest state that has that view."""
+    attached: bool = False
+    """This is true once this process's programs forward. Their maps held the committed view by then."""
+    floating: tuple[FloatingAddress, ...] | None = None
+    """These are the floating addresses in the order that the data plane uses, or None until they are written."""
+
+
 class Reconciler:
     """A Reconciler keeps one load balancer's data plane in line with the cluster's state.
 
     `wake` asks the controller for the next step at once. `me` is this load balancer's address in the log.
+    `services_for` returns the services to write for a configuration.
+
+    Two things delay the first attachment of the programs. Each of the `prerequisites` returns what is still missing,
+    and is awaited for a limited time. `is_held_back` has no such limit.
     """
 
     def __init__(
@@ -70,28 +88,22 @@ class Reconciler:
         conditions: ConditionTracker,
         wake: Callable[[], None],
         me: str,
+        programmed: ProgrammedState,
+        *,
+        services_for: Callable[[ClusterState, SharedConfig], tuple[Service, ...]] = lambda _, shared: shared.services,
+        prerequisites: Sequence[Callable[[ClusterState], str]] = (),
+        is_held_back: Callable[[], bool] = lambda: False,
+        reported_sockets: SocketCounts = lambda node: {},
     ) -> None:
         self._dataplane = dataplane
         self._health = health
         self._clock = clock
         self._conditions = conditions
         self._wake = wake
-        self.generation = 0
-        """This is the generation of the view that the maps hold."""
-        self.written = ClusterState()
-        """This is the newest state that has that view."""
-        self.attached = False
-        """This is true once this process's programs forward. Their maps held the committed view by then."""
-        self.held_back = False
-        """While this is true, the programs are not attached for the first time (first_restore.py)."""
-        # machine/bypasses.py replaces these. They return the services to write, and what attaching must wait for.
-        self.services_for: Callable[[ClusterState, SharedConfig], tuple[Service, ...]] = lambda _, own: own.services
-        self.awaited: Callable[[ClusterState], str] = lambda state: ""
-        self.awaited_reports: Callable[[ClusterState], str] = lambda state: ""  # socket_reports.py replaces this.
-        self.floating: tuple[FloatingAddress, ...] | None = None
-        """These are the floating addresses in the order that the data plane uses, or None until they are written."""
+        self.programmed = programmed
+        self._services_for, self._prerequisites, self._is_held_back = services_for, prerequisites, is_held_back
         self.repairs = 0
-        self.draining = DrainCounter(lambda: dataplane.inspection.flows, clock, me)
+        self.draining = DrainCounter(lambda: dataplane.inspection.flows, clock, me, reported_sockets)
         self._silent = SilentMembers(me, health)
         self._of_state = View()  # the state's own view, from which the wanted one is derived
         self._wanted = View()
@@ -122,11 +134,11 @@ class Reconciler:
     @property
     def is_steady(self) -> bool:
         """Return whether the programs forward by the committed view, and no change is under way."""
-        return self.attached and not self._writes and not any(self.conditions())
+        return self.programmed.attached and not self._writes and not any(self.conditions())
 
     def conditions(self) -> Iterator[Condition]:
         """Yield the conditions that are a normal part of a start or a change, and therefore are not logged."""
-        if not self.attached or self._dataplane.awaits_secret:
+        if not self.programmed.attached or self._dataplane.awaits_secret:
             yield STARTING
         if self._dataplane.floating_address_missing:
             yield ADDRESS_MISSING
@@ -135,13 +147,17 @@ class Reconciler:
 
     def flows_left(self, state: ClusterState, node: str) -> int | None:
         """Return how many flows a draining node still has here, or None if that is not known yet."""
-        if not self.attached:
+        if not self.programmed.attached:
             return None  # The previous programs may still give the node new flows.
-        return self.draining.left(state, node, self.generation)
+        return self.draining.left(state, node, self.programmed.generation)
 
     def member_flows_left(self, state: ClusterState, service: str, numbers: Collection[int]) -> int | None:
         """Return how many flows these members of a service still have here, or None if that is not known yet."""
-        return self.draining.left_of_members(state, service, numbers, self.generation) if self.attached else None
+        return (
+            self.draining.left_of_members(state, service, numbers, self.programmed.generation)
+            if self.programmed.attached
+            else None
+        )
 
     def verify(self) -> Sequence[str]:
         """Compare all maps and programs with what they should be, repair them, and return the differences."""
@@ -166,11 +182,11 @@ class Reconciler:
             with self._conditions.catching(CHANGE_PENDING):
                 self._dataplane.apply_service_changes()
             policy = (state.shared if state.reference else shared).health
-            if not self.attached and not self._dataplane.loading and self._may_attach(state, policy, now_ms):
+            if not self.programmed.attached and not self._dataplane.loading and self._may_attach(state, policy, now_ms):
                 self._dataplane.attach()
-                self.attached = True
-                log.info("forwarding", generation=self.generation, **self._dataplane.inspection.attachments)
-            if self.attached:
+                self.programmed.attached = True
+                log.info("forwarding", generation=self.programmed.generation, **self._dataplane.inspection.attachments)
+            if self.programmed.attached:
                 with self._conditions.catching(FLOWS_NOT_ENDED):
                     self._dataplane.inspection.flows.follow(self._rules)
             self._neighbours.advance()
@@ -191,12 +207,13 @@ class Reconciler:
         While the programs of the previous gale-lb forward, this one waits until next hops are known and nodes are
         prepared. A first start waits for the first checks. The limit is `checks_timeout`, or ATTACH_MS if that is more.
         """
-        if self.held_back:
+        if self._is_held_back():
             return False
         if self._complete_since_ms is None:
             self._complete_since_ms = now_ms
         waits_for = self._dataplane.inspection.missing_preparation(self._health.detector.seen_addresses())
-        waits_for = waits_for or self.awaited(state) or self.awaited_reports(state)
+        for missing in self._prerequisites:
+            waits_for = waits_for or missing(state)
         if waits_for and now_ms - self._complete_since_ms < max(ATTACH_MS, policy.checks_timeout_ms):
             self._dataplane.refresh_neighbours()
             return False
@@ -206,7 +223,7 @@ class Reconciler:
 
     def _verify_when_due(self, now_ms: int) -> None:
         """Check the interfaces, and once a minute all maps."""
-        if self.attached and now_ms - self._interfaces_checked_ms >= INTERFACES_MS:
+        if self.programmed.attached and now_ms - self._interfaces_checked_ms >= INTERFACES_MS:
             self._interfaces_checked_ms = now_ms
             with self._conditions.catching(INTERFACE_FAULT):
                 self.record_repairs(self._dataplane.check_attachment())
@@ -221,7 +238,7 @@ class Reconciler:
 
     def _write(self, state: ClusterState, shared: SharedConfig) -> bool:
         """Perform the next writes, and return whether none is left. A plan is finished before the next one is made."""
-        services = self.services_for(state, shared)
+        services = self._services_for(state, shared)
         inputs = state.generation, shared, services
         if not self._writes and (view := self._next_view(state, is_new=inputs != self._planned)):
             view = replace(view, services=services, floating=shared.floating)
@@ -229,14 +246,14 @@ class Reconciler:
             self._wanted = view = with_maxima(state, with_sticky_members(state, view))
             self._writes = deque(plan(self._dataplane.view, view))
             self._planned = inputs
-            if self.floating is None and not any(isinstance(write, SetServices) for write in self._writes):
+            if self.programmed.floating is None and not any(isinstance(write, SetServices) for write in self._writes):
                 # The programs were loaded with the services of the file, which may differ from those of the log.
                 self._writes.append(SetServices(view.services, view.floating))
         if inputs == self._planned and (self._rules.state is not state or self._rules.view is not self._wanted):
             self._rules = FlowRules(state, self._wanted, is_private=self._private_base is not None)
         run_slice(self._perform_writes(), SLICE_S, self._now_s)
         if not self._writes:
-            self.generation, self.written = self._wanted.generation, self._rules.state
+            self.programmed.generation, self.programmed.written = self._wanted.generation, self._rules.state
         if self._writes or inputs != self._planned:
             self._wake()
         return not self._writes
@@ -271,4 +288,4 @@ class Reconciler:
             self._writes, self._planned = deque(), None
             raise
         if isinstance(write, SetServices):
-            self.floating = write.floating
+            self.programmed.floating = write.floating

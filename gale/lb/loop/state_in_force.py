@@ -67,7 +67,8 @@ class Stage(Enum):
 class StateInForce(Feature):
     """StateInForce makes the private state, applies proposals to it, and hands it over when the quorum is back.
 
-    It calls `changed` whenever the private state has changed.
+    It calls `changed` whenever the private state has changed. `served_addresses` returns the floating addresses that
+    this load balancer answers for, and `peer_reaches` the recent reports of a state's other load balancers.
     """
 
     name = "consensus"
@@ -80,17 +81,18 @@ class StateInForce(Feature):
         clock: Clock,
         changed: Callable[[], None],
         file: VerdictFile | None,
+        served_addresses: Callable[[], Collection[str]],
+        peer_reaches: Callable[[ClusterState], Mapping[str, Reach]],
     ) -> None:
         super().__init__(clock)
         self._me, self._consensus, self._changed, self._file = me, consensus, changed, file
         self._dataplane = dataplane
+        self._served_addresses, self._peer_reaches = served_addresses, peer_reaches
         self._stage = Stage.STARTING
         self.private: ClusterState | None = None
         self.base = ClusterState()  # the newest committed state that the private one includes
         self.was_reported = False  # The log has taken over the verdicts of the last private state.
         self.clients = ServedClients()
-        self.answers_for: Callable[[], Collection[str]] = tuple  # FloatingAddresses sets this.
-        self.peer_reaches: Callable[[], Mapping[str, Reach]] = dict  # The ReachMonitor sets this.
         self._before = self.base  # the committed state from when the quorum was lost
         self._stored: ReportVerdicts | None = None  # what the previous gale-lb has left in the file
         self._lock = asyncio.Lock()  # A change of a large private state takes several turns of the event loop.
@@ -198,7 +200,7 @@ class StateInForce(Feature):
             self._stage = Stage.STALLED
         while self._waits and self.private and status.stalled:  # Later verdicts must not wait behind these.
             self._waits.pop().reschedule(0)
-        if self.private and self.answers_for():
+        if self.private and self._served_addresses():
             self._answered_ms = self._clock.monotonic_ms()
         return self._follow() if self.private else self._begin() if self.is_due else None
 
@@ -225,7 +227,7 @@ class StateInForce(Feature):
         """Include new commits, and record the floating addresses that were taken over."""
         await self._record_loss()
         await self._rebase()
-        served, self._served = self._served, {*self._served, *self.answers_for()}
+        served, self._served = self._served, {*self._served, *self._served_addresses()}
         for name in sorted(self._served.difference(served)) if not self._consensus.status().quorum else ():
             await self._record(f"address {name}", "unanswered", f"served by {self._me}", "there is no quorum")
 
@@ -258,7 +260,7 @@ class StateInForce(Feature):
             await self._consensus.propose(Barrier(0))  # After a start, this also shows that it has judged no servers.
         if (stored := self._stored) and not self._consensus.state.why_unsupported(VERDICTS_SINCE):
             await asyncio.sleep(CLAIMS_S if stored.choices else 0)
-            peers = self.peer_reaches().values()
+            peers = self._peer_reaches(self.state).values()
             for part in entries(outlasting_restart(stored, self._before, self._consensus.state, peers)):
                 await self._consensus.propose(part)
         before, self._stage = self._stage, Stage.RETURNING if self.private else Stage.FOLLOWING
@@ -278,7 +280,9 @@ class StateInForce(Feature):
             if not private or self._stage is not Stage.RETURNING or self._consensus.status().stalled:
                 return []
             quorum_for_ms = now_ms - self._returned_ms
-            served = self.answers_for()  # A holder leaves its lease unused while it waits for another one's claim.
+            served = (
+                self._served_addresses()
+            )  # A holder leaves its lease unused while it waits for another one's claim.
             own = {name: held for name, held in committed.floating.items() if name in served}
             decision = handover(
                 private,

@@ -7,6 +7,7 @@ from gale.core.balancing.first_verdict import awaits_first_verdict, expected_mem
 from gale.core.conditions import Condition
 from gale.core.config.service import split_port
 from gale.core.config.shared_config import Service, SharedConfig
+from gale.core.health.checks.tracker import HealthTracker
 from gale.core.machine.bypass import at_ports_of, has_never_served, is_ready, rivalled, with_bypasses
 from gale.core.machine.hosts import Host
 from gale.core.state.cluster_state import ClusterState
@@ -14,8 +15,10 @@ from gale.core.text.listing import join_some
 from gale.dataplane.listening.directory import service_tag
 from gale.dataplane.manager import DataplaneManager
 from gale.errors import HostError
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
+from gale.lb.loop.local import LocalLoadBalancer
+from gale.lb.loop.reconciler import ProgrammedState
+from gale.lb.loop.scheduler import StepScheduler
 from gale.lb.machine.unassigned_addresses import describe_host
 
 POLL_MS = 500
@@ -29,26 +32,36 @@ class Bypasses(Feature):
 
     name = "local programs"
 
-    def __init__(self, controller: Controller, dataplane: DataplaneManager) -> None:
-        super().__init__(controller.clock)
-        self._controller, self._dataplane = controller, dataplane
+    def __init__(
+        self,
+        lb: LocalLoadBalancer,
+        scheduler: StepScheduler,
+        health: HealthTracker,
+        programmed: ProgrammedState,
+        dataplane: DataplaneManager,
+    ) -> None:
+        super().__init__(lb.clock)
+        self._lb = lb
+        self._scheduler = scheduler
+        self._health = health
+        self._programmed = programmed
+        self._dataplane = dataplane
         self._is_first_start = self._is_new_cluster = False
         self._shared, self._last_host = _NOT_READ, Host("")
         self._services: tuple[Service, ...] = ()  # These have the value of `bypass` that applies.
         self._new: list[Service] = []  # These have found another program at their ports, and have not been ready since.
         self._polled: object = None  # This is None while there is nothing to watch.
-        controller.reconciler.services_for, controller.reconciler.awaited = self._services_for, self._awaited
         self.add_job(lambda: self._update(self._state) if self._polled else None, POLL_MS)
 
-    def _services_for(self, state: ClusterState, shared: SharedConfig) -> tuple[Service, ...]:
+    def services_for(self, state: ClusterState, shared: SharedConfig) -> tuple[Service, ...]:
         """Return the services to write. The result stays the same object while nothing changes."""
         if shared is self._shared:
             return self._services
         if self._shared is _NOT_READ:
-            self._is_first_start = self._controller.address not in state.load_balancers
+            self._is_first_start = self._lb.address not in state.load_balancers
             self._is_new_cluster = self._is_first_start and not state.nodes
         new = {service.name for service in self._new}
-        serving = [old for old in self._services if not old.bypass and self._controller.reconciler.attached]
+        serving = [old for old in self._services if not old.bypass and self._programmed.attached]
         if not_taken := self._not_taken(state, shared, {service.name for service in serving}):
             host = self._host()
             found = rivalled(not_taken, shared, state, host)
@@ -60,7 +73,7 @@ class Bypasses(Feature):
 
     def _not_taken(self, state: ClusterState, shared: SharedConfig, serving: set[str]) -> list[Service]:
         """Return the services whose ports gale has not served on this machine so far."""
-        if self._controller.reconciler.attached:
+        if self._programmed.attached:
             return [service for service in shared.services if service.name not in serving]
         before = self._dataplane.inspection.bypassed_before
         return [
@@ -76,7 +89,7 @@ class Bypasses(Feature):
 
     def _update(self, state: ClusterState) -> None:
         """Find out which services must still wait, and report all that are bypassed."""
-        shared, awaits_check = self._shared, self._controller.health.awaits_check
+        shared, awaits_check = self._shared, self._health.awaits_check
         asked = [service for service in shared.services if service.bypass]
         unready = [service for service in self._new if not is_ready(state, service, awaits_check)]
         host = self._host() if asked or unready else self._last_host
@@ -89,7 +102,7 @@ class Bypasses(Feature):
         self._new = [service for service in self._new if service.name in kept]
         if (services := with_bypasses(shared.services, waiting, host)) != self._services:
             self._services = services
-            self._controller.wake()
+            self._scheduler.wake()
         bypassed = {service.name for service in services if service.bypass}
         by_key = bypassed & {service.name for service in asked}
         for kind, names, text in (
@@ -100,11 +113,11 @@ class Bypasses(Feature):
             message = f"service {join_some(sorted(names))} {text}" if names else ""
             self._conditions.report(kind.because(message, subject=text))
 
-    def _awaited(self, state: ClusterState) -> str:
+    def missing_checks(self, state: ClusterState) -> str:
         """Name the first checks that are still running. Their services may now be served by IPVS or another machine."""
         if not self._is_first_start:
             return ""
-        failing = self._controller.health.reasons_by_node(state, self._clock.monotonic_ms())
+        failing = self._health.reasons_by_node(state, self._clock.monotonic_ms())
         pending = {*self._shared.listed, *self._shared.written.listed} - failing.keys()
         for service in self._services if pending else ():
             members = expected_members(state, service) if awaits_first_verdict(state, service) else ()

@@ -12,8 +12,8 @@ from gale.dataplane.hairpin.hairpin import Endpoint
 from gale.dataplane.hairpin.local_networks import CONTAINER_INTERFACES_MAX
 from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.settings import DataplaneSettings
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
+from gale.lb.loop.local import LocalLoadBalancer
 from gale.lb.machine.findings import cautions, describe_container, describe_detour, routes_to
 from gale.lb.machine.local_servers import ContainerAddresses, is_within, loopback_only_warnings, nodes_at, servers_of
 from gale.lb.machine.published_ports import PublishedPorts
@@ -43,18 +43,18 @@ class MachineMonitor(Feature):
 
     name = "machine"
 
-    def __init__(self, controller: Controller, dataplane: DataplaneManager) -> None:
-        super().__init__(controller.clock)
-        self._controller = controller
+    def __init__(self, lb: LocalLoadBalancer, dataplane: DataplaneManager) -> None:
+        super().__init__(lb.clock)
+        self._lb = lb
         self._dataplane = dataplane
         self._returned_before = self._returned()
-        self._started_ms = controller.clock.monotonic_ms()
+        self._started_ms = lb.clock.monotonic_ms()
         self.add_job(self._examine, POLL_MS)
         self._published_ports = PublishedPorts()
         self.add_job(self._probe_published_ports, PUBLISHED_PORTS_MS)
         self._freshness = Freshness(only_interfaces=True)
         self._own = _own_addresses()
-        shared = controller.me.shared
+        shared = lb.me.shared
         self._servers: set[Endpoint] = servers_of(
             nodes_at(self._own, ClusterState(), shared), shared, dataplane.settings
         )
@@ -82,7 +82,7 @@ class MachineMonitor(Feature):
         if self._dataplane.settings is not self._settings:
             self._report_cautions(self._dataplane.settings)
         # A wrong private interface becomes a problem only when the nodes have had time to pass their first checks.
-        is_overdue = self._clock.monotonic_ms() - self._started_ms >= 2 * self._controller.policy().checks_timeout_ms
+        is_overdue = self._clock.monotonic_ms() - self._started_ms >= 2 * self._lb.policy().checks_timeout_ms
         finding = WRONG_PRIVATE_INTERFACE.because(self._find_wrong_interface(self._state), subject="private interface")
         self._conditions.report(replace(finding, severity=Severity.PROBLEM if is_overdue else Severity.STATE))
 
@@ -133,8 +133,8 @@ class MachineMonitor(Feature):
 
     def _update_hairpin(self, state: ClusterState) -> None:
         """Give the hairpin the current and former local servers, and the addresses of the other load balancers."""
-        shared, settings = state.in_force(self._controller.me.shared), self._dataplane.settings
-        others = {host_of(member) for member in (*state.members, *self._controller.me.members)} - self._own
+        shared, settings = state.in_force(self._lb.me.shared), self._dataplane.settings
+        others = {host_of(member) for member in (*state.members, *self._lb.me.members)} - self._own
         hairpin, machines = self._dataplane.inspection.hairpin, self._own | others
         known = [state.nodes[name] for address in machines for name in state.addresses.get(address, ())]
         contained = self._container_addresses.of(state, shared, hairpin.local.networks) - self._own
@@ -181,7 +181,7 @@ class MachineMonitor(Feature):
         settings = self._settings
         if settings.private_interface != settings.public_interface or self._returned() != self._returned_before:
             return ""
-        shared = state.in_force(self._controller.me.shared)
+        shared = state.in_force(self._lb.me.shared)
         if any(service.mode != "l4" for service in shared.services):
             return ""
         routing = (node.info.address for node in state.nodes.values() if node.phase is Phase.ROUTING)

@@ -71,12 +71,16 @@ class UnansweredFlowsMonitor(Feature):
     name = "answers"
 
     def __init__(
-        self, source: Callable[[], Sources], clock: Clock, obstacles: Callable[[], Iterable[Obstacle]] = tuple
+        self,
+        source: Callable[[], Sources],
+        clock: Clock,
+        obstacles: Callable[[], Iterable[Obstacle]] = tuple,
+        on_members: Callable[[MemberCounts], None] = lambda _: None,
     ) -> None:
         super().__init__(clock)
         self._obstacles = obstacles
         self._source = source
-        self.on_members: Callable[[MemberCounts], None] = lambda _: None  # It gets the members' counts too.
+        self._on_members = on_members  # It gets the members' counts too.
         self._histories: dict[str, dict[str, HandshakeHistory]] = {}
         self._outages: dict[str, str] = {}
         self._lost: dict[tuple[str, str], float] = {}
@@ -130,7 +134,7 @@ class UnansweredFlowsMonitor(Feature):
             yield
         if members is not None:
             source.followed.keep(judged, further, sum(len(members[key]) for key in members if "TCP" in key[1]))
-        self.on_members(members or {})
+        self._on_members(members or {})
         if active or self._outages or self._lost:
             yield from self._report_losses(active)
         if active or self._scarce or self._ports or self._table.left_s:

@@ -64,9 +64,12 @@ class IdealReplica:
         self.leases = RaftLeases(self, lb.address, lb.clock, self._send)
         log.replicas[lb.address] = self
 
-    async def start(self, changed: Callable[[], None], status_changed: Callable[[], None]) -> None:
+    async def start(
+        self, changed: Callable[[], None], status_changed: Callable[[], None], *others: Callable[[], None]
+    ) -> None:
         self._changed = self.leases.renewed = changed
         self.leases.eligibility_changed = status_changed
+        self.leases.extended, self.leases.link_report_changed = others
         self._tick()
 
     async def stop(self) -> None:

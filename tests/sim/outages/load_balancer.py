@@ -11,7 +11,6 @@ import gale
 from gale.codec.log import LogCodec
 from gale.codec.verdicts import decode_verdicts, encode_verdicts
 from gale.config.health import LocalProbe
-from gale.core.changes.validation import Reserved
 from gale.core.cluster.handshake import Hello
 from gale.core.config.check import Check
 from gale.core.dns.tracking import Reply
@@ -22,16 +21,13 @@ from gale.core.forwarding.view import View
 from gale.core.health.checks.data_paths import OwnSources
 from gale.core.health.checks.tally import CheckTarget
 from gale.core.state.commands import Announce
-from gale.lb.changes.configuration import Configurator
 from gale.lb.changes.hostnames import HostnameLookups
-from gale.lb.checks.heartbeats import HeartbeatReceiver
-from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.checks.prober import Prober
-from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.leader_placement import LeaderPlacement
 from gale.lb.floating.local_check import LocalCheck
+from gale.lb.floating.partner_watch import PartnerWatch
+from gale.lb.floating.public_link import PublicLink
 from gale.lb.floating.reach_monitor import ReachMonitor
-from gale.lb.loop.controller import Controller
 from gale.net.probe import Result
 from gale.raft.consensus import RaftConsensus
 from gale.runtime.log import Refusals
@@ -41,6 +37,7 @@ from tests.sim.machine import SimClock
 from tests.sim.outages.faults import FIRST_SERVER, LOCAL_CLIENT, ROUTER, Kind
 from tests.sim.outages.ideal_log import IdealReplica
 from tests.sim.outages.servers import ROUND_TRIP_S
+from tests.support.control_loop import ControlLoop
 from tests.support.fakes import MemoryDataplane
 
 if TYPE_CHECKING:
@@ -268,23 +265,26 @@ class LoadBalancer:
             hello, disk = Hello(self.address, site.members, site.shared, False), SimDisk(self.drive, "/state")
             self.consensus = RaftConsensus(hello, disk, LogCodec(), self.host, self.clock, Refusals("refused"), False)
         me = Announce(0, self.address, f"{self.ip}:5555", gale.__version__, site.shared, False, False, site.members)
-        self.controller = controller = Controller(me, self.consensus, self.kernel, self.clock, True, self.verdicts)
-        self.heartbeats = HeartbeatReceiver(controller)
-        floating = FloatingAddresses(controller)
+        controller = ControlLoop(me, self.consensus, self.kernel, self.clock, True, self.verdicts, lambda: self.public)
+        self.controller, self.heartbeats = controller, controller.heartbeats
+        lb, scheduler, health, exchange = controller.local, controller.scheduler, controller.health, controller.exchange
+        link = PublicLink(lb, self.public)
+        floating = controller.floating_addresses(partner_watch=PartnerWatch(lb, exchange, link.probe_last_neighbour))
 
         def sources() -> OwnSources:
             return OwnSources(self.ip, "", floating.leases().keys())
 
-        probe = Prober(controller, sources).probe
-        checks = NodeChecks(controller, sources, probe)
-        monitor = ReachMonitor(controller, floating, self.public, lambda: self.public, lambda: "eth0", probe)
-        local_check = LocalCheck(controller, floating, monitor, lambda: LOCAL_CHECK)
-        controller.features += [Configurator(controller, Reserved()), floating, checks, local_check, monitor]
+        probe = Prober(lb, health, sources).probe
+        checks = controller.node_checks(sources, probe)
+        parts = lb, scheduler, health, controller.programmed, controller.conditions
+        monitor = ReachMonitor(*parts, floating, link, exchange, lambda: "eth0", probe)
+        local_check = LocalCheck(lb, floating, monitor, lambda: LOCAL_CHECK)
+        controller.features += [controller.configurator(), floating, checks, local_check, monitor]
         if not site.log:
-            controller.features.append(LeaderPlacement(controller))
+            controller.features.append(LeaderPlacement(lb))
         if site.shared.hostnames:
-            controller.features.append(HostnameLookups(controller, self._look_up))
-        await self.consensus.start(changed=controller.wake, status_changed=controller.hurry)
+            controller.features.append(HostnameLookups(lb, scheduler, health, self._look_up))
+        await self.consensus.start(scheduler.wake, scheduler.hurry, floating.extend_leases, monitor.update_peers)
         await asyncio.gather(controller.run(), checks.run())
 
     async def stop(self) -> None:

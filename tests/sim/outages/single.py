@@ -7,20 +7,16 @@ from typing import TYPE_CHECKING
 
 import gale
 from gale.codec.log import LogCodec
-from gale.core.changes.validation import Reserved
 from gale.core.cluster.handshake import Hello
 from gale.core.health.checks.data_paths import OwnSources
 from gale.core.state.commands import Announce
-from gale.lb.changes.configuration import Configurator
 from gale.lb.changes.hostnames import HostnameLookups
-from gale.lb.checks.heartbeats import HeartbeatReceiver
-from gale.lb.checks.node_checks import NodeChecks
-from gale.lb.loop.controller import Controller
 from gale.raft.consensus import RaftConsensus
 from gale.runtime.log import Refusals
 from tests.sim.disk import Drive, SimDisk
 from tests.sim.machine import SimClock
 from tests.sim.network import Network
+from tests.support.control_loop import ControlLoop
 from tests.support.fakes import MemoryDataplane
 
 if TYPE_CHECKING:
@@ -45,10 +41,10 @@ class SingleLoadBalancer:
         hello, disk = Hello(address, (address,), shared, False), SimDisk(Drive(rng), "/state")
         self.consensus = RaftConsensus(hello, disk, LogCodec(), host, clock, Refusals("refused"), False)
         me = Announce(0, address, f"{IP}:5555", gale.__version__, shared, False, False, (address,))
-        controller = Controller(me, self.consensus, self.kernel, clock)
-        self.heartbeats = HeartbeatReceiver(controller)
-        checks = NodeChecks(controller, lambda: OwnSources(IP, "", frozenset()), site.servers.answer)
-        lookups = HostnameLookups(controller, site.servers.look_up)
-        controller.features += [Configurator(controller, Reserved()), lookups, checks]
-        await self.consensus.start(changed=controller.wake, status_changed=controller.hurry)
+        controller = ControlLoop(me, self.consensus, self.kernel, clock)
+        self.heartbeats = controller.heartbeats
+        checks = controller.node_checks(lambda: OwnSources(IP, "", frozenset()), site.servers.answer)
+        lookups = HostnameLookups(controller.local, controller.scheduler, controller.health, site.servers.look_up)
+        controller.features += [controller.configurator(), lookups, checks]
+        await self.consensus.start(changed=controller.scheduler.wake, status_changed=controller.scheduler.hurry)
         await asyncio.gather(controller.run(), checks.run())

@@ -99,7 +99,7 @@ class Site:
             "gale.runtime.runner.SLICE_S": math.inf,  # The real clock must not decide anything.
             "gale.lb.checks.prober.probe": probe,
             "gale.net.prober.probe": probe_program,
-            **({"gale.lb.loop.controller.STEP_S": 2 * TICK_S, "tests.sim.loop.TURN_S": 0.0005} if self.log else {}),
+            **({"gale.lb.loop.scheduler.STEP_S": 2 * TICK_S, "tests.sim.loop.TURN_S": 0.0005} if self.log else {}),
         }
         random.seed(self.rng.random())
         self.trace.install()

@@ -7,8 +7,7 @@ from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.core.state.commands import Announce
 from gale.lb.api.operations import Operations
 from gale.lb.checks.heartbeats import HeartbeatReceiver
-from gale.lb.floating.floating import FloatingAddresses
-from gale.lb.loop.controller import Controller
+from tests.support.control_loop import ControlLoop
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 
 ME = "10.0.0.1:9090"
@@ -22,15 +21,15 @@ class Box:
     def __init__(self, version: str = "0.1.0") -> None:
         self.consensus, self.dataplane, self.clock = MemoryConsensus(ME), MemoryDataplane(), ManualClock()
         announce = Announce(0, ME, "10.0.0.1:5555", version, SHARED, enforces=False, leads=False)
-        self.controller = Controller(announce, self.consensus, self.dataplane, self.clock)
+        self.controller = ControlLoop(announce, self.consensus, self.dataplane, self.clock)
 
     @property
     def gate(self) -> HeartbeatReceiver:
-        return HeartbeatReceiver(self.controller)
+        return self.controller.heartbeats
 
     @property
     def operator(self) -> Operations:
-        return Operations(self.controller, FloatingAddresses(self.controller))
+        return self.controller.operations()
 
     async def steps(self, count: int = 4, check: tuple[NodeInfo, ...] = ()) -> None:
         for _ in range(count):

@@ -11,8 +11,8 @@ from gale.core.machine.bypass import rivalled, with_bypasses
 from gale.core.machine.hosts import Host
 from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.dataplane.listening.directory import service_tag
-from gale.lb.loop.controller import Controller
 from gale.lb.machine import bypasses
+from tests.support.control_loop import ControlLoop
 from tests.support.fakes import MemoryDataplane
 from tests.unit.lb.box import SHARED, WEB, Box
 
@@ -28,8 +28,10 @@ class Machine(Box):
         self.dataplane = dataplane = MemoryDataplane()
         dataplane.settings = SimpleNamespace(public_addresses=(OWN,))
         dataplane.bypassed_before = {} if bypassed_before is None else {service_tag("default"): bypassed_before}
-        self.controller = Controller(self.controller.me, self.consensus, dataplane, self.clock)
-        self.controller.features.append(bypasses.Bypasses(self.controller, dataplane))
+        self.controller = loop = ControlLoop(self.controller.me, self.consensus, dataplane, self.clock)
+        feature = bypasses.Bypasses(loop.local, loop.scheduler, loop.health, loop.programmed, dataplane)
+        loop.features.append(feature)
+        loop.new_reconciler(services_for=feature.services_for, prerequisites=[feature.missing_checks])
 
     async def is_bypassed(self, *checked):
         await self.steps(30, checked)

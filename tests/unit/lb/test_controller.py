@@ -18,11 +18,11 @@ from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.core.state.commands import Announce, Drain, Goodbye, Passed, Report
 from gale.core.state.outcome import Applied, Rejected
 from gale.errors import ConsensusError, DataplaneError
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.feature import Feature
 from gale.lb.loop.reconciler import WRITES_MAX
 from gale.lb.status.unhandled_errors import QUIET_MS, UnhandledErrors
 from gale.types import Counters, Flow, Traffic
+from tests.support.control_loop import ControlLoop
 from tests.support.fakes import ManualClock
 from tests.unit.lb.box import DB, ME, SHARED, WEB, Box
 
@@ -57,7 +57,7 @@ async def test_round_robin_gets_the_weights_of_the_members_that_take_flows() -> 
 
 async def test_a_load_balancer_logs_whom_it_waits_for() -> None:
     box, others = Box(), ("10.0.0.2:9090", "10.0.0.3:9090")
-    box.controller.me = replace(box.controller.me, members=(ME, *others))
+    box.controller.local.me = replace(box.controller.me, members=(ME, *others))
     box.consensus.quorum = box.consensus.ready = False
     with capture_logs() as lines:
         await box.steps()
@@ -357,7 +357,7 @@ async def test_while_the_previous_programs_forward_the_new_ones_wait_for_nodes_t
     again = Box()
     again.consensus = box.consensus
     again.dataplane.awaited = {WEB.address}
-    again.controller = Controller(box.controller.me, again.consensus, again.dataplane, again.clock)
+    again.controller = ControlLoop(box.controller.me, again.consensus, again.dataplane, again.clock)
     await again.steps(10)
     assert again.level()
     assert not again.dataplane.attachments
@@ -370,7 +370,7 @@ async def test_while_the_previous_programs_forward_the_new_ones_wait_for_nodes_t
 async def test_the_new_programs_do_not_wait_forever_for_nodes_to_prepare() -> None:
     box = await Box().routing(WEB)
     box.dataplane.awaited = {DB.address}
-    box.controller = Controller(box.controller.me, box.consensus, box.dataplane, box.clock)
+    box.controller = ControlLoop(box.controller.me, box.consensus, box.dataplane, box.clock)
     box.dataplane.attachments = {}
     await box.steps(SHARED.health.checks_timeout_ms // 50, (WEB,))
     assert not box.dataplane.attachments
@@ -462,7 +462,7 @@ async def test_a_single_error_and_errors_of_connections_are_only_logged(errors, 
 
 
 def test_every_feature_has_a_name_for_its_problem() -> None:
-    for module in ("load_balancer", "joining", "wireguard"):
+    for module in ("load_balancer", "cluster.joining", "network.wireguard"):
         import_module(f"gale.lb.{module}")
     features = [feature for feature in Feature.__subclasses__() if feature.__module__.startswith("gale.")]
     assert len(features) > 15

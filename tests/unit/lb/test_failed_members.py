@@ -13,7 +13,6 @@ from gale.core.state.commands import AuditInfo, Ban, Drain
 from gale.core.state.listed_nodes import nodes_to_show
 from gale.core.status.nodes import NodeRows
 from gale.core.status.services import ServiceRows
-from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
 from gale.rpc.management.slot_shares import service_statuses
 from gale.rpc.management.status import node_status
@@ -119,7 +118,7 @@ def test_nodes_with_an_agent_and_unknown_node_names_are_shown(rig: Rig) -> None:
         for number, name in enumerate(names, 1):
             if second < 4 or name != "silent":
                 serving = second < 4 or name != "ill"
-                HeartbeatReceiver(rig.lb).check(
+                rig.lb.heartbeats.check(
                     NodeInfo(name, f"10.1.0.{number}"), serving, "the service is not well: no TLS: why"
                 )
         rig.wait(1)

@@ -22,11 +22,10 @@ from gale.core.floating.without_quorum import (
 from gale.core.state.commands import Announce, Assign, Barrier, DrainLoadBalancer, MoveAddress, Release, SetAlive
 from gale.errors import DataplaneError, RemoteError
 from gale.lb.floating.confirmations import FORGET_MS, FlowConfirmations
-from gale.lb.floating.floating import FloatingAddresses
-from gale.lb.load_balancer import service_status
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.reconciler import INTERFACE_FAULT
+from gale.lb.status.service_status import service_status
 from gale.types import MirrorToken, Replication
+from tests.support.control_loop import ControlLoop
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane, MemorySharing
 from tests.support.timeouts import WAIT_S
 
@@ -49,8 +48,8 @@ class Box:
         self.start()
 
     def start(self, shared: SharedConfig = SHARED, takes_over_without_quorum: bool = True) -> None:
-        self.controller = Controller(announce(ME, shared), self.consensus, self.dataplane, self.clock)
-        self.floating = FloatingAddresses(self.controller, takes_over_without_quorum)
+        self.controller = ControlLoop(announce(ME, shared), self.consensus, self.dataplane, self.clock)
+        self.floating = self.controller.floating_addresses(takes_over_without_quorum=takes_over_without_quorum)
 
     async def begin(self) -> "Box":
         for address in (ME, OTHER):
@@ -61,7 +60,7 @@ class Box:
 
     async def turn(self, reason: str = "", forwards: bool = True) -> None:
         self.controller.conditions.report(INTERFACE_FAULT.because(reason, "a remedy that the leader is not sent"))
-        self.controller.reconciler.attached = forwards
+        self.controller.programmed.attached = forwards
         self.floating.step(self.consensus.state)
         await asyncio.sleep(0)
         await asyncio.sleep(0)
@@ -312,7 +311,7 @@ async def test_otherwise_a_stop_leaves_nothing_to_the_kernel(quorum: bool) -> No
 
 async def test_a_standalone_load_balancer_leaves_its_addresses_to_the_kernel_without_limits() -> None:
     box = Box()
-    box.controller.me = me = replace(announce(ME), members=(ME,))
+    box.controller.local.me = me = replace(announce(ME), members=(ME,))
     await box.consensus.propose(me)
     await box.consensus.propose(Assign(0, TWO.name, box.index(TWO), ME, 0, True, "it is new"))
     box.leases.ends_ms[box.index(TWO)] = box.clock.now_ms + 2 * SILENT_MS + 400
@@ -321,7 +320,10 @@ async def test_a_standalone_load_balancer_leaves_its_addresses_to_the_kernel_wit
 
 async def test_a_target_confirms_only_with_the_flows_from_before_the_move_and_without_a_backlog() -> None:
     box, source = await Box().begin(), AsyncMock()
-    confirmations, move = FlowConfirmations(box.controller, dict, source), Move(TWO.name, ME, OTHER)
+    confirmations, move = (
+        FlowConfirmations(box.controller.local, box.controller.scheduler, dict, source),
+        Move(TWO.name, ME, OTHER),
+    )
     assert confirmations.of_move(move) is Confirmation.GIVEN, "version 0.3 cannot confirm anything"
     await box.consensus.propose(replace(announce(OTHER), version="0.6.0"))
 
@@ -377,7 +379,7 @@ async def test_a_standby_without_the_flows_is_unready_but_never_when_needed_or_f
         yield await asyncio.Future()
 
     box = Box()
-    box.floating = FloatingAddresses(box.controller, flow_source=silence)
+    box.floating = box.controller.floating_addresses(flow_source=silence)
     box.dataplane.sharing, box.dataplane.awaits_secret = MemorySharing(), True
     await box.begin()
     assert "the cluster's secret" in not_ready_reasons(box.floating.conditions())[0]
@@ -406,7 +408,7 @@ async def test_systemd_shows_the_role() -> None:
     box.dataplane.attachments = {}
 
     def role(*leased: str) -> str:
-        return service_status(box.controller, leased).partition(";")[0]
+        return service_status(box.controller.local, True, box.controller.is_ready, leased).partition(";")[0]
 
     assert (role(TWO.name), role()) == ("active", "not ready")
     box.dataplane.attachments = {"eth0": "tc"}

@@ -44,7 +44,7 @@ class Dns:
 
         rig.consensus.propose = counting
         rig.load(file, wait_s=0)
-        self.feature = HostnameLookups(rig.lb, self._look_up)
+        self.feature = HostnameLookups(rig.lb.local, rig.lb.scheduler, rig.lb.health, self._look_up)
         rig.lb.features.append(self.feature)
         rig.wait(5)
 

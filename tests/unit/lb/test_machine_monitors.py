@@ -15,10 +15,10 @@ from gale.core.state.cluster_state import ClusterState, Reference
 from gale.core.state.commands import Announce
 from gale.dataplane.hairpin.local_networks import LocalNetworks
 from gale.dataplane.settings import DataplaneSettings
-from gale.lb.loop.controller import Controller
 from gale.lb.machine import monitor
 from gale.lb.machine.unanswered_flows import UnansweredFlowsMonitor
 from gale.types import ConsensusStatus, LocalStatus
+from tests.support.control_loop import ControlLoop
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
 
 ME = "10.0.0.1:9090"
@@ -126,9 +126,9 @@ async def test_a_missing_hairpin_blocks_readiness_only_if_traffic_needs_it(
         inspection=SimpleNamespace(hairpin=hairpin, transit_error="", verdicts=lambda: {"returned": 0}),
     )
     me = Announce(0, ME, "", "0.5.0", SharedConfig(), False, True, (ME,))
-    controller = Controller(me, MemoryConsensus(ME), MemoryDataplane(), ManualClock())
+    controller = ControlLoop(me, MemoryConsensus(ME), MemoryDataplane(), ManualClock())
     with capture_logs() as lines:
-        feature = monitor.MachineMonitor(controller, dataplane)
+        feature = monitor.MachineMonitor(controller.local, dataplane)
         feature.advance(controller.state)
         feature.advance(controller.state)
     assert [line["event"] for line in lines] == ["a port is in use", "problem"]

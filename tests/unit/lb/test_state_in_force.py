@@ -6,9 +6,9 @@ from pathlib import Path
 import gale
 from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.core.state.commands import Announce, Ban, BanClients, Drain, Missed, Passed, Report, SetAlive
-from gale.lb.loop.controller import Controller
 from gale.lb.loop.verdict_file import VerdictFile
 from gale.types import Counters
+from tests.support.control_loop import ControlLoop
 from tests.unit.lb.box import Box
 from tests.unit.minority import EVERY_MS, ME, NODES, OTHER, SHARED, THIRD, TIMEOUT_MS
 
@@ -32,7 +32,7 @@ class Survivor(Box):
         return self
 
     def restart(self) -> None:
-        self.controller = Controller(self.me, self.consensus, self.dataplane, self.clock, True, self.file)
+        self.controller = ControlLoop(self.me, self.consensus, self.dataplane, self.clock, True, self.file)
         self.controller.in_force.load()
 
     async def alone(self) -> "Survivor":

@@ -2,14 +2,13 @@
 
 from gale.core.status.member_statistics import MemberStatistics
 from gale.core.status.traffic import STEP_MS, TOTAL
-from gale.lb.status.statistics import Statistics
 from tests.unit.check_rig import BOTH, FAILING, PASSING, WEB, A, B, Rig, steps_in
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
 
 def test_a_member_has_its_last_check_its_failures_and_its_downtime(rig: Rig) -> None:
     rig.load(f'{WEB}{BOTH}node_health.check = {{ http = "/secret?token=1", interval = "1s" }}', 5)
-    rig.lb.features.append(statistics := Statistics(rig.lb))
+    rig.lb.features.append(statistics := rig.lb.statistics())
 
     def of(name: str) -> MemberStatistics:
         members = rig.lb.state.members_of(rig.lb.state.shared.by_name["web"])
@@ -33,7 +32,7 @@ def test_a_member_has_its_last_check_its_failures_and_its_downtime(rig: Rig) -> 
 def test_samples_follow_the_wall_clock_and_cause_no_further_steps(rig: Rig) -> None:
     rig.load(WEB + BOTH, 5)
     without = steps_in(rig, 120)
-    rig.lb.features.append(statistics := Statistics(rig.lb))
+    rig.lb.features.append(statistics := rig.lb.statistics())
     rig.wait(5)
     assert steps_in(rig, 120) <= without
     ages_ms = statistics.history([TOTAL]).ages_ms

@@ -8,7 +8,6 @@ import pytest
 from gale.core.config.check import Check
 from gale.core.health.checks.causes import shows_life
 from gale.core.state.cluster_state import NodeInfo
-from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
 from gale.net.prober import Prober
 from gale.types import Counters, Traffic
@@ -138,8 +137,8 @@ def test_the_heartbeats_of_gale_node_show_that_its_machine_is_alive(rig: Rig, en
         for _ in range(2 * seconds):
             if result:
                 agent.record_result(result.problem or None)
-                HeartbeatReceiver(rig.lb).check(NodeInfo(A, A), agent.serving, agent.reason)
-            HeartbeatReceiver(rig.lb).check(NodeInfo(B, B), True, "")
+                rig.lb.heartbeats.check(NodeInfo(A, A), agent.serving, agent.reason)
+            rig.lb.heartbeats.check(NodeInfo(B, B), True, "")
             rig.wait(0.5)
 
     rig.load(WEB)

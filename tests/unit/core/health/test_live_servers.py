@@ -4,7 +4,6 @@ import pytest
 
 from gale.core.health.checks.causes import ALIVE, cause_of, shows_life
 from gale.core.state.cluster_state import NodeInfo
-from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
 from gale.net.prober import Prober
 from tests.unit.check_rig import FAIL_OPEN, PASSING, REFUSED, SILENT, WEB, A, B, Rig
@@ -61,8 +60,8 @@ def test_a_server_that_gale_node_finds_full_keeps_its_connections_until_it_is_de
     def check_in(result: Result, seconds: int) -> None:
         for _ in range(2 * seconds):
             agent.record_result(result.problem or None)
-            HeartbeatReceiver(rig.lb).check(NodeInfo(A, A), agent.serving, agent.reason)
-            HeartbeatReceiver(rig.lb).check(NodeInfo(B, B), True, "")
+            rig.lb.heartbeats.check(NodeInfo(A, A), agent.serving, agent.reason)
+            rig.lb.heartbeats.check(NodeInfo(B, B), True, "")
             rig.wait(0.5)
 
     rig.load(WEB)

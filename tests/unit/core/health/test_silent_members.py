@@ -4,7 +4,6 @@ import pytest
 
 from gale.core.state.cluster_state import NodeInfo
 from gale.core.state.commands import Ban, Drain
-from gale.lb.checks.heartbeats import HeartbeatReceiver
 from tests.unit.check_rig import BOTH, LONG, PASSING, SILENT, UNAVAILABLE, WEB, A, B, Rig, commit, web
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
@@ -154,10 +153,10 @@ def test_a_restart_of_gale_lb_continues_the_wait(rig: Rig) -> None:
 def test_a_silent_agent_is_awaited_until_it_says_that_its_service_is_broken(rig: Rig) -> None:
     rig.load(WEB)
     for _ in range(4):
-        HeartbeatReceiver(rig.lb).check(NodeInfo(A, A), True, "")
+        rig.lb.heartbeats.check(NodeInfo(A, A), True, "")
         rig.wait(0.5)
     keeps(rig, 10, A)
     assert not rig.serving()
-    HeartbeatReceiver(rig.lb).check(NodeInfo(A, A), False, "the service is not well: the answer is 503")
+    rig.lb.heartbeats.check(NodeInfo(A, A), False, "the service is not well: the answer is 503")
     rig.wait(0.2)
     assert not rig.open_flows()

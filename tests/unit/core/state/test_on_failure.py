@@ -9,7 +9,6 @@ from gale.core.config.check import Check
 from gale.core.state.cluster_state import NodeInfo
 from gale.core.state.commands import Announce, Ban, RefusingPorts, Report, ReportMembers
 from gale.core.state.on_failure import MACHINE
-from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
 from gale.net.prober import Prober
 from tests.unit.check_rig import (
@@ -191,9 +190,7 @@ def test_a_server_may_be_removed_first_and_stopped_then(rig: Rig, text: str) -> 
 def test_nodes_with_gale_node(rig: Rig, quorum: bool, keys: str, port: Result, kept: bool) -> None:
     def check_in(*failing: str, silent: str = "") -> None:
         for address in {A, B} - {silent}:
-            HeartbeatReceiver(rig.lb).check(
-                NodeInfo(address, address), address not in failing, "the service is not well: why"
-            )
+            rig.lb.heartbeats.check(NodeInfo(address, address), address not in failing, "the service is not well: why")
 
     rig.load(web(f'on_failure = "{keys}"') if keys else WEB)
     throughout(rig, 2, lambda: True, check_in)

@@ -7,7 +7,6 @@ import pytest
 
 from gale.core.conditions import problems_by_code
 from gale.core.state.cluster_state import NodeInfo
-from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.types import Traffic
 from tests.unit.check_rig import PASSING, SILENT, A, B, Rig, web
 from tests.unit.check_rig import rig_fixture as rig_fixture
@@ -41,7 +40,7 @@ class Site:
         rig = self.rig
         for _ in range(seconds):
             for address in ALL if self.has_agents else ():
-                HeartbeatReceiver(rig.lb).check(NodeInfo(address, address), address not in self.unprepared, "not yet")
+                rig.lb.heartbeats.check(NodeInfo(address, address), address not in self.unprepared, "not yet")
             if syns and A in rig.serving():
                 number, counted = rig.lb.state.nodes[A].number, rig.dataplane.counted
                 old = counted.nodes.get(number, Traffic())

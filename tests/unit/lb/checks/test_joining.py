@@ -13,7 +13,6 @@ from gale.core.health.member_health import node_check_plan
 from gale.core.state.cluster_state import NodeInfo
 from gale.core.state.commands import Ban, Report
 from gale.core.steps import at_once
-from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
 from tests.unit.check_rig import BOTH, FAILING, PASSING, WEB, A, B, Rig, named
 from tests.unit.check_rig import rig_fixture as rig_fixture
@@ -84,7 +83,7 @@ def test_planning_only_the_changes_gives_the_whole_plan(rig: Rig, seed: int) -> 
         elif draw < 0.3:
             rig.loop.run_until_complete(rig.consensus.propose(Ban(rig.clock.now_ms, address, 1_000)))
         else:
-            HeartbeatReceiver(rig.lb).check(NodeInfo(rng.choice(("agent", address)), address, rng.randint(1, 2)), True)
+            rig.lb.heartbeats.check(NodeInfo(rng.choice(("agent", address)), address, rng.randint(1, 2)), True)
         rig.wait(rng.choice((0.1, 0.1, 2)))
         inputs = rig.lb.state, rig.lb.me.shared, own, dict(rig.lb.health.second_checks)
         before = {name: replace(node) for name, node in plan.nodes.items()}

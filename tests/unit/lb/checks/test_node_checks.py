@@ -6,7 +6,6 @@ import pytest
 
 from gale.core.conditions import problems_by_code
 from gale.core.state.cluster_state import NodeInfo
-from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.net.probe import Result
 from tests.unit.check_rig import BOTH, BY_HTTP, FAIL_OPEN, FAILING, MAIL_TOO, PASSING, WEB, A, B, Rig, named
 from tests.unit.check_rig import rig_fixture as rig_fixture
@@ -17,7 +16,7 @@ def test_a_node_that_was_never_healthy_is_shown_with_the_reason(rig: Rig) -> Non
     rig.load(WEB + BOTH + BY_HTTP)
     assert rig.phases() == {A: "routing", B: "joining"}
     assert rig.lb.local_status().not_serving == {B: f"http://{B}:81/: ill"}
-    assert "[[node]]" in HeartbeatReceiver(rig.lb).check(NodeInfo(A, A), serving=True).refusal
+    assert "[[node]]" in rig.lb.heartbeats.check(NodeInfo(A, A), serving=True).refusal
     entries = len(rig.consensus.log)
     rig.wait(10)
     assert len(rig.consensus.log) == entries
@@ -137,7 +136,7 @@ def test_fail_open_with_gale_node(rig: Rig, policy: str, reason: str, ill: set[s
     rig.load(WEB + policy)
     for second in range(14):
         for address, from_s in ((A, 4), (B, 6)):
-            HeartbeatReceiver(rig.lb).check(NodeInfo(address, address), second < from_s or address not in ill, reason)
+            rig.lb.heartbeats.check(NodeInfo(address, address), second < from_s or address not in ill, reason)
         rig.wait(1)
     assert (rig.serving(), len(rig.failures())) == (left, 2 - len(left))
 
@@ -162,7 +161,7 @@ def test_gale_node_continues_a_listed_node_under_another_name(rig: Rig, old: str
     numbers = set(rig.dataplane.view.nodes)
     rig.load(new)
     for _ in range(8):
-        status = HeartbeatReceiver(rig.lb).check(NodeInfo("agent", A), serving=True)
+        status = rig.lb.heartbeats.check(NodeInfo("agent", A), serving=True)
         rig.wait(1)
     assert (status.phase, status.refusal, rig.phases()) == ("routing", "", {"agent": "routing"})
     assert (set(rig.dataplane.view.nodes), rig.serving(), rig.cut) == (numbers, {A}, False)
@@ -170,4 +169,4 @@ def test_gale_node_continues_a_listed_node_under_another_name(rig: Rig, old: str
 
 def test_gale_node_does_not_displace_a_node_that_is_still_listed(rig: Rig) -> None:
     rig.load(WEB + named(db=A))
-    assert "taken by node db" in HeartbeatReceiver(rig.lb).check(NodeInfo("agent", A), serving=True).refusal
+    assert "taken by node db" in rig.lb.heartbeats.check(NodeInfo("agent", A), serving=True).refusal

@@ -45,7 +45,9 @@ class Site:
         )
         service = f'[[service]]\nname = "web"\nport = 80\naddresses = ["2001:db8::1"]\ncheck = {check}\n'
         rig.load(service + "".join(nodes), 0.01)
-        self.feature = SourceChecks(rig.lb, Prober(rig.lb, lambda: SOURCES).probe)
+        self.feature = SourceChecks(
+            rig.lb.local, rig.lb.health, Prober(rig.lb.local, rig.lb.health, lambda: SOURCES).probe
+        )
         rig.lb.features.append(self.feature)
 
     def _answer(self, address: str, check: Check) -> Result:
