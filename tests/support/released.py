@@ -43,7 +43,10 @@ _COMPILE = """
 from pathlib import Path
 from gale.config import load_lb
 from gale.dataplane.programs.program import compile_ahead
-from gale.lb.network.addresses import initial_settings
+try:
+    from gale.lb.addresses import initial_settings  # up to 0.8.0
+except ImportError:
+    from gale.lb.network.addresses import initial_settings
 compile_ahead(initial_settings(load_lb(Path("lb.toml")), "0.0.0.0", "::", ("0.0.0.0",)))
 """
 
