@@ -107,14 +107,16 @@ class Client:
         """Have each kubelet run a pod that connects to the endpoint, and report its success."""
         command = ["busybox", "nc", "-w", str(ANSWERS_WITHIN_S), ENDPOINT, "6443", "-e", "busybox", "true"]
         container = {"name": "connect", "image": SANDBOX_IMAGE, "imagePullPolicy": "Never", "command": command}
+        container["terminationMessagePolicy"] = "FallbackToLogsOnError"
         spec = {"restartPolicy": "Never", "containers": [container], "tolerations": [{"operator": "Exists"}]}
         names = {f"{machine.name}-{uuid.uuid4().hex}": machine.name for machine in machines}
         for name, node in names.items():
             self.call(f"{DEFAULT}/pods", {"metadata": {"name": name}, "spec": {**spec, "nodeName": node}})
 
         def unfinished() -> str | None:
-            phases = {name: self.call(f"{DEFAULT}/pods/{name}")["status"]["phase"] for name in names}
-            assert "Failed" not in phases.values(), phases
+            statuses = {name: self.call(f"{DEFAULT}/pods/{name}")["status"] for name in names}
+            phases = {name: status["phase"] for name, status in statuses.items()}
+            assert "Failed" not in phases.values(), json.dumps(statuses)
             return None if set(phases.values()) == {"Succeeded"} else str(phases)
 
         until(unfinished, STARTS_WITHIN_S, pause_s=1)
