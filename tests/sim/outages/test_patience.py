@@ -255,12 +255,12 @@ def test_the_stand_in_keeps_the_address_when_its_partner_returns(seed, seconds):
     [
         (
             "lb.floating.reach_exchange.ReachExchange.has_new_beacon",
-            lambda _: False,
+            lambda *_: False,
             test_a_partner_that_is_silent_on_one_link_keeps_its_address,
             ([(HOLDER, STANDBY)],),
         ),
         (
-            "lb.floating.reach_monitor.ReachMonitor._probe_last_witness",
+            "lb.floating.public_link.PublicLink.probe_last_neighbour",
             mock.AsyncMock(return_value=True),
             test_the_standby_of_a_pair_that_is_cut_off_takes_nothing,
             (1.2,),
@@ -272,7 +272,7 @@ def test_the_stand_in_keeps_the_address_when_its_partner_returns(seed, seconds):
             (1.2,),
         ),
         (
-            "core.patience.Patience.record_false_alarm",
+            "core.cluster.patience.Patience.record_false_alarm",
             lambda *_: None,
             test_the_cluster_becomes_more_patient_after_a_false_alarm,
             (),
