@@ -74,3 +74,10 @@ class NodeRows:
 
 def by_operator(done: str, why: str) -> str:
     return f"{done} by an operator: {redact_record(why)}" if why else f"{done} by an operator"
+
+
+def checked_by(node: Node, also_probed: bool) -> str:
+    """Say who checks a node. `also_probed` means that load balancers check it although it runs gale-node."""
+    if node.info.agentless:
+        return "load balancers"
+    return "both" if also_probed else "gale-node"

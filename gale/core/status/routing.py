@@ -6,6 +6,7 @@ whether the machine still has a BGP session. It is only shown to operators, and 
 
 from collections.abc import Collection, Iterable, Mapping
 from math import inf
+from typing import NamedTuple
 
 RECENT_MS = 60_000  # A client counts for this long. The messages call it a minute.
 SETTLED_MS = 120_000  # After an announcement, a routing daemon may wait this long before it connects again.
@@ -76,3 +77,18 @@ def without_clients(clients: Mapping[str, int]) -> Collection[str]:
     """
     is_chance = not clients or (1 - 1 / len(clients)) ** sum(clients.values()) > CHANCE_MAX
     return () if is_chance else [name for name, count in clients.items() if not count]
+
+
+class RouteReport(NamedTuple):
+    """A RouteReport is what one load balancer says about its routes. None means that it has not reported a field."""
+
+    unannounced: str | None  # This is empty if it announces all addresses.
+    clients: int | None
+    problems: Collection[str]  # the codes of its problems
+
+
+def needs_clients_warning(reports: Mapping[str, RouteReport]) -> set[str]:
+    """Return the load balancers that get the warning NO_CLIENTS. A lost BGP session already explains it."""
+    announcing = {name: report for name, report in reports.items() if report.unannounced == ""}
+    clients = {name: report.clients for name, report in announcing.items() if report.clients is not None}
+    return {name for name in without_clients(clients) if BGP_SESSION not in reports[name].problems}

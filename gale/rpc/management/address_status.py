@@ -2,8 +2,9 @@
 
 from gale.core.config.shared_config import FloatingAddress
 from gale.core.state.cluster_state import ClusterState, Floating
+from gale.core.status.reports import answering_for
 from gale.errors import RemoteError
-from gale.rpc.management.status import Answers, answering_for, rfc3339
+from gale.rpc.management.status import Answers, rfc3339
 from gale.rpc.v1 import api_pb2 as pb
 
 

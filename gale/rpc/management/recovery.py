@@ -5,11 +5,11 @@ from dataclasses import dataclass
 
 from gale.contracts import Operator
 from gale.core.machine.readiness import REMOVED
+from gale.core.status.reports import log_status
 from gale.errors import ErrorKind, HostError, RemoteError
 from gale.rpc.calls import Call, PreconditionError, wait_until
 from gale.rpc.client import fetch_local_status
 from gale.rpc.fanout import ASK_DATAPLANE_S, Fanout
-from gale.rpc.management.status import log_status
 from gale.rpc.v1 import api_pb2 as pb
 
 REJOIN_S = 45.0  # A call waits this long for the load balancers that it has kept to vote again.

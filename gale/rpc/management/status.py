@@ -1,6 +1,6 @@
-"""Builds the cluster's status from the replicated state and from what each load balancer reports about itself.
+"""Converts the status of the cluster, of its load balancers and of its nodes to the messages of the API.
 
-This needs no quorum. Load balancers that do not answer are listed as unreachable.
+gale/core/status/ makes the decisions, and needs no quorum for them.
 """
 
 import time
@@ -8,14 +8,20 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
 
-from gale.core.cluster.lost_majority import LogStatus, where_to_recover
 from gale.core.health.checks.failed_members import Reasons
 from gale.core.state.cluster_state import ClusterState, Node
 from gale.core.state.listed_nodes import nodes_to_show
-from gale.core.status.load_balancers import load_balancer_row
-from gale.core.status.nodes import NodeRows
-from gale.core.status.routing import BGP_SESSION, NO_CLIENTS, without_clients
-from gale.core.status.terms import IGNORED, UNREACHABLE
+from gale.core.status.load_balancers import LoadBalancerRow
+from gale.core.status.nodes import NodeRows, checked_by
+from gale.core.status.reports import (
+    held_addresses,
+    host_names,
+    reasons_by_node,
+    recovery_advice,
+    reported_row,
+    sorted_reports,
+)
+from gale.core.status.routing import NO_CLIENTS, RouteReport, needs_clients_warning
 from gale.errors import RemoteError
 from gale.rpc.management.limits import merged_usage, usage_messages
 from gale.rpc.to_dict import message_from
@@ -56,7 +62,7 @@ def local_status(local: LocalStatus) -> pb.LocalStatus:
 def with_findings_of_all(own: LocalStatus, others: Answers) -> LocalStatus:
     """Add what the others have learned from clients, so that a standby describes members as the holder does."""
     faults, ejected, unanswered = dict[tuple[str, str], str](), dict[tuple[int, int], str](), dict[str, str]()
-    answers = _answered(local_status(own), others)
+    answers = sorted_reports(local_status(own), others)
     for answer in answers:
         unanswered.update(answer.unanswered)
         for key, why in answer.member_faults.items():
@@ -72,9 +78,8 @@ def with_findings_of_all(own: LocalStatus, others: Answers) -> LocalStatus:
 async def cluster_status(state: ClusterState, asked: pb.LocalStatus, others: Answers) -> pb.ClusterStatus:
     """Combine the local status `asked` with those of the other load balancers, and add the nodes."""
     status = status_without_nodes(state, asked, others)
-    not_serving = {name: why for answer in _answered(asked, others) for name, why in answer.not_serving.items()}
     also_probed = frozenset(asked.doubted)
-    nodes, rows = nodes_to_show(state), NodeRows(state, Reasons(not_serving, {}))
+    nodes, rows = nodes_to_show(state), NodeRows(state, Reasons(reasons_by_node(asked, others), {}))
     async for name in in_slices(sorted(nodes)):
         status.nodes.append(node_status(nodes[name], state, rows, name in also_probed))
     return status
@@ -82,95 +87,44 @@ async def cluster_status(state: ClusterState, asked: pb.LocalStatus, others: Ans
 
 def status_without_nodes(state: ClusterState, asked: pb.LocalStatus, others: Answers) -> pb.ClusterStatus:
     answers = {asked.address: asked, **others}
-    names = {lb: name for answer in _answered(asked, others) for lb, name in answer.host_names.items() if name}
-    recover_on, obstacle = ("", "") if asked.quorum else _recovery(state, asked, others)
+    names, now_ms = host_names(asked, others), round(1_000 * time.time())
+    recover_on, obstacle = recovery_advice(state, asked, others)
+    rows = (reported_row(state, lb, asked, answers, now_ms) for lb in sorted(answers))
     status = pb.ClusterStatus(
         asked=asked.address,
-        recover_on="" if obstacle else recover_on,
+        recover_on=recover_on,
         not_recoverable=obstacle,
         leader=asked.leader if asked.HasField("leader") else None,
         term=asked.term,
         quorum=asked.quorum,
         generation=state.generation,
-        load_balancers=[_load_balancer(state, lb, asked, answers, names.get(lb, "")) for lb in sorted(answers)],
+        load_balancers=[_load_balancer(state, row, asked, answers, names.get(row.address, "")) for row in rows],
         applied_index=asked.applied_index,
         degraded=asked.degraded,
         voters=state.roster.voters,
     )
-    announcing = [lb for lb in status.load_balancers if lb.HasField("unannounced") and not lb.unannounced]
-    idle = without_clients({lb.address: lb.routed_clients for lb in announcing if lb.HasField("routed_clients")})
-    for lb in announcing:
-        if lb.address in idle and BGP_SESSION not in lb.problems:
+    idle = needs_clients_warning({lb.address: _route_report(lb) for lb in status.load_balancers})
+    for lb in status.load_balancers:
+        if lb.address in idle:
             lb.warnings.append(NO_CLIENTS)
     return status
 
 
-def _recovery(state: ClusterState, asked: pb.LocalStatus, others: Answers) -> tuple[str, str]:
-    """Return the best load balancer for `gale-ctl cluster recover`, and why it would refuse, if it would."""
-    mine = LogStatus(asked.birth, asked.last_term, asked.last_index, asked.quorum, asked.learner)
-    logs = {answer.address: log_status(answer, mine) for answer in _answered(asked, others)}
-    best, obstacle = where_to_recover(asked.address, logs, state.roster.voters or (asked.address, *others))
-    if not obstacle and best == asked.address and not state.reference:
-        obstacle = "this load balancer has no log"
-    if not obstacle and (silent := sorted(set(asked.connected) - logs.keys())):
-        obstacle = f"{silent[0]} is still connected"
-    return best, obstacle
-
-
-def log_status(status: pb.LocalStatus, mine: LogStatus) -> LogStatus:
-    if not status.last_index:  # A version before 0.6 reports only what it has applied.
-        return LogStatus(mine.birth, mine.last_term, status.applied_index, status.quorum, status.learner)
-    return LogStatus(status.birth, status.last_term, status.last_index, status.quorum, status.learner)
-
-
-def answering_for(name: str, answers: Answers) -> dict[str, pb.LocalStatus]:
-    """Return the reports of the load balancers that answer for a floating address."""
-    found = {
-        lb: answer for lb, answer in answers.items() if isinstance(answer, pb.LocalStatus) and name in answer.leases
-    }
-    # One leader's leases never overlap, so the address has moved between these reports.
-    if all(report.quorum for report in found.values()) and len({report.leader for report in found.values()}) == 1:
-        newest = max(found, key=lambda lb: found[lb].applied_index)
-        return {newest: found[newest]}
-    return dict(sorted(found.items()))
-
-
-def _answered(asked: pb.LocalStatus, others: Answers) -> list[pb.LocalStatus]:
-    """Sort the answers, so that merging them gives the same result whichever load balancer is asked."""
-    answers = [asked, *(answer for answer in others.values() if isinstance(answer, pb.LocalStatus))]
-    return sorted(answers, key=lambda answer: answer.address)
+def _route_report(lb: pb.LoadBalancerStatus) -> RouteReport:
+    unannounced = lb.unannounced if lb.HasField("unannounced") else None
+    return RouteReport(unannounced, lb.routed_clients if lb.HasField("routed_clients") else None, lb.problems)
 
 
 def _load_balancer(
-    state: ClusterState, address: str, asked: pb.LocalStatus, answers: Answers, host_name: str
+    state: ClusterState, row: LoadBalancerRow, asked: pb.LocalStatus, answers: Answers, host_name: str
 ) -> pb.LoadBalancerStatus:
     """Describe one load balancer. Every field that the two messages share is copied from its own answer."""
-    answer = answers[address]
-    is_learner = isinstance(answer, pb.LocalStatus) and answer.learner
-    row = load_balancer_row(state, address, asked, round(1_000 * time.time()), is_learner)
+    answer, holds = answers[row.address], held_addresses(row, asked, answers)
     if isinstance(answer, RemoteError):
-        # Load balancers compare configurations when they connect, so a mismatch is known even if there is no answer.
-        row = row if address in asked.ignored else row._replace(role=UNREACHABLE, reason=str(answer))
-        known = state.load_balancers.get(address)
+        known = state.load_balancers.get(row.address)
         answer = pb.LocalStatus(config_hash=known.shared.hash, version=known.version) if known else pb.LocalStatus()
-    elif answer is asked and (reason := _why_ignored(asked, answers)):
-        row = row._replace(role=IGNORED, reason=reason)
-    leased = (name for name in answer.leases if address in answering_for(name, answers))
-    holds = sorted({*leased, *(name for name in row.addresses if asked.quorum and not answering_for(name, answers))})
     unset = {name: None for name in ("unannounced", "routed_clients") if not answer.HasField(name)}
     return message_from(pb.LoadBalancerStatus, answer, **row._asdict(), **unset, host_name=host_name, holds=holds)
-
-
-def _why_ignored(asked: pb.LocalStatus, answers: Answers) -> str:
-    """Say why a majority ignores the load balancer that was asked, from its own point of view if it has one."""
-    ignored_by = {
-        address: asked.ignored.get(address) or answer.ignored[asked.address]
-        for address, answer in sorted(answers.items())
-        if isinstance(answer, pb.LocalStatus) and asked.address in answer.ignored
-    }
-    if 2 * len(ignored_by) <= len(answers):
-        return ""
-    return f"{', '.join(ignored_by)} ignore it: {next(iter(ignored_by.values()))}"
 
 
 def replication_messages(local: LocalStatus) -> dict[str, pb.Replication]:
@@ -183,7 +137,6 @@ def node_status(
 ) -> pb.NodeStatus:
     """Build the status of a node. `also_probed` says that load balancers check it although it runs gale-node."""
     until_ms = node.banned_until_ms
-    checked_by = "both" if also_probed else "gale-node"
     return message_from(
         pb.NodeStatus,
         node.info,
@@ -195,7 +148,7 @@ def node_status(
         weight=node.weight,
         drained=node.drained,
         since=rfc3339(node.since_ms),
-        checked_by="load balancers" if node.info.agentless else checked_by,
+        checked_by=checked_by(node, also_probed),
     )
 
 
