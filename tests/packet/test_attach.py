@@ -1,8 +1,6 @@
 """Test attaching programs to interfaces: gale replaces its own without a gap, and never replaces foreign ones."""
 
-import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
 
 import pytest
 from structlog.testing import capture_logs
@@ -13,9 +11,8 @@ from gale.linux.bpf.syscall import program_info
 from gale.linux.netlink import attach
 from gale.linux.netlink.interfaces import interface_index
 from gale.linux.netlink.pyroute import ask
-from tests.packet import needs
 from tests.packet.attached import detach_filter, xdp_program
-from tests.packet.network import Network, namespace, network
+from tests.packet.network import Network, namespace, network, run
 from tests.support.foreign_programs import hide_tcx
 
 SOURCE = b"""
@@ -28,8 +25,6 @@ int gale_private(struct __sk_buff *skb) { return TC_ACT_UNSPEC; }
 KINDS = {"gale_public": "xdp", "foreign": "xdp", "gale_private": "tc"}
 XDP_GENERIC = 2  # linux/if_link.h
 PUBLIC, PRIVATE = "gale_public", "gale_private"
-
-pytestmark = [needs.NAMESPACES, pytest.mark.usefixtures("bpf")]
 
 
 @pytest.fixture(scope="module")
@@ -49,48 +44,30 @@ def number(descriptor: int) -> int:
     return program_info(descriptor).id
 
 
-def qdiscs(interface: str) -> str:
-    return subprocess.run(["tc", "qdisc", "show", "dev", interface], capture_output=True, text=True, check=True).stdout
-
-
-@contextmanager
-def foreign_program_on(interface: str, descriptor: int) -> Iterator[None]:
-    attach.attach_xdp(interface, descriptor, "foreign")
-    yield
-    assert attach.detach_xdp(interface, "foreign")
-
-
-def test_an_xdp_program_is_replaced_by_the_next(net: Network, programs: tuple[Program, Program]) -> None:
+@pytest.mark.parametrize("mode", ["native", "generic"])
+def test_an_xdp_program_is_replaced_in_its_mode(net: Network, programs: tuple[Program, Program], mode: str) -> None:
+    """A veth supports native mode, which the kernel would use if a request named no mode."""
     old, new = programs
-    assert xdp_program("public") is None
-    assert attach.attach_xdp("public", old.public_fd, PUBLIC) == "native"
-    assert attach.attach_xdp("public", new.public_fd, PUBLIC) == "native"
+    if mode == "native":
+        assert attach.attach_xdp("public", old.public_fd, PUBLIC) == mode
+    else:
+        generic = {"attrs": [("IFLA_XDP_FD", old.public_fd), ("IFLA_XDP_FLAGS", XDP_GENERIC)]}
+        ask(lambda ipr: ipr.link("set", index=interface_index("public"), xdp=generic))
+    assert xdp_program("public") == PUBLIC
+    assert attach.attach_xdp("public", new.public_fd, PUBLIC) == mode
     assert attach.xdp_program_id("public") == number(new.public_fd)
     assert attach.detach_xdp("public", PUBLIC)
     assert xdp_program("public") is None
     assert not attach.detach_xdp("public", PUBLIC)
 
 
-def test_a_generic_program_is_replaced_and_detached_in_generic_mode(
-    net: Network, programs: tuple[Program, Program]
-) -> None:
-    """A veth also supports native mode, which the kernel would use if the request named no mode."""
-    old, new = programs
-    generic = {"attrs": [("IFLA_XDP_FD", old.public_fd), ("IFLA_XDP_FLAGS", XDP_GENERIC)]}
-    ask(lambda ipr: ipr.link("set", index=interface_index("public"), xdp=generic))
-    assert xdp_program("public") == PUBLIC
-    assert attach.attach_xdp("public", new.public_fd, PUBLIC) == "generic"
-    assert attach.detach_xdp("public", PUBLIC)
-    assert xdp_program("public") is None
-
-
 def test_a_foreign_xdp_program_stays(net: Network, programs: tuple[Program, Program]) -> None:
-    own = programs[0]
-    with foreign_program_on("public", own.fds["foreign"]):
-        with pytest.raises(DataplaneError, match="public: another XDP program is attached, 'foreign': detach it"):
-            attach.attach_xdp("public", own.public_fd, PUBLIC)
-        assert not attach.detach_xdp("public", PUBLIC)
-        assert xdp_program("public") == "foreign"
+    attach.attach_xdp("public", programs[0].fds["foreign"], "foreign")
+    with pytest.raises(DataplaneError, match="public: another XDP program is attached, 'foreign': detach it"):
+        attach.attach_xdp("public", programs[0].public_fd, PUBLIC)
+    assert not attach.detach_xdp("public", PUBLIC)
+    assert xdp_program("public") == "foreign"
+    assert attach.detach_xdp("public", "foreign")
 
 
 def test_a_new_filter_runs_before_the_old_ones(net: Network, programs: tuple[Program, Program]) -> None:
@@ -118,7 +95,7 @@ def test_foreign_filters_and_their_qdisc_stay(net: Network, programs: tuple[Prog
     assert attach.has_clsact("private")
     detach_filter("private", "foreign", direction)
     assert not attach.has_clsact("private")
-    assert "clsact" not in qdiscs("private")
+    assert "clsact" not in run("tc", "qdisc", "show", "dev", "private")
 
 
 def test_an_interface_that_does_not_exist(net: Network, programs: tuple[Program, Program]) -> None:

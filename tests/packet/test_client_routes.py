@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
@@ -14,11 +15,12 @@ from scapy.layers.l2 import Dot1Q
 from gale.dataplane.next_hops.client_routes import RouteKind, entry, key, router_key
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.policy import Prefix
-from tests.packet.balancer import Balancer
+from tests.packet.balancer import Balancer, mac
+from tests.packet.cases import every_builder
 from tests.packet.live import SETTINGS4, reachable, send_both_directions, started
 from tests.packet.network import CLIENT as CLIENT_HOST
 from tests.packet.network import PUBLIC, Network, eventually, namespace
-from tests.packet.packets import BUILDERS, CLIENT, PUBLIC_MAC, ROUTER_MAC, FrameBuilder, builder_id, six
+from tests.packet.packets import CLIENT, PUBLIC_MAC, ROUTER_MAC, FrameBuilder
 from tests.support.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("many networks")
@@ -26,12 +28,6 @@ pytestmark = pytest.mark.thorough("many networks")
 
 OTHER_ROUTER = "02:00:00:00:01:aa"
 THIRD = "02:00:00:00:01:bb"
-
-every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
-
-
-def mac(text: str) -> bytes:
-    return bytes.fromhex(text.replace(":", ""))
 
 
 class CopiedRoutes:
@@ -64,8 +60,7 @@ def everybody(builder: FrameBuilder) -> Prefix:
 
 
 def client(builder: FrameBuilder) -> Prefix:
-    family = socket.AF_INET if builder.version == 4 else socket.AF_INET6
-    packed = socket.inet_pton(family, CLIENT if builder.version == 4 else six(CLIENT))
+    packed = ip_address(builder.address(CLIENT)).packed
     return packed, 8 * len(packed)
 
 
@@ -150,29 +145,26 @@ def test_among_several_routers_a_flow_keeps_its_own_while_that_is_in_use(
     assert answered_to(balancer, builder) == OTHER_ROUTER
 
 
-def change_mac(net: Network, address: str) -> None:
-    """Change the client's MAC address, and make the client announce it."""
-    with namespace(net.client):
-        Path("/proc/sys/net/ipv4/conf/eth0/arp_notify").write_text("1")
-    net.ip(net.client, "link", "set", "eth0", "address", address)
+@pytest.mark.parametrize("source", [CLIENT_HOST, "203.0.113.7"], ids=["the client", "its router"])
+def test_a_download_continues_when_the_next_hop_changes_its_mac_address(net: Network, source: str) -> None:
+    """The client sends nothing after the change, so only the kernel's neighbour table knows the new address.
 
-
-def test_a_client_that_changes_its_mac_address_gets_its_reply(net: Network) -> None:
-    """The client sends nothing after the change, so only the kernel's neighbour table knows the new address."""
-    dataplane = started(net)
-    try:
-        with net.listen(8080) as listening, net.connect(80) as client_end:
-            node, _ = listening.accept()
-            with node, namespace(net.balancer):
-                assert send_both_directions(client_end, node, b"abc") == (b"abc", b"abc")
-                change_mac(net, "02:aa:bb:cc:dd:01")
-                eventually(lambda: "02:aa:bb:cc:dd:01" in net.ip(net.balancer, "neigh", "show", "to", CLIENT_HOST))
-                reachable(dataplane)
-                node.sendall(b"late")
-                client_end.settimeout(WAIT_S)
-                assert client_end.recv(9) == b"late"
-    finally:
-        dataplane.close()
+    The client's machine also plays the router, and the one that takes over its address.
+    """
+    net.ip(net.client, "address", "add", "203.0.113.7/32", "dev", "lo")
+    net.ip(net.balancer, "route", "add", "203.0.113.0/24", "via", CLIENT_HOST)
+    with closing(started(net)) as dataplane, net.listen(8080) as listening:
+        with namespace(net.client):
+            Path("/proc/sys/net/ipv4/conf/eth0/arp_notify").write_text("1")  # It announces a new MAC address.
+            client_end = socket.create_connection((PUBLIC, 80), WAIT_S, source_address=(source, 0))
+        with client_end, listening.accept()[0] as node, namespace(net.balancer):
+            assert send_both_directions(client_end, node, b"abc") == (b"abc", b"abc")
+            net.ip(net.client, "link", "set", "eth0", "address", THIRD)
+            eventually(lambda: THIRD in net.ip(net.balancer, "neigh", "show", "to", CLIENT_HOST))
+            time.sleep(0 if source == CLIENT_HOST else 0.2)
+            reachable(dataplane)
+            node.sendall(b"late")
+            assert client_end.recv(9) == b"late"
 
 
 def test_each_service_address_follows_its_own_routing_table(net: Network) -> None:
@@ -189,26 +181,3 @@ def test_each_service_address_follows_its_own_routing_table(net: Network) -> Non
     dataplane = started(net, replace(SETTINGS4, listeners=(lower, *SETTINGS4.listeners)))
     with closing(dataplane), net.listen(8080), namespace(net.client):
         socket.create_connection((PUBLIC, 80), WAIT_S, source_address=("203.0.113.7", 0)).close()
-
-
-def test_a_download_continues_through_another_router(net: Network) -> None:
-    """Another router takes over the address of the client's router. Here the client's machine plays both."""
-    net.ip(net.client, "address", "add", "203.0.113.7/32", "dev", "lo")
-    net.ip(net.balancer, "route", "add", "203.0.113.0/24", "via", CLIENT_HOST)
-    dataplane = started(net)
-    try:
-        with net.listen(8080) as listening:
-            with namespace(net.client):
-                client_end = socket.create_connection((PUBLIC, 80), WAIT_S, source_address=("203.0.113.7", 0))
-            node, _ = listening.accept()
-        with client_end, node, namespace(net.balancer):
-            assert send_both_directions(client_end, node, b"abc") == (b"abc", b"abc")
-            change_mac(net, "02:aa:bb:cc:dd:02")
-            eventually(lambda: "02:aa:bb:cc:dd:02" in net.ip(net.balancer, "neigh", "show", "to", CLIENT_HOST))
-            time.sleep(0.2)
-            reachable(dataplane)
-            node.sendall(b"late")
-            client_end.settimeout(WAIT_S)
-            assert client_end.recv(9) == b"late"
-    finally:
-        dataplane.close()

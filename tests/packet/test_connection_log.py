@@ -19,8 +19,9 @@ from gale.dataplane.flows.table import table_slices
 from gale.dataplane.programs import program
 from gale.dataplane.settings import DataplaneSettings, ListenerOption
 from gale.linux.bpf.headers import BPF_DIRECTORY
-from tests.packet import floating, live, needs
-from tests.packet.balancer import SETTINGS, Balancer
+from tests.packet import floating, live
+from tests.packet.balancer import SETTINGS, Balancer, with_listeners
+from tests.packet.cases import every_builder, every_tcp
 from tests.packet.network import Network
 from tests.packet.packets import CLIENT, NODE_A, SPORT, TLS, VIP, WEB, WEB_ON_NODES, FrameBuilder
 from tests.packet.restarts import OpenConnections, restarted, start_of
@@ -34,11 +35,7 @@ NODE_FIRST = 7_001
 
 def logging(settings: DataplaneSettings) -> DataplaneSettings:
     """Return the settings with `log = true` for the service web."""
-    listeners = tuple(
-        replace(listener, options=ListenerOption.LOGGED) if listener.service == "web" else listener
-        for listener in settings.listeners
-    )
-    return replace(settings, listeners=listeners)
+    return with_listeners(settings, "web", options=ListenerOption.LOGGED)
 
 
 class Log:
@@ -75,13 +72,14 @@ class Log:
         self.node("SA", node_offset - 1, builder=builder)
         self.client("A", 0, node_offset, builder=builder)
 
-    def take(self) -> list[Connection]:
-        for _ in self.kernel.sweep():
-            pass
+    def take(self, after_s: float = 0) -> list[Connection]:
+        """Let all flows be idle for this long, and return the finished records."""
+        self.balancer.idle(after_s)
+        at_once(self.kernel.sweep())
         return sorted(record for batch in self.kernel.take_finished() for _, record in batch.matching(Query()))
 
-    def endings(self) -> list[tuple[str, int, int]]:
-        return [(record.ended_by, record.bytes_in, record.bytes_out) for record in self.take()]
+    def endings(self, after_s: float = 0) -> list[tuple[str, int, int]]:
+        return [(record.ended_by, record.bytes_in, record.bytes_out) for record in self.take(after_s)]
 
 
 @pytest.fixture(scope="module")
@@ -97,7 +95,7 @@ def log(logging_balancer: Balancer) -> Iterator[Log]:
     assert not logging_balancer.table("logged_flows").items(), "every record must be finished exactly once"
 
 
-@pytest.mark.parametrize("builder", [TCP, FrameBuilder(6, "tcp")], ids=["IPv4", "IPv6"])
+@every_tcp
 def test_a_connection_leaves_one_record_with_each_byte_counted_once(log: Log, builder: FrameBuilder) -> None:
     before_ms = time.time_ns() // 1_000_000
     log.connect(builder)
@@ -107,8 +105,7 @@ def test_a_connection_leaves_one_record_with_each_byte_counted_once(log: Log, bu
     log.client("FA", 10, 300, builder=builder)
     log.node("FPA", 300, 11, 5, builder)
     log.client("A", 11, 306, builder=builder)
-    log.balancer.idle(1)
-    (record,) = log.take()
+    (record,) = log.take(after_s=1)
     assert before_ms - 1 <= record.start_ms <= record.start_ms + record.duration_ms <= time.time_ns() // 1_000_000 + 1
     client, address = builder.address(CLIENT), builder.address(VIP)
     expected = client, SPORT, "tcp", "web", address, WEB, NODE_A, NODE_A, WEB_ON_NODES, SPORT, 10, 305
@@ -130,8 +127,7 @@ def test_the_record_names_the_side_that_closed_first(log: Log, frames: list[tupl
     log.connect()
     for side, flags in frames:
         getattr(log, side)(flags)
-    log.balancer.idle(1)
-    assert log.endings() == [(ending, 0, 0)]
+    assert log.endings(after_s=1) == [(ending, 0, 0)]
 
 
 def test_a_fin_accounts_for_the_bytes_that_went_through_another_load_balancer(log: Log) -> None:
@@ -139,21 +135,17 @@ def test_a_fin_accounts_for_the_bytes_that_went_through_another_load_balancer(lo
     log.client("FA", 216)
     log.node("FA", 300, 217)
     log.client("FA", 216, 301)
-    log.balancer.idle(1)
-    assert log.endings() == [("client_closed", 216, 300)]
+    assert log.endings(after_s=1) == [("client_closed", 216, 300)]
 
 
 def test_a_forged_reset_and_a_half_close_do_not_end_the_record(log: Log) -> None:
     log.connect()
     log.node("A")
     log.client("R", 2**30)
-    log.balancer.idle(1)
-    assert not log.take()
+    assert not log.take(after_s=1)
     log.client("FPA", size=4)
-    log.balancer.idle(1)
-    assert not log.take()
-    log.balancer.idle(3 * 3_600)
-    assert log.endings() == [("idle_timeout", 4, 0)]
+    assert not log.take(after_s=1)
+    assert log.endings(after_s=3 * 3_600) == [("idle_timeout", 4, 0)]
 
 
 def test_a_new_connection_from_the_same_port_gets_its_own_record(log: Log) -> None:
@@ -161,8 +153,7 @@ def test_a_new_connection_from_the_same_port_gets_its_own_record(log: Log) -> No
         log.connect(node_offset=node_offset)
         log.client("FPA", 0, node_offset, size)
         log.node("FA", node_offset, size + 1)
-    log.balancer.idle(1)
-    assert sorted(log.endings()) == [("client_closed", 3, 0), ("client_closed", 4, 0)]
+    assert sorted(log.endings(after_s=1)) == [("client_closed", 3, 0), ("client_closed", 4, 0)]
 
 
 def test_unfinished_handshakes_and_other_services_leave_no_record(log: Log) -> None:
@@ -170,8 +161,7 @@ def test_unfinished_handshakes_and_other_services_leave_no_record(log: Log) -> N
     log.node("SA", -1)
     log.client("A", 0, 2**30)
     assert log.balancer.public(UDP.from_client(dport=TLS)).verdict == "opened"
-    log.balancer.idle(3_600)
-    assert not log.take()
+    assert not log.take(after_s=3_600)
 
 
 def test_a_udp_flow_is_recorded_when_it_goes_idle_or_is_replaced(log: Log) -> None:
@@ -179,27 +169,18 @@ def test_a_udp_flow_is_recorded_when_it_goes_idle_or_is_replaced(log: Log) -> No
     log.node("", size=100, builder=UDP)
     log.client("", size=30, builder=UDP)
     assert not log.take()
-    log.balancer.idle(200)
-    assert log.endings() == [("idle_timeout", 60, 100)]
+    assert log.endings(after_s=200) == [("idle_timeout", 60, 100)]
     log.client("", size=1, builder=UDP)
     log.balancer.forget_flows()
     log.client("", size=2, builder=UDP)
-    log.balancer.idle(200)
-    assert sorted(log.endings()) == [("evicted", 1, 0), ("idle_timeout", 2, 0)]
+    assert sorted(log.endings(after_s=200)) == [("evicted", 1, 0), ("idle_timeout", 2, 0)]
 
 
-@pytest.mark.parametrize("reason", [Reason.OPERATOR, Reason.MEMBER_FAILED])
-def test_a_flow_that_gale_ends_has_the_reason(log: Log, reason: Reason) -> None:
-    log.connect()
-    for part in table_slices(log.balancer.table("returns")):
-        if part.used:
-            assert log.tables.kill(part, dict.fromkeys(part.used, reason))
-    assert log.endings() == [(reason, 0, 0)]
-
-
-@pytest.mark.parametrize("builder", [TCP, UDP, FrameBuilder(6, "tcp"), FrameBuilder(6, "udp")], ids=str)
-@pytest.mark.parametrize("ending", ["evicted", "operator", "idle_timeout"])
-def test_a_record_catches_up_with_the_fast_paths(log: Log, builder: FrameBuilder, ending: str) -> None:
+@every_builder
+@pytest.mark.parametrize("ending", ["evicted", "idle_timeout", Reason.OPERATOR, Reason.MEMBER_FAILED])
+def test_a_record_catches_up_with_the_fast_paths_and_has_the_reason(
+    log: Log, builder: FrameBuilder, ending: str
+) -> None:
     """No FIN makes up for the last bytes of these flows."""
     log.connect(builder)
     for number in range(5):
@@ -214,7 +195,7 @@ def test_a_record_catches_up_with_the_fast_paths(log: Log, builder: FrameBuilder
         log.balancer.idle(3 * 3_600)
     else:
         (part,) = (part for part in table_slices(log.balancer.table("returns")) if part.used)
-        assert log.tables.kill(part, dict.fromkeys(part.used, Reason.OPERATOR))
+        assert log.tables.kill(part, dict.fromkeys(part.used, ending))
     assert log.endings() == [(ending, 50, 1_500)]
 
 
@@ -225,8 +206,7 @@ def test_a_udp_record_ends_with_its_last_datagram(log: Log) -> None:
     log.node("", builder=UDP)
     after_ms = time.time_ns() // 1_000_000
     time.sleep(0.2)
-    log.balancer.idle(200)
-    (record,) = log.take()
+    (record,) = log.take(after_s=200)
     assert record.duration_ms >= 70
     assert record.start_ms + record.duration_ms <= after_ms + 100
 
@@ -242,8 +222,7 @@ def test_gigabytes_are_counted_once_and_a_stray_segment_is_not(log: Log) -> None
             log.client("PA", sent + 2**30, size=10)
     log.node("A", 0, steps * step)
     log.client("R", steps * step)
-    log.balancer.idle(1)
-    assert log.endings() == [("client_reset", steps * step, 0)]
+    assert log.endings(after_s=1) == [("client_reset", steps * step, 0)]
 
 
 def test_the_running_total_of_a_udp_flow_may_wrap_around(log: Log) -> None:
@@ -256,8 +235,7 @@ def test_the_running_total_of_a_udp_flow_may_wrap_around(log: Log) -> None:
         log.client("", size=10, builder=UDP)
     ((_, logged),) = log.balancer.table("logged_flows").entries()
     assert logged.record.bytes[0] < 60, "the fast path counts again"
-    log.balancer.idle(200)
-    assert log.endings() == [("idle_timeout", 60, 0)]
+    assert log.endings(after_s=200) == [("idle_timeout", 60, 0)]
 
 
 def test_data_after_a_forged_reset_reopens_the_record(log: Log) -> None:
@@ -268,8 +246,7 @@ def test_data_after_a_forged_reset_reopens_the_record(log: Log) -> None:
     for sent in range(1, 4):
         log.client("PA", sent, size=1)
     log.node("RA", 0, 4)
-    log.balancer.idle(1)
-    assert log.endings() == [("server_reset", 4, 0)]
+    assert log.endings(after_s=1) == [("server_reset", 4, 0)]
 
 
 def test_flows_that_compete_for_one_counter_keep_their_own_bytes(bpf: None, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -285,16 +262,13 @@ def test_flows_that_compete_for_one_counter_keep_their_own_bytes(bpf: None, monk
         counter.seen = log.balancer.jiffies(-21)
         log.balancer.idle(21)
     assert owners == [0, 1, 0]
-    log.balancer.idle(200)
-    assert sorted(log.endings()) == [("idle_timeout", 11, 1_100), ("idle_timeout", 20, 1_010)]
+    assert sorted(log.endings(after_s=200)) == [("idle_timeout", 11, 1_100), ("idle_timeout", 20, 1_010)]
 
 
 @pytest.mark.release
-@needs.NAMESPACES
 @pytest.mark.parametrize("flows", [live.SETTINGS.flows, 2 * live.SETTINGS.flows], ids=["same tables", "larger tables"])
 def test_a_restart_keeps_the_bytes_that_no_record_has_yet(net: Network, flows: int) -> None:
-    listeners = tuple(replace(listener, options=ListenerOption.LOGGED) for listener in live.SETTINGS4.listeners)
-    settings = replace(live.SETTINGS4, listeners=listeners)
+    settings = with_listeners(live.SETTINGS4, options=ListenerOption.LOGGED)
     dataplane = live.started(net, settings)
     with ExitStack() as stack:
         connections = OpenConnections(net, stack)
@@ -334,8 +308,7 @@ def test_a_full_log_drops_and_counts_records_but_forwards(log: Log) -> None:
     small.balancer.table("logged_flows").clear()
     copy_open_records(log.balancer.table("logged_flows"), small.balancer.program.maps)
     assert (len(small.balancer.table("logged_flows")), small.kernel.take_dropped()) == (1, 2)
-    log.balancer.idle(200)
-    assert len(log.take()) == 3
+    assert len(log.take(after_s=200)) == 3
 
 
 def test_a_failover_leaves_one_record_on_each_holder(bpf: None) -> None:

@@ -1,10 +1,13 @@
 """Test single packets for floating addresses: ARP and neighbour discovery, and flows of other load balancers."""
 
+import socket
 import struct
 import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from functools import reduce
+from operator import truediv
 from typing import Any
 
 import pytest
@@ -12,6 +15,7 @@ from scapy.layers.inet6 import ICMPv6ND_NA, ICMPv6ND_NS, ICMPv6NDOptDstLLAddr, I
 from scapy.layers.l2 import ARP, Dot1Q, Ether
 from scapy.packet import Packet
 
+from gale.core.config.shared_config import FloatingAddress
 from gale.core.floating.announcements import FrameKind
 from gale.core.floating.without_quorum import UNTIL_REPLACED_MS, UNTIL_REPLACED_QUIETLY_MS
 from gale.dataplane.encoding.packets import announcements, probe
@@ -19,10 +23,10 @@ from gale.dataplane.floating.announcement_socket import AnnouncementSocket
 from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.listening.local_addresses import set_macs
 from gale.dataplane.settings import DataplaneSettings
-from tests.packet.balancer import Balancer, clear_globals, hold_for_ever
-from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6
+from tests.packet.balancer import Balancer, clear_globals, hold_for_ever, mac
+from tests.packet.cases import every_builder, every_tcp, every_udp
+from tests.packet.floating import FLOATING, OTHERS, SOURCE, SOURCE6, TCP4, TCP6, source_of
 from tests.packet.packets import (
-    BUILDERS,
     PRIVATE_MAC,
     PUBLIC_MAC,
     ROUTER,
@@ -31,20 +35,16 @@ from tests.packet.packets import (
     SIX,
     SPORT,
     VIP,
+    WEB,
     FrameBuilder,
-    builder_id,
 )
 
 OTHER_MAC = "02:00:00:00:01:99"
 """This is the MAC address of another load balancer."""
 FOR_EVER_MS, S = 1 << 40, 1_000_000_000
 ALL, ALL_NODES = "ff:ff:ff:ff:ff:ff", "33:33:00:00:00:01"
-
-both_versions = pytest.mark.parametrize("builder", [TCP4, TCP6], ids=["IPv4", "IPv6"])
-
-
-def mac(text: str) -> bytes:
-    return bytes.fromhex(text.replace(":", ""))
+LO_MAC = "00:00:00:00:00:00"
+"""A test run of a TC program arrives on `lo`, which has this MAC address."""
 
 
 class Floating(Balancer):
@@ -53,7 +53,6 @@ class Floating(Balancer):
     def __init__(self, settings: DataplaneSettings = FLOATING) -> None:
         super().__init__(settings, with_dsr=False)
         self.addresses = AddressAnnouncer(settings, self.program.maps)
-        set_macs(self.program.maps, [mac(PUBLIC_MAC)], [mac(PRIVATE_MAC), bytes(6)])
 
     def lease(self, ends_in_s: float = 1000, came_s_ago: float = 1000) -> None:
         """Set when the lease ends, and how long ago this load balancer acquired the address."""
@@ -73,7 +72,8 @@ def loaded_floating(bpf: None) -> Iterator[Floating]:
 def balancer(loaded_floating: Floating) -> Floating:
     loaded_floating.reset()
     loaded_floating.lease()
-    clear_globals(loaded_floating.program.maps, "holders")
+    set_macs(loaded_floating.program.maps, [mac(PUBLIC_MAC)], [mac(PRIVATE_MAC), bytes(6)])
+    clear_globals(loaded_floating.program.maps, "holders", "is_searching")
     loaded_floating.table("claims").clear()
     loaded_floating.table("load_balancers").clear()
     return loaded_floating
@@ -95,27 +95,23 @@ def advertisement(target: str, own: str, to: str = ROUTER_MAC, asker: str = SIX[
 
 def question(target: str, to: str = ALL, tags: tuple[Packet, ...] = (), asker: str = ROUTER) -> Packet:
     """Return an ARP request."""
-    frame = Ether(src=ROUTER_MAC, dst=to)
-    for tag in tags:
-        frame = frame / tag
-    return frame / ARP(op=1, hwsrc=ROUTER_MAC, psrc=asker, hwdst="00:00:00:00:00:00", pdst=target)
+    request = ARP(op=1, hwsrc=ROUTER_MAC, psrc=asker, hwdst="00:00:00:00:00:00", pdst=target)
+    return reduce(truediv, (Ether(src=ROUTER_MAC, dst=to), *tags, request))
+
+
+def answer(target: str, own: str = PUBLIC_MAC, tags: tuple[Packet, ...] = (), asker: str = ROUTER) -> Packet:
+    """Return an ARP reply."""
+    reply = ARP(op=2, hwsrc=own, psrc=target, hwdst=ROUTER_MAC, pdst=asker)
+    return reduce(truediv, (Ether(src=own, dst=ROUTER_MAC), *tags, reply))
 
 
 @pytest.mark.parametrize("tags", [(), (Dot1Q(vlan=7),), (Dot1Q(vlan=7), Dot1Q(vlan=8))], ids=len)
 @pytest.mark.parametrize("to", [ALL, PUBLIC_MAC])
 def test_arp_is_answered_in_its_vlans(balancer: Floating, to: str, tags: tuple[Packet, ...]) -> None:
-    reply = Ether(src=PUBLIC_MAC, dst=ROUTER_MAC)
-    for tag in tags:
-        reply = reply / tag.copy()
-    reply = reply / ARP(op=2, hwsrc=PUBLIC_MAC, psrc=VIP, hwdst=ROUTER_MAC, pdst=ROUTER)
-    balancer.public(question(VIP, to, tags)).must_be("address_answered", reply)
-
-
-def test_a_probe_is_answered(balancer: Floating) -> None:
-    """An RFC 5227 probe comes from a host that has no address yet."""
-    reply = ARP(op=2, hwsrc=PUBLIC_MAC, psrc=VIP, hwdst=ROUTER_MAC, pdst="0.0.0.0")
-    request = question(VIP, asker="0.0.0.0")
-    balancer.public(request).must_be("address_answered", Ether(src=PUBLIC_MAC, dst=ROUTER_MAC) / reply)
+    for asker in (ROUTER, "0.0.0.0"):  # An RFC 5227 probe comes from a host that has no address yet.
+        balancer.public(question(VIP, to, tags, asker)).must_be(
+            "address_answered", answer(VIP, PUBLIC_MAC, tags, asker)
+        )
 
 
 def test_solicitations_are_answered(balancer: Floating) -> None:
@@ -135,19 +131,12 @@ def test_without_a_quorum_only_the_probing_load_balancer_gets_the_reply(balancer
     (request,), is_searching = probe(mac(OTHER_MAC), address), balancer.table("globals").field("is_searching")
     to_all = balancer.public(request).packet
     is_searching[0] = 1
-    try:
-        assert (to_all[0] & 1, balancer.public(request).packet) == (1, mac(OTHER_MAC) + to_all[6:])
-    finally:
-        is_searching[0] = 0
+    assert (to_all[0] & 1, balancer.public(request).packet) == (1, mac(OTHER_MAC) + to_all[6:])
 
 
 def test_nodes_get_the_private_mac_address(balancer: Floating) -> None:
-    reply = ARP(op=2, hwsrc=PRIVATE_MAC, psrc=SOURCE, hwdst=ROUTER_MAC, pdst=ROUTER)
-    # A test run of a TC program arrives on `lo`, whose MAC address is zero.
-    request = question(SOURCE, "00:00:00:00:00:00")
-    balancer.private(request).must_be("address_answered", Ether(src=PRIVATE_MAC, dst=ROUTER_MAC) / reply)
-    request = solicitation(SOURCE6, to="00:00:00:00:00:00")
-    balancer.private(request).must_be("address_answered", advertisement(SOURCE6, PRIVATE_MAC))
+    balancer.private(question(SOURCE, LO_MAC)).must_be("address_answered", answer(SOURCE, PRIVATE_MAC))
+    balancer.private(solicitation(SOURCE6, to=LO_MAC)).must_be("address_answered", advertisement(SOURCE6, PRIVATE_MAC))
 
 
 @pytest.mark.parametrize("ends_in_s", [-0.001, -1000])
@@ -155,7 +144,7 @@ def test_no_request_is_answered_after_the_lease(balancer: Floating, ends_in_s: f
     balancer.lease(ends_in_s)
     for request in (question(VIP), question(VIP, PUBLIC_MAC), solicitation(SIX[VIP])):
         balancer.public(request).must_be("not_held", request)
-    for request in (question(SOURCE, "00:00:00:00:00:00"), solicitation(SOURCE6, to="00:00:00:00:00:00")):
+    for request in (question(SOURCE, LO_MAC), solicitation(SOURCE6, to=LO_MAC)):
         balancer.private(request).must_be("not_held", request)
 
 
@@ -173,12 +162,12 @@ def test_after_the_last_stop_only_neighbours_that_know_the_mac_address_are_answe
     assert balancer.public(question(VIP)).verdict == "address_answered"
 
 
-@both_versions
+@every_tcp
 @pytest.mark.parametrize("until_ms", [UNTIL_REPLACED_MS, UNTIL_REPLACED_QUIETLY_MS], ids=["alone", "last"])
 def test_after_the_last_stop_flows_open_until_another_load_balancer_announces_the_address(
     balancer: Floating, builder: FrameBuilder, until_ms: int
 ) -> None:
-    address = VIP if builder.version == 4 else SIX[VIP]
+    address = builder.address(VIP)
     leave_to_kernel(balancer, until_ms)
     balancer.public(probe(mac(OTHER_MAC), address)[0])
     assert balancer.public(builder.from_client("S")).verdict == "opened"
@@ -199,23 +188,22 @@ def test_requests_for_other_addresses_are_left_to_the_kernel(balancer: Floating)
         (solicitation(SIX[SECOND_VIP], to=PUBLIC_MAC), "other_protocol"),
     ):
         balancer.public(request).must_be(verdict, request)
-    request = question(VIP, "00:00:00:00:00:00")
+    request = question(VIP, LO_MAC)
     balancer.private(request).must_be("not_a_reply", request)
 
 
-@pytest.mark.parametrize("builder", [builder for builder in BUILDERS if not builder.tcp], ids=builder_id)
+@every_udp
 def test_a_last_fragment_of_two_bytes(balancer: Floating, builder: FrameBuilder) -> None:
-    balancer.lease()
     assert balancer.public(builder.from_client()).verdict == "opened"
     for part in builder.fragments(builder.from_client(payload=bytes(18))):
         assert balancer.public(part).verdict == "forwarded"
 
 
 def from_node(builder: FrameBuilder, flags: str = "A", **more: Any) -> Packet:
-    return builder.from_node(flags, to=SOURCE if builder.version == 4 else SOURCE6, **more)
+    return builder.from_node(flags, to=source_of(builder), **more)
 
 
-@both_versions
+@every_tcp
 def test_segments_without_a_flow_are_dropped_just_after_a_move(balancer: Floating, builder: FrameBuilder) -> None:
     balancer.lease(came_s_ago=0)
     assert balancer.public(builder.from_client("A")).verdict == "flow_awaited"
@@ -226,7 +214,7 @@ def test_segments_without_a_flow_are_dropped_just_after_a_move(balancer: Floatin
     assert balancer.public(builder.from_client("A", sport=9)).verdict == "no_flow"
 
 
-@both_versions
+@every_tcp
 def test_data_of_an_unknown_connection_reaches_no_client(balancer: Floating, builder: FrameBuilder) -> None:
     """The flow has got a port at which its node still has a connection that was never replicated."""
     balancer.public(builder.from_client("S"))
@@ -234,7 +222,7 @@ def test_data_of_an_unknown_connection_reaches_no_client(balancer: Floating, bui
     assert balancer.private(from_node(builder, ack=1 << 30)).verdict == "returned", "its RST will free the port"
 
 
-@both_versions
+@every_tcp
 def test_a_handshake_of_another_load_balancer_reaches_no_former_client(
     balancer: Floating, builder: FrameBuilder
 ) -> None:
@@ -262,23 +250,19 @@ def test_a_lease_that_is_renewed_late_does_not_count_as_a_move(balancer: Floatin
     balancer.addresses.serve(0, 0)
 
 
-@both_versions
+@every_tcp
 def test_node_packets_for_unknown_flows(balancer: Floating, builder: FrameBuilder) -> None:
     packet = from_node(builder)
     balancer.private(packet).must_be("not_a_reply", packet)
     balancer.lease(came_s_ago=0)
     balancer.private(packet).must_be("flow_awaited", packet)
-    to_check = Ether(bytes(packet))
-    to_check.dport = 1023
-    to_check["TCP"].flags = "A"
-    assert balancer.private(bytes(to_check)).verdict == "flow_awaited"
-    to_check["TCP"].flags = "SA"
-    assert balancer.private(bytes(to_check)).verdict == "not_a_reply"
+    assert balancer.private(from_node(builder, "A", dport=1023)).verdict == "flow_awaited"
+    assert balancer.private(from_node(builder, "SA", dport=1023)).verdict == "not_a_reply"
     balancer.lease(ends_in_s=-1)
     balancer.private(packet).must_be("not_held", packet)
 
 
-@both_versions
+@every_tcp
 def test_each_source_address_has_its_own_ports(balancer: Floating, builder: FrameBuilder) -> None:
     """One client port reaches two services on the same port of a node, one of them at a floating address."""
     for to in (VIP, SECOND_VIP):
@@ -292,7 +276,7 @@ def test_each_source_address_has_its_own_ports(balancer: Floating, builder: Fram
 def test_every_load_balancer_finds_the_same_port() -> None:
     """The clients share a port, and the listeners have different numbers on the two load balancers."""
     ports_by_client = []
-    for settings in (FLOATING, replace(FLOATING, listeners=FLOATING.listeners[::-1], source_address="10.0.0.2")):
+    for settings in (FLOATING, OTHERS):
         other = Balancer(settings, with_dsr=False)
         hold_for_ever(settings, other.program.maps)
         for client in ("198.51.100.7", "198.51.100.8", "198.51.100.9"):
@@ -302,7 +286,7 @@ def test_every_load_balancer_finds_the_same_port() -> None:
     assert len(set(ports_by_client[0].values())) == 3
 
 
-@pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+@every_builder
 def test_a_former_holder_passes_tcp_segments_on_and_translates_datagrams(
     balancer: Floating, builder: FrameBuilder
 ) -> None:
@@ -318,7 +302,7 @@ def test_a_former_holder_passes_tcp_segments_on_and_translates_datagrams(
     assert balancer.public(packet).verdict == "forwarded", "it must not go back and forth"
 
 
-@both_versions
+@every_tcp
 @pytest.mark.parametrize("flags", ["S", "A"])
 def test_packets_without_a_flow_go_to_the_holder(balancer: Floating, builder: FrameBuilder, flags: str) -> None:
     balancer.lease(ends_in_s=-0.1)
@@ -377,7 +361,7 @@ def test_a_router_is_no_load_balancer(balancer: Floating, kind: str) -> None:
     assert {answered_to(balancer, builder, builder.from_client("S")) for builder in (TCP4, TCP6)} == {ROUTER_MAC}
 
 
-@both_versions
+@every_tcp
 def test_a_packet_forwarded_to_the_holder_names_its_router(balancer: Floating, builder: FrameBuilder) -> None:
     syn = builder.from_client("S")
     syn.src = OTHER_MAC
@@ -412,41 +396,18 @@ def test_the_kernel_sees_no_martians(balancer: Floating, address: str) -> None:
 
 def test_containers_on_a_macvlan_hear_announcements(balancer: Floating) -> None:
     set_macs(balancer.program.maps, [mac(PUBLIC_MAC), bytes.fromhex("020000000101")], [mac(PRIVATE_MAC), bytes(6)])
-    try:
-        for frame in announcements(mac(OTHER_MAC), VIP):
-            balancer.public(frame).must_be("other_host", frame)
-    finally:
-        set_macs(balancer.program.maps, [mac(PUBLIC_MAC)], [mac(PRIVATE_MAC), bytes(6)])
+    for frame in announcements(mac(OTHER_MAC), VIP):
+        balancer.public(frame).must_be("other_host", frame)
 
 
-def test_a_client_on_a_macvlan_is_not_taken_for_a_server_just_after_a_move(bpf: None) -> None:
-    """The service's address is also the SNAT address, and frames between macvlans pass their parent's filters."""
-    (address,) = FLOATING.floating
-    balancer = Floating(replace(FLOATING, floating=(replace(address, source=address.public),)))
-    with closing(balancer.addresses):
-        container, host = "02:00:00:00:01:01", "02:00:00:00:01:02"
-        set_macs(balancer.program.maps, [mac(PUBLIC_MAC)], [mac(PRIVATE_MAC), mac(container), mac(host)])
-        balancer.lease(came_s_ago=0)
-        request, reply = TCP4.from_client("S"), TCP4.from_node("A", to=VIP)
-        for frame in (request, reply):
-            frame["Ether"].src, frame["Ether"].dst = container, host
-        assert (balancer.private(request).verdict, balancer.private(reply).verdict) == ("not_a_reply", "flow_awaited")
-
-
-def test_known_flows_are_forwarded_without_the_lease(balancer: Floating) -> None:
+def test_without_the_lease_known_flows_are_forwarded_and_a_syn_leaves_them_alone(balancer: Floating) -> None:
+    """The SYN may be forged, and the connection may need the copy at the next failover."""
     assert balancer.public(TCP4.from_client("S")).verdict == "opened"
     balancer.lease(ends_in_s=-10)
+    for syn in (TCP4.from_client("S"), TCP4.from_client("S", sport=9)):
+        balancer.public(syn).must_be("not_held", syn)
     assert balancer.public(TCP4.from_client("A")).verdict == "forwarded"
     assert balancer.private(from_node(TCP4)).verdict == "returned"
-    balancer.public(TCP4.from_client("S", sport=9)).must_be("not_held", TCP4.from_client("S", sport=9))
-
-
-def test_a_syn_at_a_standby_leaves_the_copy_of_its_flow_alone(balancer: Floating) -> None:
-    """The SYN may be forged, and the connection may need the copy at the next failover."""
-    balancer.public(TCP4.from_client("S"))
-    balancer.lease(ends_in_s=-10)
-    assert balancer.public(TCP4.from_client("S")).verdict == "not_held"
-    assert balancer.public(TCP4.from_client("A")).verdict == "forwarded"
 
 
 def test_a_holder_whose_lease_has_just_lapsed_lets_connections_close(balancer: Floating) -> None:
@@ -496,8 +457,7 @@ def test_frames_of_announcements() -> None:
 
 
 def test_a_load_balancer_that_was_silent_for_long_is_no_conflict_when_it_returns(balancer: Floating) -> None:
-    addresses = AddressAnnouncer(FLOATING, balancer.program.maps)
-    try:
+    with closing(AddressAnnouncer(FLOATING, balancer.program.maps)) as addresses:
         addresses.serve(0, FOR_EVER_MS)
         balancer.public(probe(mac(OTHER_MAC), VIP)[0])
         ((known, _),) = balancer.table("load_balancers").items()
@@ -506,5 +466,84 @@ def test_a_load_balancer_that_was_silent_for_long_is_no_conflict_when_it_returns
             balancer.public(announcements(mac(sender), VIP)[-1])
             addresses._read_claims()
             assert addresses.conflicts == conflicts
+
+
+# The floating address is also its own source, as `gale-ctl cluster init` sets it up with one interface.
+
+OWN_SOURCE = replace(FLOATING, floating=(FloatingAddress((VIP, SIX[VIP]), (VIP, SIX[VIP])),))
+
+
+@pytest.fixture(scope="module")
+def loaded_own_source(bpf: None) -> Iterator[Floating]:
+    balancer = Floating(OWN_SOURCE)
+    yield balancer
+    balancer.addresses.close()
+
+
+@pytest.fixture
+def own_source(loaded_own_source: Floating) -> Floating:
+    """Provide a load balancer that has just got the address, and therefore awaits the flows that it does not know."""
+    loaded_own_source.reset()
+    loaded_own_source.lease(came_s_ago=0)
+    set_macs(loaded_own_source.program.maps, [mac(PUBLIC_MAC)], [mac(PUBLIC_MAC), bytes(6)])
+    return loaded_own_source
+
+
+@pytest.mark.parametrize("port", [SPORT, WEB], ids=["usual port", "port of the service"])
+@every_builder
+def test_a_nodes_reply_is_not_taken_for_a_clients_packet(
+    own_source: Floating, builder: FrameBuilder, port: int
+) -> None:
+    """A flow keeps the client's port if it can. The node then replies to the address and port of the service."""
+    assert own_source.public(builder.from_client("S", sport=port)).verdict == "opened"
+    for flags in ("SA", "A"):
+        reply = builder.from_node(flags, to=VIP, dport=port)
+        reply[Ether].dst = PUBLIC_MAC
+        own_source.public(reply).must_be("no_flow" if port == WEB else "no_service", reply)
+        own_source.private(reply).must_be("returned", builder.to_client(flags, dport=port))
+    assert len(own_source.returns.entries()) == 1
+
+
+def test_a_clients_segment_still_awaits_its_flow(own_source: Floating) -> None:
+    assert own_source.public(TCP4.from_client("A")).verdict == "flow_awaited"
+
+
+@pytest.mark.parametrize("ends_in_s", [100, -1], ids=["just after a move", "while the lease has lapsed"])
+@every_builder
+def test_clients_reach_a_local_program(own_source: Floating, builder: FrameBuilder, ends_in_s: int) -> None:
+    """Their packets have no flow, like the replies that are dropped so that the kernel does not reset them."""
+    own_source.lease(ends_in_s, came_s_ago=0)
+    packet = builder.from_node("A", to=VIP, dport=8443)
+    packet[Ether].dst = PUBLIC_MAC
+    assert own_source.private(packet).verdict == ("flow_awaited" if ends_in_s > 0 else "not_held")
+    with socket.socket(socket.AF_INET6, socket.SOCK_STREAM if "TCP" in packet else socket.SOCK_DGRAM) as program:
+        program.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        program.bind(("::", 8443))
+        if "TCP" in packet:
+            program.listen()
+        own_source.private(packet).must_be("not_a_reply", packet)
+
+
+def test_a_client_on_a_macvlan_is_not_taken_for_a_server_just_after_a_move(own_source: Floating) -> None:
+    """Frames between macvlans pass their parent's filters."""
+    container, host = "02:00:00:00:01:01", "02:00:00:00:01:02"
+    set_macs(own_source.program.maps, [mac(PUBLIC_MAC)], [mac(PRIVATE_MAC), mac(container), mac(host)])
+    for frame, verdict in ((TCP4.from_client("S"), "not_a_reply"), (TCP4.from_node("A", to=VIP), "flow_awaited")):
+        frame[Ether].src, frame[Ether].dst = container, host
+        assert own_source.private(frame).verdict == verdict
+
+
+def test_arp_is_answered_once(own_source: Floating) -> None:
+    request = question(VIP, LO_MAC)
+    own_source.public(request).must_be("other_host", request)
+    own_source.private(request).must_be("address_answered", answer(VIP))
+
+
+def test_arp_is_answered_while_all_services_have_other_modes(own_source: Floating) -> None:
+    """No TC program is attached then. If XDP passed the request on, the kernel of every load balancer would reply."""
+    direct = replace(OWN_SOURCE.listeners[0], address="192.0.2.99", mode="l2")
+    try:
+        AddressAnnouncer(replace(OWN_SOURCE, listeners=(direct,)), own_source.program.maps).close()
+        own_source.public(question(VIP, PUBLIC_MAC)).must_be("address_answered", answer(VIP))
     finally:
-        addresses.close()
+        AddressAnnouncer(OWN_SOURCE, own_source.program.maps).close()

@@ -2,7 +2,6 @@
 
 import asyncio
 import socket
-import struct
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
@@ -14,19 +13,19 @@ from scapy.layers.l2 import ARP, Ether
 
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.encoding.packets import announcements
-from gale.dataplane.floating.public_routes import PublicRoutes
 from gale.dataplane.flows import inherited
 from gale.dataplane.flows.table import state_of, table_slices
-from gale.dataplane.host.setup import detach
 from gale.dataplane.settings import DataplaneSettings
 from gale.linux.bpf import jiffies
 from gale.linux.netlink import dumps
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage
 from tests.packet import needs
+from tests.packet.balancer import mac
 from tests.packet.live import WEB, WEB_ON_NODES, loaded, started, verdicts_since
 from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm, run
 from tests.packet.restarts import start_of
+from tests.packet.sockets import assert_reset
 from tests.packet.two_balancers import (
     FIRST,
     FLOATING,
@@ -55,6 +54,8 @@ pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.
 
 MANY = 400
 CONF = Path("/proc/sys/net/ipv4/conf")
+
+both_versions = pytest.mark.parametrize("address", [FLOATING, FLOATING6])
 
 
 @pytest.fixture(scope="module")
@@ -90,19 +91,19 @@ def second(both: tuple[BpfDataplane, BpfDataplane]) -> BpfDataplane:
     return both[1]
 
 
-@pytest.mark.parametrize(
-    ("host", "address", "interface"),
-    [
-        ("client", FLOATING, "public"),
-        ("client", FLOATING6, "public"),
-        ("node", SOURCE, "private"),
-        ("node", SOURCE6, "private"),
-    ],
-)
-def test_only_the_holder_answers(
-    pair: Pair, first: BpfDataplane, second: BpfDataplane, host: str, address: str, interface: str
-) -> None:
-    machine = getattr(pair.first, host)
+def neighbour_of(pair: Pair, address: str) -> tuple[str, str]:
+    """Return the host that resolves a floating address, and the load balancers' interface towards it."""
+    return (pair.first.client, "public") if address in (FLOATING, FLOATING6) else (pair.first.node, "private")
+
+
+def assert_served(pair: Pair, address: str = FLOATING) -> None:
+    with ExitStack() as stack:
+        assert_alive(*connections(pair, stack, 1, address)[0])
+
+
+@pytest.mark.parametrize("address", [FLOATING, FLOATING6, SOURCE, SOURCE6])
+def test_only_the_holder_answers(pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str) -> None:
+    machine, interface = neighbour_of(pair, address)
     assert resolve_mac(pair.first, machine, address) == mac_of(pair.first, interface)
     first.serve_address(0, 0)
     assert resolve_mac(pair.first, machine, address) == ""
@@ -137,22 +138,19 @@ def test_arp_replies_end_with_the_lease_while_gale_lb_is_stalled(pair: Pair, fir
     assert last_asked_ms < until_ms
 
 
-@pytest.mark.parametrize("address", [FLOATING, FLOATING6])
+@both_versions
 def test_the_kernel_answers_pings(pair: Pair, first: BpfDataplane, address: str) -> None:
     """A datagram to a closed port stands in for the ping: the ICMP error shows that the kernel has the address."""
     with namespace(pair.first.balancer):  # The datagrams of `resolve_mac` may have used up the limit on ICMP errors.
         (CONF.parent / "icmp_ratelimit").write_text("0")
-    with namespace(pair.first.client):
-        family = socket.AF_INET6 if ":" in address else socket.AF_INET
-        with socket.socket(family, socket.SOCK_DGRAM) as out:
-            out.settimeout(WAIT_S)
-            out.connect((address, 9))
-            out.send(b"")
-            with pytest.raises(ConnectionRefusedError):
-                out.recv(1)
+    with pair.first.datagrams(pair.first.client, "::" if ":" in address else "0.0.0.0") as out:
+        out.connect((address, 9))
+        out.send(b"")
+        with pytest.raises(ConnectionRefusedError):
+            out.recv(1)
 
 
-@pytest.mark.parametrize("address", [FLOATING, FLOATING6])
+@both_versions
 def test_connections_survive_a_move_of_their_address(
     pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str
 ) -> None:
@@ -162,6 +160,7 @@ def test_connections_survive_a_move_of_their_address(
     with ExitStack() as stack:
         pairs = connections(pair, stack, MANY, address)
         moves(pair, first, second)
+        assert_alive(*reversed(pairs[0]))  # This client only waits, and its node sends first.
         for client, node in pairs:
             assert_alive(client, node)
         counted = verdicts_since(second, before)
@@ -169,13 +168,22 @@ def test_connections_survive_a_move_of_their_address(
         assert counted["returned"] >= MANY
 
 
-@pytest.mark.parametrize("address", [FLOATING, FLOATING6])
+def kill_and_await_resets(pair: Pair, second: BpfDataplane, *ends: socket.socket) -> None:
+    """Kill the only flow. Ends that have just answered a probe ignore the next, so the event loop has to repeat it."""
+
+    async def kill() -> None:
+        assert await second.flows.kill(FlowChoice()) == 1
+        await assert_reset(*ends)
+
+    with namespace(pair.second.balancer):
+        asyncio.run(kill())
+
+
+@both_versions
 def test_both_ends_of_a_flow_that_is_killed_notice_after_its_address_has_moved(
     pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str
 ) -> None:
     """Both ends are idle, so the second load balancer knows the flow only from the first one."""
-    assert first.sharing
-    assert second.sharing
     with ExitStack() as stack:
         ((client, node),) = connections(pair, stack, 1, address)
         route = client.getsockname()[0], "dev", "public"
@@ -185,22 +193,12 @@ def test_both_ends_of_a_flow_that_is_killed_notice_after_its_address_has_moved(
         assert sum(len(part.entries) for part in first.sharing.changes()) == SHARED_FLOW_SIZE
         assert [second.sharing.adopt(part) for part in first.sharing.everything() if part.entries] == [0]
         moves(pair, first, second)
-        until, _ = struct.unpack("=2Q", second._program.maps["leases"].lookup(1))
-        # The address was acquired long ago, so no flow is awaited.
-        second._program.maps["leases"].update(1, struct.pack("=2Q", until, 0))
-
-        async def kill() -> None:
-            """Both ends have just answered a probe, and so ignore the next one. The event loop has to repeat it."""
-            assert await second.flows.kill(FlowChoice()) == 1
-            for end in (client, node):
-                with pytest.raises(ConnectionResetError):
-                    await asyncio.to_thread(end.recv, 1)
-
-        with namespace(pair.second.balancer):
-            asyncio.run(kill())
+        leases = second._program.maps["leases"]
+        leases[1] = leases.Leaf(until=leases[1].until, since=0)  # The address came long ago, so no flow is awaited.
+        kill_and_await_resets(pair, second, client, node)
 
 
-@pytest.mark.parametrize("address", [FLOATING, FLOATING6])
+@both_versions
 def test_a_flow_that_is_killed_just_after_a_move_is_reset(
     pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str
 ) -> None:
@@ -208,27 +206,7 @@ def test_a_flow_that_is_killed_just_after_a_move_is_reset(
     with ExitStack() as stack:
         ((client, node),) = connections(pair, stack, 1, address)
         assert_alive(client, node)
-        with namespace(pair.second.balancer):
-            assert asyncio.run(kill_and_wait(second, client, node))
-        for end in (client, node):
-            with pytest.raises(ConnectionResetError):
-                end.recv(1)
-
-
-async def kill_and_wait(balancer: BpfDataplane, *ends: socket.socket) -> int:
-    """Kill all flows, and let gale repeat its probes until these sockets have got something."""
-    killed = await balancer.flows.kill(FlowChoice())
-    await timeouts.eventually(lambda: all(map(timeouts.is_readable, ends)))
-    return killed
-
-
-def test_a_client_that_only_waits_gets_its_answer(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:
-    mirror_between(first, second)
-    with ExitStack() as stack:
-        ((client, node),) = connections(pair, stack, 1)
-        moves(pair, first, second)
-        node.sendall(b"push")
-        assert client.recv(100) == b"push"
+        kill_and_await_resets(pair, second, client, node)
 
 
 def states(balancer: BpfDataplane) -> dict[int, str]:
@@ -241,7 +219,7 @@ def states(balancer: BpfDataplane) -> dict[int, str]:
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("address", [FLOATING, FLOATING6])
+@both_versions
 @pytest.mark.parametrize("is_streamed", [False, True], ids=["mirrored", "streamed"])
 async def test_the_new_holder_finds_out_which_silent_connections_are_open(
     pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str, is_streamed: bool
@@ -271,12 +249,12 @@ async def test_the_new_holder_finds_out_which_silent_connections_are_open(
 
 
 @contextmanager
-def firewall(name: str, family: str, rules: str) -> Iterator[None]:
-    run("ip", "netns", "exec", name, "nft", f"table {family} wall {{ chain wall {{ {rules}; }}; }}")
+def firewall(name: str, rules: str) -> Iterator[None]:
+    run("ip", "netns", "exec", name, "nft", f"table inet wall {{ chain wall {{ {rules}; }}; }}")
     try:
         yield
     finally:
-        run("ip", "netns", "exec", name, "nft", f"delete table {family} wall")
+        run("ip", "netns", "exec", name, "nft", "delete table inet wall")
 
 
 def listening_client(pair: Pair, stack: ExitStack, address: str, *balancers: BpfDataplane) -> tuple[socket.socket, ...]:
@@ -291,12 +269,12 @@ def listening_client(pair: Pair, stack: ExitStack, address: str, *balancers: Bpf
     return client, node
 
 
-@pytest.mark.parametrize("address", [FLOATING, FLOATING6])
+@both_versions
 def test_the_kernel_gets_the_numbers_of_a_listening_client_through_its_strict_firewall(
     pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str
 ) -> None:
     rules = "type filter hook input priority 0; meta l4proto tcp ct state invalid drop"
-    with firewall(pair.first.client, "inet", rules), ExitStack() as stack:
+    with firewall(pair.first.client, rules), ExitStack() as stack:
         client, node = listening_client(pair, stack, address, first, second)
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)  # This sends any delayed ACK now.
         before = second.verdicts()
@@ -317,7 +295,7 @@ async def test_the_first_round_of_probes_opens_a_stateful_firewall_for_a_listeni
     with ExitStack() as stack, namespace(pair.second.balancer):
         client, node = listening_client(pair, stack, FLOATING, first, second)
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
-        stack.enter_context(firewall(pair.first.node, "inet", rules))
+        stack.enter_context(firewall(pair.first.node, rules))
         node.sendall(b"news")
         assert not is_readable(client, 0.05)
         first.serve_address(0, 0)
@@ -342,22 +320,6 @@ async def test_a_flow_whose_ends_have_answered_is_probed_again_after_time_wait(
             end.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)  # In this mode, closing sends nothing.
             end.close()
         await timeouts.eventually(lambda: set(states(second).values()) == {"ended"})
-
-
-def test_new_connections_go_to_the_holder(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:
-    """This also holds for a client that still has the previous holder's MAC address."""
-    moves(pair, first, second)
-    net: Network = pair.first
-    net.ip(net.client, "neigh", "replace", FLOATING, "lladdr", mac_of(net), "dev", "eth0", "nud", "permanent")
-    try:
-        before = first.verdicts()
-        with ExitStack() as stack:
-            ((client, node),) = connections(pair, stack, 1)
-            assert_alive(client, node)
-        assert verdicts_since(first, before)["to_holder"] > 2
-        assert not verdicts_since(first, before).get("opened")
-    finally:
-        net.ip(net.client, "neigh", "del", FLOATING, "dev", "eth0")
 
 
 @dataclass(frozen=True)
@@ -416,8 +378,6 @@ def test_a_download_behind_a_router_continues(
     pair: Pair, first: BpfDataplane, second: BpfDataplane, far: Far, routes: str, sends_routes: bool
 ) -> None:
     """The node sends first after the move. Version 0.3.0 sends no return routes with its flows."""
-    assert first.sharing
-    assert second.sharing
     ip = partial(pair.second.ip, pair.second.balancer, "-6" if ":" in far.client else "-4")
     with ExitStack() as stack, namespace(pair.second.balancer):
         stack.callback(second.refresh_neighbours)
@@ -436,34 +396,34 @@ def test_a_download_behind_a_router_continues(
         assert client.recv(9) == b"more"
 
 
-def test_a_router_keeps_the_mac_address_of_the_last_holder(
-    pair: Pair, first: BpfDataplane, second: BpfDataplane, far: Far
+@pytest.mark.parametrize("is_neighbour", [True, False], ids=["a client", "a router"])
+def test_new_connections_go_to_the_holder_from_a_host_that_has_missed_the_move(
+    pair: Pair, first: BpfDataplane, second: BpfDataplane, far: Far, is_neighbour: bool
 ) -> None:
-    """Neither load balancer has a route to the client."""
+    """Neither load balancer has a route to the client behind the router."""
     moves(pair, first, second)
     net, before = pair.first, first.verdicts()
     with ExitStack() as stack:
-        net.ip(net.client, "neigh", "replace", far.service, "lladdr", mac_of(net), "dev", "eth0")
+        net.ip(net.client, "neigh", "replace", far.service, "lladdr", mac_of(net), "dev", "eth0", "nud", "permanent")
         stack.callback(net.ip, net.client, "neigh", "del", far.service, "dev", "eth0")
-        from_far(pair, stack, far)
-    assert verdicts_since(first, before)["to_holder"]
+        from_far(pair, stack, replace(far, client=far.router) if is_neighbour else far)
+    assert verdicts_since(first, before)["to_holder"] > 2
+    assert not verdicts_since(first, before).get("opened")
 
 
 async def while_held(holder: BpfDataplane, condition: Callable[[], object]) -> None:
-    assert holder.floating
     holder.floating.begin()  # This starts its timers in the current event loop.
     await timeouts.eventually(condition)
 
 
-@pytest.mark.parametrize(("host", "address"), [("client", FLOATING), ("client", FLOATING6), ("node", SOURCE)])
-def test_an_address_is_defended(pair: Pair, first: BpfDataplane, host: str, address: str) -> None:
-    assert first.floating
-    rival, own = "02:00:00:00:06:66", mac_of(pair.first, "public" if host == "client" else "private")
-    defence = announcements(bytes.fromhex(own.replace(":", "")), address)[0]
-    with namespace(getattr(pair.first, host)), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw_socket:
+@pytest.mark.parametrize("address", [FLOATING, FLOATING6, SOURCE])
+def test_an_address_is_defended(pair: Pair, first: BpfDataplane, address: str) -> None:
+    rival, (machine, interface) = "02:00:00:00:06:66", neighbour_of(pair, address)
+    defence = announcements(mac(mac_of(pair.first, interface)), address)[0]
+    with namespace(machine), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw_socket:
         raw_socket.bind(("eth0", int.from_bytes(defence[12:14])))
         raw_socket.settimeout(WAIT_S)
-        raw_socket.send(announcements(bytes.fromhex(rival.replace(":", "")), address)[-1])
+        raw_socket.send(announcements(mac(rival), address)[-1])
         asyncio.run(while_held(first, lambda: first.floating.conflicts.get(address) == rival))
         while raw_socket.recv(200) != defence:
             pass
@@ -485,9 +445,7 @@ def test_a_holder_that_has_defended_its_address_opens_flows_during_an_election(
     asyncio.run(while_held(first, lambda: neighbours_use(net)))
     before = first.verdicts()
     first.serve_address(0, in_ms(0))  # No leader renews the lease.
-    with ExitStack() as stack:
-        ((client, node),) = connections(pair, stack, 1)
-        assert_alive(client, node)
+    assert_served(pair)
     assert not verdicts_since(first, before).get("to_holder")
 
 
@@ -520,16 +478,11 @@ def test_a_vlan_that_is_added_later_joins_the_multicast_groups(
 
 def works(net: Network, settings: DataplaneSettings, attached: dict[str, str]) -> None:
     """Check that neighbours on both sides resolve the addresses, and that connections work."""
-    dataplane = started(net, settings)
-    try:
+    with closing(started(net, settings)) as dataplane:
         assert dataplane.attachments == attached
         dataplane.serve_address(0, FOR_EVER_MS)
         for address in (FLOATING, FLOATING6):
-            with ExitStack() as stack:
-                ((client, node),) = connections(Pair(net, net), stack, 1, address)
-                assert_alive(client, node)
-    finally:
-        dataplane.close()
+            assert_served(Pair(net, net), address)
 
 
 def test_one_interface_for_both_sides(bpf: None) -> None:
@@ -569,41 +522,3 @@ def test_no_step_of_a_start_lets_the_kernel_refuse_a_client(net: Network) -> Non
         with namespace(net.client), pytest.raises(TimeoutError):
             socket.create_connection((FLOATING, WEB), timeout=0.1)
     dataplane.close()
-
-
-def test_detaching_keeps_settings_that_an_operator_has_changed_since(net: Network) -> None:
-    paths = [CONF / "all/arp_ignore", CONF / "all/arp_announce", CONF / "lo/accept_local"]
-    with namespace(net.balancer):
-        started(net, FIRST).close()
-        for path, value in zip(paths, "212", strict=True):
-            path.write_text(value)
-        detach("public", "private")
-        assert [path.read_text() for path in paths] == ["2\n", "1\n", "2\n"]
-
-
-@pytest.mark.parametrize("routed", ["198.51.100.77", "2001:db8:9::77"])
-def test_no_routed_address_outlasts_the_programs(net: Network, routed: str) -> None:
-    """A killed gale-lb leaves its routed addresses behind. Without the programs, the kernel would reset clients."""
-    with namespace(net.balancer):
-        started(net, FIRST).close()
-        with closing(PublicRoutes([routed])) as routes:
-            routes.announce([routed], ())
-        assert routed in net.ip(net.balancer, "address", "show", "dev", "lo")
-        detach("public", "private")
-        assert routed not in net.ip(net.balancer, "address", "show", "dev", "lo")
-
-
-def test_detaching_restores_addresses_and_sysctls(net: Network) -> None:
-    """The floating addresses leave the loopback interface, and the ARP sysctls get their previous values."""
-    paths = [CONF / "all/arp_ignore", CONF / "all/arp_announce"]
-    with namespace(net.balancer):
-        before = [path.read_text() for path in paths]
-        dataplane = started(net, FIRST)
-        assert [path.read_text() for path in paths] == ["1\n", "2\n"]
-        addresses = net.ip(net.balancer, "address", "show", "dev", "lo")
-        assert all(address in addresses for address in (FLOATING, FLOATING6, SOURCE, SOURCE6))
-        dataplane.close()
-        detach("public", "private")
-        addresses = net.ip(net.balancer, "address", "show", "dev", "lo")
-        assert not any(address in addresses for address in (FLOATING, FLOATING6, SOURCE, SOURCE6))
-        assert [path.read_text() for path in paths] == before

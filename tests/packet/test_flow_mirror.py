@@ -214,9 +214,7 @@ def test_xdp_leaves_only_the_synack_of_a_connection_to_tc(rig: Rig) -> None:
     run_program(rig.holder.program.private_fd, bytes(synack(TCP4, 1)))
     assert len(rig.messages()) == 1
     rig.holder.public(TCP4.from_client("FA", sport=1, seq=100, ack=10))
-    last = synack(TCP4, 1)
-    last["TCP"].flags, last["TCP"].seq, last["TCP"].ack = "FA", 10, 101
-    assert rig.holder.private_in_xdp(last).verdict == "returned"
+    assert rig.holder.private_in_xdp(TCP4.from_node("FA", to=SOURCE, dport=1, seq=10, ack=101)).verdict == "returned"
     assert flags(rig.holder) == [{"established", "ended"}]
 
 
@@ -226,10 +224,8 @@ def test_ends_travel_with_later_messages_and_short_connections_need_no_stream(ri
     rig.holder.public(TCP4.from_client("R", seq=100))
     assert rig.holder.exported() == []
     rig.deliver(*rig.accept(port=7))
-    assert {flow.client_port: "ended" in flow.flags for flow in rig.standby.returns.entries()} == {
-        SPORT: True,
-        7: False,
-    }
+    has_ended = {flow.client_port: "ended" in flow.flags for flow in rig.standby.returns.entries()}
+    assert has_ended == {SPORT: True, 7: False}
 
 
 @pytest.mark.parametrize(("arrived_ago_s", "is_kept"), [(0, True), (9, False)])
@@ -277,8 +273,7 @@ def test_a_message_does_not_take_the_port_of_a_connection_on_the_new_holder(rig:
 
 
 def test_a_flow_is_refused_if_the_standby_would_send_it_elsewhere(rig: Rig) -> None:
-    listeners = tuple(replace(listener, target_port=99) for listener in OTHERS.listeners)
-    rig.standby.begin(replace(OTHERS, listeners=listeners))
+    rig.standby.change_listeners(target_port=99)
     assert rig.deliver(*rig.accept()) == "flow_mirrored"
     assert rig.standby.returns.entries() == []
 
@@ -287,8 +282,7 @@ def test_a_flow_is_refused_if_the_standby_would_send_it_elsewhere(rig: Rig) -> N
 def proxied(rig: Rig) -> Rig:
     """The standby has taken over a connection with the PROXY protocol, of which it has only seen the message."""
     for balancer in (rig.holder, rig.standby):
-        listeners = tuple(replace(each, options=ListenerOption.PROXY_PROTOCOL) for each in balancer.settings.listeners)
-        balancer.begin(replace(balancer.settings, listeners=listeners))
+        balancer.change_listeners(options=ListenerOption.PROXY_PROTOCOL)
     rig.deliver(*rig.accept(header_size=28))
     rig.standby.hold()
     return rig

@@ -20,39 +20,32 @@ from gale.errors import DataplaneError
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage, SharedFlows
 from tests.packet import needs
-from tests.packet.balancer import NUMBERS
-from tests.packet.floating import (
-    FLOATING,
-    SOURCE,
-    TCP4,
-    TCP6,
-    SyncingBalancer,
-    adopt,
-    establish,
-    flow_admin,
-    source_of,
-)
+from tests.packet.balancer import NUMBERS, with_listeners
+from tests.packet.cases import UDP4, every_tcp
+from tests.packet.floating import FLOATING, SOURCE, TCP4, TCP6, SyncingBalancer, adopt, establish, flow_admin, source_of
 from tests.packet.network import Network, namespace
 from tests.packet.packets import NODE_A, NODE_B, SECOND_VIP, SPORT, VIP, WEB_ON_NODES, FrameBuilder
 from tests.support.loop_turns import run_job
 
 pytestmark = pytest.mark.thorough("it needs several load balancers")
 
-UDP4 = FrameBuilder(4, "udp")
 
 every_builder = pytest.mark.parametrize("builder", [TCP4, TCP6, UDP4], ids=["TCP-IPv4", "TCP-IPv6", "UDP"])
 
 
 @pytest.fixture
-def pair(floating_pair: tuple[SyncingBalancer, SyncingBalancer]) -> tuple[SyncingBalancer, SyncingBalancer]:
-    return floating_pair
+def first(floating_pair: tuple[SyncingBalancer, ...]) -> SyncingBalancer:
+    """Provide the holder of the floating address."""
+    return floating_pair[0]
+
+
+@pytest.fixture
+def second(floating_pair: tuple[SyncingBalancer, ...]) -> SyncingBalancer:
+    return floating_pair[1]
 
 
 @every_builder
-def test_a_flow_continues_at_another_load_balancer(
-    pair: tuple[SyncingBalancer, SyncingBalancer], builder: FrameBuilder
-) -> None:
-    first, second = pair
+def test_a_flow_continues_at_another_load_balancer(first, second, builder: FrameBuilder) -> None:
     assert first.public(builder.from_client("S")).verdict == "opened"
     assert first.exported() == [], "nobody has answered yet"
     first.forget_flows()
@@ -73,15 +66,9 @@ def test_a_flow_continues_at_another_load_balancer(
 
 
 @pytest.mark.parametrize("everything", [False, True])
-def test_a_syn_cookie_cannot_be_replayed_through_another_load_balancer(
-    pair: tuple[SyncingBalancer, SyncingBalancer], everything: bool
-) -> None:
-    first, second = pair
-    for balancer in pair:
-        listeners = tuple(
-            replace(listener, options=ListenerOption.PROXY_PROTOCOL) for listener in balancer.settings.listeners
-        )
-        balancer.begin(replace(balancer.settings, listeners=listeners))
+def test_a_syn_cookie_cannot_be_replayed_through_another_load_balancer(first, second, everything: bool) -> None:
+    for balancer in (first, second):
+        balancer.change_listeners(options=ListenerOption.PROXY_PROTOCOL)
     first.hold()
     first.public(TCP4.from_client("S", seq=99))
     first.private(TCP4.from_node("SA", to=SOURCE, seq=9, ack=100 - 28))
@@ -97,8 +84,7 @@ def test_a_syn_cookie_cannot_be_replayed_through_another_load_balancer(
     assert [bool(part.cookies) for part in parts if part.records][-2:] == [True, False], "cookies go before flows"
 
 
-def test_the_end_of_a_flow_is_sent(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    first, second = pair
+def test_the_end_of_a_flow_is_sent(first, second) -> None:
     establish(first, TCP4)
     adopt(second, first.exported())
     first.public(TCP4.from_client("R", seq=2))
@@ -113,8 +99,7 @@ def test_the_end_of_a_flow_is_sent(pair: tuple[SyncingBalancer, SyncingBalancer]
         assert "ended" not in table.entries()[0].flags
 
 
-def test_a_late_end_spares_the_next_attempt_from_the_same_port(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    first, second = pair
+def test_a_late_end_spares_the_next_attempt_from_the_same_port(first, second) -> None:
     establish(first, TCP4)
     first.exported()
     first.public(TCP4.from_client("R", seq=2))
@@ -124,9 +109,8 @@ def test_a_late_end_spares_the_next_attempt_from_the_same_port(pair: tuple[Synci
     assert "ended" not in second.returns.entries()[0].flags
 
 
-def test_a_flow_keeps_the_port_that_it_got(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+def test_a_flow_keeps_the_port_that_it_got(first, second) -> None:
     """Two clients use the same port, so one of them gets another SNAT port."""
-    first, second = pair
     clients = "198.51.100.7", "198.51.100.8"
     for client in clients:
         first.public(TCP4.from_client("S", client=client))
@@ -137,17 +121,7 @@ def test_a_flow_keeps_the_port_that_it_got(pair: tuple[SyncingBalancer, SyncingB
     assert {flow.client: flow.source_port for flow in second.returns.entries()} == ports
 
 
-def test_only_the_holder_sends_flows(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    first, _ = pair
-    establish(first, TCP4)
-    first.table("leases").clear()
-    assert first.exported() == first.exported(everything=True) == []
-
-
-def test_a_late_copy_does_not_reopen_a_flow_that_has_ended_at_the_holder(
-    pair: tuple[SyncingBalancer, SyncingBalancer],
-) -> None:
-    first, second = pair
+def test_a_late_copy_does_not_reopen_a_flow_that_has_ended_at_the_holder(first, second) -> None:
     establish(first, TCP4)
     late = first.exported()
     second.hold()
@@ -158,11 +132,8 @@ def test_a_late_copy_does_not_reopen_a_flow_that_has_ended_at_the_holder(
 
 
 @every_builder
-def test_a_late_copy_does_not_take_the_port_of_another_client(
-    pair: tuple[SyncingBalancer, SyncingBalancer], builder: FrameBuilder
-) -> None:
+def test_a_late_copy_does_not_take_the_port_of_another_client(first, second, builder: FrameBuilder) -> None:
     """The former holder's gale-lb has stalled, and the new holder has given the same source port to somebody else."""
-    first, second = pair
     establish(first, builder)
     late = first.exported()
     second.hold()
@@ -176,8 +147,7 @@ def test_a_late_copy_does_not_take_the_port_of_another_client(
     assert reply.payload.dst == before[0].client != first.returns.entries()[0].client
 
 
-def test_a_late_copy_does_not_move_a_client_to_another_node(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    first, second = pair
+def test_a_late_copy_does_not_move_a_client_to_another_node(first, second) -> None:
     establish(first, TCP4)
     late = first.exported()
     second.hold()
@@ -188,20 +158,19 @@ def test_a_late_copy_does_not_move_a_client_to_another_node(pair: tuple[SyncingB
     assert Ether(second.public(TCP4.from_client()).packet).payload.dst == NODE_B
 
 
-def test_flows_of_addresses_that_do_not_float_are_not_sent(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    first, _ = pair
+def test_flows_of_addresses_that_do_not_float_are_not_sent(first) -> None:
     first.public(TCP4.from_client("S", to=SECOND_VIP))
     first.set_flag("established")
     assert first.exported() == first.exported(everything=True) == []
 
 
-def test_a_full_sync_of_known_flows_changes_nothing(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    first, second = pair
+def test_a_full_sync_of_known_flows_changes_nothing(first, second) -> None:
     for port in range(1, 301):  # These need several frames.
         first.public(TCP4.from_client("S", sport=port))
     first.set_flag("established")
     parts = first.exported()
     assert sum(len(part.entries) for part in parts) == 300 * SHARED_FLOW_SIZE
+    assert set(parts[0].listeners.values()) <= second.sharing.destinations()
     assert sum(adopt(second, parts)) == 0
     before = second.returns.entries()
     assert {flow.client_port for flow in before} == set(range(1, 301))
@@ -211,25 +180,20 @@ def test_a_full_sync_of_known_flows_changes_nothing(pair: tuple[SyncingBalancer,
     assert [flow.index for flow in second.returns.entries()] == [flow.index for flow in before]
 
 
-def test_an_expired_flow_is_left_out_of_a_full_sync(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    first, _ = pair
+def test_an_expired_flow_is_left_out_of_a_full_sync(first) -> None:
     establish(first, TCP4)
     first.idle(7_500)
     assert first.exported(everything=True) == []
 
 
-def test_a_flow_is_refused_if_its_node_number_belongs_to_another_node(
-    pair: tuple[SyncingBalancer, SyncingBalancer],
-) -> None:
-    first, second = pair
+def test_a_flow_is_refused_if_its_node_number_belongs_to_another_node(first, second) -> None:
     establish(first, TCP4)
     second.set_node(NUMBERS[NODE_A], NODE_B)
     assert adopt(second, first.exported()) == [1]
     assert second.flows.entries() == second.returns.entries() == []
 
 
-def test_copies_are_killed_and_not_counted(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    first, second = pair
+def test_copies_are_killed_and_not_counted(first, second) -> None:
     establish(first, TCP4)
     adopt(second, first.exported())
     with flow_admin(first) as admin:
@@ -243,35 +207,19 @@ def test_copies_are_killed_and_not_counted(pair: tuple[SyncingBalancer, SyncingB
     assert second.returns.entries() == second.flows.entries() == []
 
 
-def test_listeners_that_are_unknown_here_are_left_out(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    first, second = pair
-    establish(first, TCP4)
-    (part,) = first.exported()
-    assert set(part.listeners.values()) <= second.sharing.destinations()
-    assert second.sharing.adopt(replace(part, listeners={})) == 0
-    assert second.flows.entries() == []
-
-
-def test_entries_of_the_wrong_size_are_refused(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+def test_entries_of_the_wrong_size_are_refused(second) -> None:
     with pytest.raises(DataplaneError, match="33 bytes are not a whole number of 32-byte flows"):
-        pair[1].sharing.adopt(SharedFlows({}, bytes(33)))
+        second.sharing.adopt(SharedFlows({}, bytes(33)))
 
 
-def test_flows_keep_the_target_port_with_which_they_began(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    first, second = pair
+def test_flows_keep_the_target_port_with_which_they_began(first, second) -> None:
     establish(first, TCP4)
     adopt(second, first.exported())
-    for balancer in pair:
-        changed = replace(
-            balancer.settings,
-            listeners=tuple(replace(listener, target_port=99) for listener in balancer.settings.listeners),
-        )
+    for balancer in (first, second):
+        changed, before = with_listeners(balancer.settings, target_port=99), balancer.maps.directory
         used = {entry.listener for entry in balancer.flows.entries()}
-        indexes = changed.floating_numbers
-        balancer.begin(
-            changed,
-            assign_numbers(changed.listeners, changed.services, balancer.maps.directory, used, floating=indexes),
-        )
+        directory = assign_numbers(changed.listeners, changed.services, before, used, floating=changed.floating_numbers)
+        balancer.begin(changed, directory)
     first.hold()
     assert adopt(second, first.exported(everything=True)) == [0]
     second.hold()
@@ -279,9 +227,8 @@ def test_flows_keep_the_target_port_with_which_they_began(pair: tuple[SyncingBal
     assert second.private(TCP4.from_node(to=SOURCE, seq=10, ack=2)).verdict == "returned"
 
 
-def test_a_received_flow_replaces_one_whose_end_was_missed(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+def test_a_received_flow_replaces_one_whose_end_was_missed(first, second) -> None:
     """This load balancer was cut off when the old flow ended. Two ports can map to the same entry of the table."""
-    first, second = pair
     establish(first, TCP4)
     (index,) = first.returns.indexes()
     table, size = first.returns.map, first.returns.map.stride
@@ -292,10 +239,7 @@ def test_a_received_flow_replaces_one_whose_end_was_missed(pair: tuple[SyncingBa
     assert second.public(TCP4.from_client("A", seq=2, ack=10)).verdict == "forwarded"
 
 
-def test_a_received_flow_evicts_one_from_a_full_set_of_stale_flows(
-    pair: tuple[SyncingBalancer, SyncingBalancer],
-) -> None:
-    first, second = pair
+def test_a_received_flow_evicts_one_from_a_full_set_of_stale_flows(first, second) -> None:
     establish(first, TCP4)
     adopt(second, first.exported())
     (index,) = second.flows.indexes()
@@ -310,9 +254,8 @@ def test_a_received_flow_evicts_one_from_a_full_set_of_stale_flows(
     assert len(second.flows.entries()) == FLOW_WAYS
 
 
-def test_a_flow_that_the_holder_no_longer_sends_has_ended(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
+def test_a_flow_that_the_holder_no_longer_sends_has_ended(first, second) -> None:
     """The flow ended while this load balancer was disconnected."""
-    first, second = pair
     for port in (SPORT, 99):
         establish(first, TCP4, port)
     adopt(second, first.exported())
@@ -339,14 +282,12 @@ async def end_idle(balancer: SyncingBalancer) -> int:
         return admin.ender.counts["idle_timeout"]
 
 
-@needs.NAMESPACES
 @needs.ETHTOOL
-@pytest.mark.parametrize("builder", [TCP4, TCP6], ids=["IPv4", "IPv6"])
+@every_tcp
 async def test_only_the_holder_ends_an_idle_connection_and_its_copies_go_with_it(
-    pair: tuple[SyncingBalancer, SyncingBalancer], shared_net: Network, builder: FrameBuilder
+    first, second, shared_net: Network, builder: FrameBuilder
 ) -> None:
-    first, second = pair
-    for balancer in pair:
+    for balancer in (first, second):
         balancer.set_idle_timeout(3 * 86_400)
     establish(first, builder)
     first.idle(2 * 86_400)
@@ -364,17 +305,13 @@ async def test_only_the_holder_ends_an_idle_connection_and_its_copies_go_with_it
     assert second.returns.entries() == second.flows.entries() == []
 
 
-def test_each_packet_that_changes_a_flow_shows_that_a_scan_is_needed(
-    pair: tuple[SyncingBalancer, SyncingBalancer],
-) -> None:
-    holder, _ = pair
-    holder.hold()
-    forwarded = ForwardedPackets(holder.program.maps)
+def test_each_packet_that_changes_a_flow_shows_that_a_scan_is_needed(first) -> None:
+    forwarded = ForwardedPackets(first.program.maps)
     for send, packet in (
-        (holder.public, TCP4.from_client("S", seq=99)),
-        (holder.private, TCP4.from_node("SA", to=SOURCE, seq=9, ack=100)),
-        (holder.public, TCP4.from_client(seq=100, ack=10)),
-        (holder.private, TCP4.from_node("R", to=SOURCE, seq=10)),
+        (first.public, TCP4.from_client("S", seq=99)),
+        (first.private, TCP4.from_node("SA", to=SOURCE, seq=9, ack=100)),
+        (first.public, TCP4.from_client(seq=100, ack=10)),
+        (first.private, TCP4.from_node("R", to=SOURCE, seq=10)),
     ):
         before = forwarded.read()
         assert forwarded.read() == before
@@ -382,17 +319,16 @@ def test_each_packet_that_changes_a_flow_shows_that_a_scan_is_needed(
         assert forwarded.read() != before
 
 
-def test_a_scan_for_changes_reads_only_the_marked_sets(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    holder, _ = pair
-    sharing = FlowTransfer(holder.program, lambda: holder.maps.directory, [VIP])
+def test_a_scan_for_changes_reads_only_the_marked_sets(first) -> None:
+    sharing = FlowTransfer(first.program, lambda: first.maps.directory, [VIP])
 
     def changed() -> int:
         return sum(part.count for part in sharing.changes())
 
     assert changed() == 0
-    holder.public(TCP4.from_client("S"))
-    holder.flows.set_flag("established")  # This leaves no mark, like the programs of a previous start.
-    establish(holder, TCP4, SPORT + 1)
+    first.public(TCP4.from_client("S"))
+    first.flows.set_flag("established")  # This leaves no mark, like the programs of a previous start.
+    establish(first, TCP4, SPORT + 1)
     assert changed() == 1
     with mock.patch.object(sharing, "_run") as run:
         assert changed() == 0
@@ -401,13 +337,12 @@ def test_a_scan_for_changes_reads_only_the_marked_sets(pair: tuple[SyncingBalanc
         assert changed() == 1
 
 
-def test_a_change_during_a_late_lease_is_sent_afterwards(pair: tuple[SyncingBalancer, SyncingBalancer]) -> None:
-    holder, _ = pair
-    establish(holder, TCP4)
-    holder.table("leases").clear()
-    assert holder.exported() == []
-    holder.hold()
-    assert sum(part.count for part in holder.exported()) == 1
+def test_only_the_holder_sends_flows_and_a_change_during_a_late_lease_is_sent_afterwards(first) -> None:
+    establish(first, TCP4)
+    first.table("leases").clear()
+    assert first.exported() == first.exported(everything=True) == []
+    first.hold()
+    assert sum(part.count for part in first.exported()) == 1
 
 
 @pytest.mark.parametrize(

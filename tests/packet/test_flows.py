@@ -18,22 +18,15 @@ from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags, idle_timeouts_s
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.maps import Maps
-from gale.dataplane.programs.program import RETURN_ENTRIES_PER_FLOW, Program, load
+from gale.dataplane.programs.program import RETURN_ENTRIES_PER_FLOW, load
 from gale.dataplane.settings import PROTOCOLS, DataplaneSettings, Listener
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.types import Flow, FlowChoice
 from tests.packet import needs
+from tests.packet.balancer import Table
 from tests.packet.live import DNS, SETTINGS, WEB, add_node, datagrams, remove_node
-from tests.packet.network import (
-    CLIENT,
-    CLIENT6,
-    PUBLIC,
-    PUBLIC6,
-    Network,
-    eventually,
-    namespace,
-)
+from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace
 from tests.packet.sockets import connections
 from tests.support.loop_turns import end_slices_at_once, turns
 from tests.support.timeouts import WAIT_S
@@ -125,15 +118,9 @@ def test_datagrams_of_a_flow_that_is_killed_begin_another(net: Network, dataplan
     datagrams(net, PUBLIC, count=10, size=64)
     assert asyncio.run(dataplane.flows.kill(FlowChoice(service="dns"))) == 1
     assert listed(dataplane) == []
-    assert not any(table_words(dataplane, "flows"))
+    assert not Table(dataplane._program.maps["flows"]).entries()
     datagrams(net, PUBLIC, count=10, size=64)
     assert len(listed(dataplane)) == 1
-
-
-def table_words(dataplane: BpfDataplane, name: str) -> list[bool]:
-    """Return for each entry of a table whether it is in use."""
-    used = flags()["used"] << FLAGS_SHIFT
-    return [bool(leaf.word & used) for _, leaf in dataplane._program.maps[name].entries()]
 
 
 def test_a_flow_that_has_been_idle_for_too_long_is_listed_as_ended(net: Network, dataplane: BpfDataplane) -> None:
@@ -164,15 +151,14 @@ def test_a_flow_that_has_been_idle_for_too_long_is_listed_as_ended(net: Network,
 def test_without_l4_there_are_no_flows(dataplane: BpfDataplane) -> None:
     direct = replace(SETTINGS, listeners=(Listener("web", PUBLIC, WEB, "tcp", WEB, "l2"),))
     program = load(direct)
-    maps = Maps(program, direct)
-    none = FlowAdmin(FlowTables(program, maps, direct), pinned_connections(program, maps))
+    none = admin_of(FlowTables(program, Maps(program, direct), direct))
     with pytest.raises(DataplaneError, match="no service uses mode l4"):
         asyncio.run(none.list_flows(EVERY, 1))
     assert asyncio.run(none.count(EVERY)) == {}
 
 
-def pinned_connections(program: Program, maps: Maps) -> PinnedConnections:
-    return PinnedConnections(program.maps, maps, lambda _: 0)
+def admin_of(tables: FlowTables) -> FlowAdmin:
+    return FlowAdmin(tables, PinnedConnections(tables.program.maps, tables.maps, lambda _: 0))
 
 
 @pytest.fixture(scope="module")
@@ -189,7 +175,7 @@ def full(bpf: None) -> Iterator[FlowAdmin]:
     gc.freeze()  # gale-lb does this too. The collector then skips the objects that other tests have left.
     maps = Maps(program, LARGE)
     maps.set_node(1, "127.0.0.1", "", NO_HOP, NO_HOP)
-    admin = FlowAdmin(FlowTables(program, maps, LARGE), pinned_connections(program, maps))
+    admin = admin_of(FlowTables(program, maps, LARGE))
     yield admin
     gc.unfreeze()
     admin.ender.close()
@@ -206,9 +192,7 @@ def entry(table: Any, client_port: int, word: int, quiet_s: int = 0) -> Any:
 def test_a_count_stops_when_its_programs_are_replaced(full: FlowAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
     """Their maps are closed then, and the file descriptors may soon belong to something else."""
     end_slices_at_once(monkeypatch)
-    old, successor = (
-        FlowAdmin(full.tables, pinned_connections(full.tables.program, full.tables.maps)) for _ in range(2)
-    )
+    old, successor = admin_of(full.tables), admin_of(full.tables)
     monkeypatch.setattr(old.ender, "start", lambda *_: None)  # Other tests need the flows of this table.
 
     async def replace_while_counting() -> None:

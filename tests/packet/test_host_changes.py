@@ -4,12 +4,14 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from gale.core.config.shared_config import FloatingAddress
+from gale.dataplane.floating.public_routes import PublicRoutes
 from gale.dataplane.host.records import PinnedUndoLog
 from gale.dataplane.host.setup import detach
 from gale.dataplane.programs.pins import Pins
@@ -25,18 +27,13 @@ from tests.packet.network import PRIVATE, PUBLIC, Network, namespace, network, r
 from tests.support import released
 from tests.support.foreign_programs import hide_tcx
 
-pytestmark = [
-    needs.NAMESPACES,
-    needs.ETHTOOL,
-    pytest.mark.timeout(400),
-    pytest.mark.thorough("each test builds a network"),
-]
+pytestmark = [needs.ETHTOOL, pytest.mark.timeout(400), pytest.mark.thorough("each test builds a network")]
 
 SYSCTLS = Path("/proc/sys/net/ipv4")
 EVERYTHING = replace(
     SETTINGS4,
     listeners=(*SETTINGS4.listeners, Listener("turn", PUBLIC, 40_000, "udp", 40_000)),
-    floating=(FloatingAddress(("192.0.2.200", "2001:db8:f::200"), ("10.0.0.200",)),),
+    floating=(FloatingAddress(("192.0.2.200", "2001:db8:f::200"), ("10.0.0.200", "fd00::200")),),
 )
 """These settings need every kind of change that a veth allows."""
 
@@ -86,6 +83,8 @@ def test_the_host_is_unchanged_after_detach(net: Network) -> None:
     assert changed >= {"links", "loopback addresses", "routes", "qdiscs", "filters", "pinned"}
     assert "192.0.2.200/32 scope host" in during["loopback addresses"]
     assert "2001:db8:f::200/128 scope global nodad deprecated" in during["loopback addresses"]
+    assert all(source in during["loopback addresses"] for source in EVERYTHING.floating[0].source)
+    assert [read_sysctl(f"net/ipv4/conf/all/{name}") for name in ("arp_ignore", "arp_announce")] == [1, 2]
 
     started(net, SETTINGS4).close()
     assert host_configuration()["loopback addresses"] == before["loopback addresses"]
@@ -120,6 +119,26 @@ def test_detach_keeps_what_the_operator_has_changed_since(net: Network) -> None:
     detach("public", "private")
     assert read_sysctl("net/ipv4/conf/all/arp_ignore") == 2
     assert "mtu 1300" in run("ip", "route", "show", "table", "local", PRIVATE)
+
+
+def test_detach_also_keeps_changed_settings_of_floating_addresses(net: Network) -> None:
+    values = {"all/arp_ignore": 2, "all/arp_announce": 1, "lo/accept_local": 2}
+    started(net, EVERYTHING).close()
+    for name, value in values.items():
+        (SYSCTLS / "conf" / name).write_text(str(value))
+    detach("public", "private")
+    assert {name: read_sysctl(f"net/ipv4/conf/{name}") for name in values} == values
+
+
+@pytest.mark.parametrize("routed", ["198.51.100.77", "2001:db8:9::77"])
+def test_no_routed_address_outlasts_the_programs(net: Network, routed: str) -> None:
+    """A killed gale-lb leaves its routed addresses behind. Without the programs, the kernel would reset clients."""
+    started(net, EVERYTHING).close()
+    with closing(PublicRoutes([routed])) as routes:
+        routes.announce([routed], ())
+    assert routed in host_configuration()["loopback addresses"]
+    detach("public", "private")
+    assert routed not in host_configuration()["loopback addresses"]
 
 
 def test_a_new_sysctl_needs_nothing_but_its_declaration(net: Network) -> None:

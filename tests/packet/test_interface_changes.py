@@ -1,8 +1,8 @@
 """Test that a running load balancer follows changes of its interfaces and addresses, and keeps its flows."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 
 import pytest
@@ -17,12 +17,7 @@ from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS4, WEB, WEB_ON_NODES, a
 from tests.packet.network import CLIENT, PRIVATE, PUBLIC, Network, namespace, network, run
 from tests.packet.restarts import OpenConnections, until
 
-pytestmark = [
-    pytest.mark.thorough("many networks"),
-    needs.NAMESPACES,
-    needs.ETHTOOL,
-    pytest.mark.timeout(240),
-]
+pytestmark = [pytest.mark.thorough("many networks"), needs.ETHTOOL, pytest.mark.timeout(240)]
 
 OTHER = "198.51.100.2"
 
@@ -40,30 +35,16 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
-def unchanged(settings: DataplaneSettings) -> DataplaneSettings:
-    return settings
-
-
-def live(
-    net: Network,
-    scenario: Callable[[DataplaneManager], Awaitable[None]],
-    follow: Follow = unchanged,
-    notify_nodes: NotifyNodes = lambda *_: None,
-) -> None:
-    """Run a scenario in the load balancer's namespace, with a node that owns every slot."""
-
-    async def run_scenario() -> None:
-        dataplane = DataplaneManager(SETTINGS4, follow, notify_nodes=notify_nodes)
-        try:
-            add_node(dataplane)
-            dataplane.attach()
-            await until(dataplane, lambda: not dataplane.inspection.missing_preparation(()))
-            await scenario(dataplane)
-        finally:
-            dataplane.close()
-
-    with namespace(net.balancer):
-        asyncio.run(run_scenario())
+@asynccontextmanager
+async def live(
+    net: Network, follow: Follow = lambda settings: settings, **more: NotifyNodes
+) -> AsyncIterator[DataplaneManager]:
+    """Run a data plane in the load balancer's namespace, with a node that owns every slot."""
+    with namespace(net.balancer), closing(DataplaneManager(SETTINGS4, follow, **more)) as dataplane:
+        add_node(dataplane)
+        dataplane.attach()
+        await until(dataplane, lambda: not dataplane.inspection.missing_preparation(()))
+        yield dataplane
 
 
 def is_complete(dataplane: DataplaneManager) -> Callable[[], bool]:
@@ -72,8 +53,8 @@ def is_complete(dataplane: DataplaneManager) -> Callable[[], bool]:
 
 
 @pytest.mark.parametrize("interface", ["public", pytest.param("private", marks=pytest.mark.release)])
-def test_a_recreated_interface_gets_its_program(net: Network, stack: ExitStack, interface: str) -> None:
-    async def scenario(dataplane: DataplaneManager) -> None:
+async def test_a_recreated_interface_gets_its_program(net: Network, stack: ExitStack, interface: str) -> None:
+    async with live(net) as dataplane:
         connections = await asyncio.to_thread(OpenConnections, net, stack)
         net.ip(net.balancer, "link", "del", interface)
         with pytest.raises(DataplaneError, match=f"there is no interface '{interface}'"):
@@ -88,14 +69,11 @@ def test_a_recreated_interface_gets_its_program(net: Network, stack: ExitStack, 
         await asyncio.to_thread(connections.assert_alive)
         assert (await asyncio.to_thread(exchange, net, b"hello"))[:2] == (b"hello", b"hello")
 
-    live(net, scenario)
-
 
 @pytest.mark.release("CI recreates an interface")
-def test_an_interface_that_is_renamed_gives_its_name_to_another(net: Network, stack: ExitStack) -> None:
+async def test_an_interface_that_is_renamed_gives_its_name_to_another(net: Network, stack: ExitStack) -> None:
     """gale uses the interface that has the name now, and removes its programs from the renamed one."""
-
-    async def scenario(dataplane: DataplaneManager) -> None:
+    async with live(net) as dataplane:
         net.ip(net.balancer, "link", "set", "public", "down")
         net.ip(net.balancer, "link", "set", "public", "name", "before")
         net.ip(net.balancer, "address", "flush", "dev", "before")
@@ -109,10 +87,10 @@ def test_an_interface_that_is_renamed_gives_its_name_to_another(net: Network, st
         assert (await asyncio.to_thread(exchange, net, b"hello"))[:2] == (b"hello", b"hello")
         assert "xdp" not in run("ip", "-n", net.balancer, "link", "show", "before")
 
-    live(net, scenario)
 
-
-def test_listeners_follow_an_address_that_comes_and_goes_and_flows_continue(net: Network, stack: ExitStack) -> None:
+async def test_listeners_follow_an_address_that_comes_and_goes_and_flows_continue(
+    net: Network, stack: ExitStack
+) -> None:
     def follow(before: DataplaneSettings) -> DataplaneSettings:
         shown = run("ip", "-n", net.balancer, "address", "show", "dev", "public")
         if "inet 198" not in shown:
@@ -122,7 +100,7 @@ def test_listeners_follow_an_address_that_comes_and_goes_and_flows_continue(net:
 
     notified: list[int] = []
 
-    async def scenario(dataplane: DataplaneManager) -> None:
+    async with live(net, follow, notify_nodes=lambda new, _: notified.append(len(new.listeners))) as dataplane:
         connections = await asyncio.to_thread(OpenConnections, net, stack)
         net.ip(net.balancer, "address", "add", f"{OTHER}/24", "dev", "public")
         await until(dataplane, lambda: len(dataplane.settings.listeners) == 4)
@@ -139,18 +117,17 @@ def test_listeners_follow_an_address_that_comes_and_goes_and_flows_continue(net:
         with pytest.raises(DataplaneError, match="public has no address"):
             dataplane.check_attachment()
 
-    live(net, scenario, follow, lambda settings, listeners: notified.append(len(settings.listeners)))
 
-
-def test_changes_committed_during_a_reload_reach_the_new_maps(net: Network) -> None:
+async def test_changes_committed_during_a_reload_reach_the_new_maps(net: Network) -> None:
     """This includes the moment when the programs are swapped. A reload that fails is tried again."""
+    tries = [True]
 
     def follow(before: DataplaneSettings) -> DataplaneSettings:
         if tries.pop() if tries else False:
             raise DataplaneError("refused on request")
         return replace(before, listeners=(*SETTINGS4.listeners, Listener("web", OTHER, WEB, "tcp", WEB_ON_NODES)))
 
-    async def scenario(dataplane: DataplaneManager) -> None:
+    async with live(net, follow) as dataplane:
         net.ip(net.balancer, "address", "add", f"{OTHER}/24", "dev", "public")
         number = 1
         while not (dataplane.settled and len(dataplane.settings.listeners) == 3):
@@ -162,12 +139,9 @@ def test_changes_committed_during_a_reload_reach_the_new_maps(net: Network) -> N
         assert dataplane.verify() == ()
         assert all(dataplane.inspection.nodes.reached(candidate) for candidate in range(1, number + 1))
 
-    tries = [True]
-    live(net, scenario, follow)
-
 
 @pytest.mark.release
-def test_a_machine_that_cannot_be_read_for_a_moment_is_read_again(net: Network) -> None:
+async def test_a_machine_that_cannot_be_read_for_a_moment_is_read_again(net: Network) -> None:
     """This happens, for example, while unauthenticated clients hold every file descriptor."""
     reads = list[DataplaneSettings]()
 
@@ -177,7 +151,5 @@ def test_a_machine_that_cannot_be_read_for_a_moment_is_read_again(net: Network) 
             raise OSError(24, "Too many open files")
         return before
 
-    async def scenario(dataplane: DataplaneManager) -> None:
+    async with live(net, follow) as dataplane:
         await until(dataplane, lambda: len(reads) > 1)
-
-    live(net, scenario, follow)

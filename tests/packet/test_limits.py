@@ -19,12 +19,12 @@ from gale.dataplane.programs.program import FIRST_PLACE
 from gale.dataplane.settings import LIMITS, ListenerOption
 from gale.linux.bpf.test_run import run_program
 from gale.types import PacketQuery
-from tests.packet.balancer import NUMBERS, SETTINGS, Balancer
+from tests.packet.balancer import NUMBERS, SETTINGS, Balancer, with_listeners
+from tests.packet.cases import every_builder, every_tcp
 from tests.packet.member_selection import eject
-from tests.packet.packets import BUILDER, BUILDERS, CLIENT, NEIGHBOUR, VIP, WEB, FrameBuilder, builder_id
+from tests.packet.packets import BUILDER, CLIENT, NEIGHBOUR, VIP, WEB, FrameBuilder
 
 NODES = {number: address for address, number in NUMBERS.items()}
-TCP = [builder for builder in BUILDERS if builder.tcp]
 BALANCES = ListenerOption.NONE, ListenerOption.ROUND_ROBIN, ListenerOption.LEAST_CONNECTIONS
 COUNTED_UNTIL = 9  # This word of the first service's limits says until when its counts are trusted.
 MARKS = slice(FIRST_PLACE * 64 - 65_536, FIRST_PLACE * 64)  # These bytes mark the clients that are at a limit.
@@ -44,10 +44,8 @@ class Site:
     def serve(self, fields=None, **keys) -> None:
         """Start gale-lb with these keys of the service, and these fields of its listeners. The flows stay."""
         service = read_service({"name": "web", "port": 80, **keys})
-        own = {"limits": service.limits, **(fields or {})}
-        listeners = [replace(entry, **own) if entry.service == "web" else entry for entry in SETTINGS.listeners]
         self.memory[:] = bytes(len(self.memory))
-        self.balancer.begin(replace(SETTINGS, listeners=tuple(listeners)))
+        self.balancer.begin(with_listeners(SETTINGS, "web", limits=service.limits, **(fields or {})))
         self.balancer.maps.slots.assign("web", b"\1\0\2\0" * 32, b"\1\0\2\0")
         self.limits.set_maxima("web", dict.fromkeys((1, 2), service.max_connections) if service.max_connections else {})
         self.limits.take_refused("web")
@@ -107,7 +105,7 @@ def site(limiting: Balancer) -> Site:
 
 
 @pytest.mark.parametrize("balance", BALANCES)
-@pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+@every_builder
 def test_full_members_are_passed_over_until_all_are_full(site: Site, builder, balance) -> None:
     site.serve({"options": balance}, max_connections=1)
     site.limits.set_maxima("web", {1: 2, 2: 9})
@@ -115,14 +113,8 @@ def test_full_members_are_passed_over_until_all_are_full(site: Site, builder, ba
     assert Counter(entry.node for entry in site.balancer.returns.entries()) == site.open() == {1: 2, 2: 9}
     assert site.limits.take_refused("web") == {"max_connections": 4}
     assert site.syn(2000, builder, dport=443) == "opened"  # Another service has the same nodes.
-
-
-@pytest.mark.parametrize("balance", BALANCES)
-def test_a_backup_gets_no_client_because_the_primaries_are_full(site: Site, balance) -> None:
-    site.serve({"options": balance}, max_connections=1)
-    site.limits.set_maxima("web", {1: 1, 2: 1, 3: 9})  # A backup has a maximum too, but it owns no slot.
-    assert site.syns(range(2000, 2010)) == {"opened": 2, "members_full": 8}
-    assert site.open() == {1: 1, 2: 1, 3: 0}
+    site.limits.set_maxima("web", {1: 2, 2: 9, 3: 9})  # A backup has a maximum too, but it owns no slot.
+    assert (site.syns(range(3000, 3008), builder), site.open()) == ({"members_full": 8}, {1: 2, 2: 9, 3: 0})
 
 
 ENDS = {
@@ -133,7 +125,7 @@ ENDS = {
 
 
 @pytest.mark.parametrize("end", ENDS)
-@pytest.mark.parametrize("builder", TCP, ids=builder_id)
+@every_tcp
 def test_a_place_is_free_at_once_without_gale_lb(site: Site, builder, end) -> None:
     site.serve(max_connections=1, client_max_connections=2)
     site.connect(2000, 2001, builder=builder)
@@ -186,7 +178,7 @@ def test_two_processors_do_not_both_admit_a_clients_last_connection(site: Site) 
 
 
 @pytest.mark.parametrize("balance", BALANCES[:2])
-@pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+@every_builder
 def test_a_flow_that_slips_past_its_clients_limit_is_withdrawn(site: Site, builder, balance) -> None:
     """Without the client's mark, the first check lets a SYN pass, as it does while another CPU is counting."""
     exempt = "2001:db8:9::1" if builder.version == 6 else NEIGHBOUR
@@ -234,7 +226,7 @@ def test_a_refused_attempt_gives_its_place_back(site: Site) -> None:
 
 
 @pytest.mark.parametrize("mode", ["l2", "l3", "l4"])
-@pytest.mark.parametrize("builder", TCP, ids=builder_id)
+@every_tcp
 def test_a_client_gets_its_burst_and_others_are_unaffected(site: Site, builder, mode) -> None:
     site.serve({"mode": mode}, client_max_rate="5/1m")
     sent = {"l2": "bridged", "l3": "tunnelled", "l4": "opened"}[mode]
@@ -288,7 +280,7 @@ def test_an_answer_frees_the_place_of_a_udp_flow_only_in_dns(site: Site, port, v
     assert site.syn(2001, udp, dport=port) == verdict
 
 
-@pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+@every_builder
 @pytest.mark.parametrize(
     ("keys", "verdict"),
     [
@@ -316,7 +308,7 @@ def test_refused_attempts_do_not_prolong_the_wait(site: Site) -> None:
     assert site.syn(2001) == "opened"
 
 
-@pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+@every_builder
 def test_exempt_clients_have_only_the_members_limit(site: Site, builder) -> None:
     exempt = ["198.51.100.0/29", builder.address(CLIENT)]
     site.serve(client_max_rate="2/1m", client_max_connections=1, max_connections=3, exempt_clients=exempt)

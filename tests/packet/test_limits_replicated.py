@@ -1,10 +1,9 @@
 """Test that the connection limits count the flows of other load balancers."""
 
-from dataclasses import replace
-
 import pytest
 
 from gale.core.config.service import read_service
+from tests.packet.balancer import with_listeners
 from tests.packet.floating import FLOATING, OTHERS, SOURCE, TCP4, SyncingBalancer, adopt, establish, move
 from tests.packet.packets import NEIGHBOUR
 
@@ -15,10 +14,7 @@ LIMITS = read_service({"name": "web", "port": 80, "max_connections": 6, "client_
 
 @pytest.fixture(scope="module")
 def loaded_pair(bpf: None) -> list[SyncingBalancer]:
-    return [
-        SyncingBalancer(replace(own, listeners=tuple(replace(entry, limits=LIMITS) for entry in own.listeners)))
-        for own in (FLOATING, OTHERS)
-    ]
+    return [SyncingBalancer(with_listeners(own, limits=LIMITS)) for own in (FLOATING, OTHERS)]
 
 
 @pytest.fixture
@@ -58,10 +54,8 @@ def test_both_counts_survive_a_failover(pair) -> None:
     holder, standby = replicated(pair)
     move(holder, standby)
     assert syn(standby, 3000) == "client_full"
-    assert [syn(standby, port, client=f"198.51.100.{port - 2900}") for port in range(3000, 3004)] == [
-        *["opened"] * 3,
-        "members_full",
-    ]
+    others = [syn(standby, port, client=f"198.51.100.{port - 2900}") for port in range(3000, 3004)]
+    assert others == ["opened", "opened", "opened", "members_full"]
 
 
 def test_an_end_frees_the_place_of_the_copy(pair) -> None:

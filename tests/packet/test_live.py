@@ -3,7 +3,8 @@
 import asyncio
 import os
 import socket
-from dataclasses import fields, replace
+from dataclasses import astuple, replace
+from operator import sub
 
 import pytest
 from scapy.layers.inet import IP, TCP
@@ -60,22 +61,16 @@ def dataplane(net: Network, shared: BpfDataplane) -> BpfDataplane:
 
 
 @pytest.mark.parametrize(("service", "source"), [(PUBLIC, PRIVATE), (PUBLIC6, PRIVATE6)])
-def test_megabytes_in_both_directions(net: Network, dataplane: BpfDataplane, service: str, source: str) -> None:
+def test_megabytes_and_datagrams_in_both_directions(
+    net: Network, dataplane: BpfDataplane, service: str, source: str
+) -> None:
     data, before = os.urandom(MEGABYTES << 20), dataplane.verdicts()
-    to_node, to_client, peer = exchange(net, data, service)
-    assert to_node == data
-    assert to_client == data
-    assert peer == source
+    assert exchange(net, data, service) == (data, data, source)
     counted = verdicts_since(dataplane, before)
     assert counted["opened"] == 1
     assert counted["returned"] < len(data) / MTU / 2, "large segments were cut"
-
-
-@pytest.mark.parametrize("service", [PUBLIC, PUBLIC6])
-def test_datagrams_in_both_directions(net: Network, dataplane: BpfDataplane, service: str) -> None:
-    before = dataplane.verdicts()
     assert datagrams(net, service, count=1000, size=1024) == 1000
-    assert verdicts_since(dataplane, before)["opened"] == 1
+    assert verdicts_since(dataplane, before)["opened"] == 2
 
 
 def test_traffic_is_counted_by_service_and_node(net: Network, dataplane: BpfDataplane) -> None:
@@ -93,8 +88,7 @@ def test_traffic_is_counted_by_service_and_node(net: Network, dataplane: BpfData
 
 
 def _difference(now: Traffic, before: Traffic | None) -> Traffic:
-    names = [field.name for field in fields(Traffic)]
-    return Traffic(**{name: getattr(now, name) - getattr(before or Traffic(), name) for name in names})
+    return Traffic(*map(sub, astuple(now), astuple(before or Traffic())))
 
 
 def test_a_port_nobody_listens_to_is_refused(net: Network, dataplane: BpfDataplane) -> None:

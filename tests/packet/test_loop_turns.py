@@ -19,16 +19,18 @@ from gale.core.flows.flow_rules import FlowRules
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.encoding.address import packed
 from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags
+from gale.dataplane.programs.program import RETURN_ENTRIES_PER_FLOW
 from gale.dataplane.settings import Listener
 from gale.lb.floating.flow_sharing import FlowExchange
 from gale.linux.bpf import jiffies
 from gale.runtime import runner
 from gale.runtime.clock import SystemClock
 from gale.types import FlowChoice, MirrorToken
-from tests.packet import needs
+from tests.packet import floating, needs
 from tests.packet.live import SETTINGS, SLOTS, WEB, WEB_ON_NODES, loaded
 from tests.packet.network import CLIENT, Network, namespace
 from tests.packet.two_balancers import FOR_EVER_MS
+from tests.support.fakes import ManualClock
 from tests.support.loop_turns import longest_turn_s, run_job
 
 pytestmark = [pytest.mark.thorough("large tables"), needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240)]
@@ -116,3 +118,23 @@ def test_the_same_work_would_take_longer_without_slices(
     """This shows that the table is large enough for the other test to notice work that does not yield."""
     monkeypatch.setattr(runner, "SLICE_S", 3_600.0)
     assert asyncio.run(measure(dataplane)) > LONGEST_TURN_S
+
+
+async def test_expiring_the_flows_of_64_addresses_leaves_time_for_their_leases(bpf: None) -> None:
+    """The table has a million entries. All are old flows of the last address, and must expire in a single pass."""
+    entry_count = 1 << 20
+    addresses = *FLOATING[1:], *floating.FLOATING.floating
+    settings = replace(floating.FLOATING, floating=addresses, flows=entry_count // RETURN_ENTRIES_PER_FLOW)
+    balancer = floating.SyncingBalancer(settings)
+    table, entries = balancer.program.maps["returns"], balancer.maps.directory.entries
+    listener = next(number for number, entry in entries.items() if entry.floating == len(settings.floating))
+    established = (flags()["used"] | flags()["established"]) << FLAGS_SHIFT
+    old = table.Leaf(listener=listener, word=established | (jiffies.now() - jiffies.ticks(100)) & 0xFFFFFFFF)
+    old.protocol = 6  # UDP copies expire by themselves.
+    table.mmap()[:] = bytes(old) * entry_count
+    exchange = FlowExchange("10.0.0.1:9090", lambda: balancer.sharing, frozenset, ManualClock())
+    held = frozenset((address.name, 1) for address in settings.floating)
+    _, longest_s = await longest_turn_s(exchange._expire(held, 1.0))
+    assert longest_s < 0.1
+    ended = flags()["ended"] << FLAGS_SHIFT
+    assert all(word & ended for word in table.mapped().column("word"))
