@@ -188,7 +188,11 @@ def mounted(where: Path, *command: str) -> Iterator[None]:
         subprocess.run(["umount", str(where)], check=True)
 
 
+def flipped(content: bytes, bit: int) -> bytes:
+    changed = bytearray(content)
+    changed[bit // 8] ^= 1 << bit % 8
+    return bytes(changed)
+
+
 def damage(file: Path, offset: int) -> None:
-    content = bytearray(file.read_bytes())
-    content[offset] ^= 0x10
-    file.write_bytes(content)
+    file.write_bytes(flipped(file.read_bytes(), 8 * offset + 4))

@@ -83,15 +83,9 @@ def test_an_old_append_becomes_a_heartbeat_with_a_reply() -> None:
     assert reply == {"type": "next_node_idx", "next_node_idx": 4, "reset": False, "success": True}
 
 
-def test_a_conflict_is_left_to_the_library() -> None:
-    conflicting = append((3, 2), [(b"\0", 4, 3)])
-    assert incoming_append(conflicting, PeerProgress(), Log()) == (conflicting, None)
-
-
-def test_an_append_that_does_not_match_is_left_to_the_library() -> None:
-    for previous in ((4, 1), (9, 3)):
-        message = append(previous, [])
-        assert incoming_append(message, PeerProgress(), Log()) == (message, None)
+@pytest.mark.parametrize("message", [append((3, 2), [(b"\0", 4, 3)]), append((4, 1), []), append((9, 3), [])])
+def test_an_append_that_conflicts_or_does_not_match_is_left_to_the_library(message: dict[str, Any]) -> None:
+    assert incoming_append(message, PeerProgress(), Log()) == (message, None)
 
 
 def test_an_append_that_was_not_compared_raises_no_commit_index() -> None:

@@ -8,17 +8,16 @@ import pytest
 
 from gale.codec.log import LogCodec
 from gale.core.cluster.handshake import Hello
-from gale.core.config.shared_config import Service, SharedConfig
-from gale.core.state.cluster_state import ClusterState, NodeInfo
-from gale.core.state.commands import Announce, Command, Passed, Proposal, ProposalId, Report
+from gale.core.state.cluster_state import ClusterState
+from gale.core.state.commands import Command, Proposal, ProposalId
 from gale.raft.connection import Stream
 from gale.raft.disk import Disk
 from gale.raft.replica import Replica
 from gale.runtime.log import Refusals
 from tests.raft.disks import dying_at
+from tests.raft.trio import SHARED, announce, passed
 
 ME = "10.0.0.1:9090"
-SHARED = SharedConfig(services=(Service("default", 8080, 80),))
 MORE = 4
 
 
@@ -49,14 +48,8 @@ class SynchronousReplica(Replica):
 
 
 def started(directory: Path) -> Replica:
-    replica = SynchronousReplica(
-        Hello(ME, (ME,), SHARED),
-        Disk(directory),
-        LogCodec(),
-        NoStreams(),
-        Refusals("refused"),
-        lambda: None,
-    )
+    hello = Hello(ME, (ME,), SHARED)
+    replica = SynchronousReplica(hello, Disk(directory), LogCodec(), NoStreams(), Refusals("refused"), lambda: None)
     for _ in range(1_000):
         replica.tick()
         if replica.leads and replica.isReady():
@@ -74,9 +67,9 @@ def propose(replica: Replica, sequence: int, command: Command) -> None:
 
 def filled(directory: Path) -> Replica:
     replica = started(directory)
-    propose(replica, 1, Announce(1, ME, "", "", SHARED, enforces=False, leads=True))
+    propose(replica, 1, announce(ME))
     for number in range(2, 2 + MORE):
-        propose(replica, number, Report(number, ME, (Passed(NodeInfo(f"n{number}", f"10.1.0.{number}"), 1),)))
+        propose(replica, number, passed(ME, f"n{number}", number))
     return replica
 
 
@@ -110,7 +103,7 @@ def test_death_at_every_step_of_a_compaction_loses_nothing(tmp_path: Path, monke
         abandoned(replica)
         again = started(directory)
         assert again.state == expected, f"died at step {step}, {made[step]}"
-        propose(again, 100, Report(100, ME, (Passed(NodeInfo("later", "10.1.0.99"), 1),)))
+        propose(again, 100, passed(ME, "later", 99))
         compact(again)
         after = abandoned(again)
         assert started(directory).state == after
@@ -123,8 +116,7 @@ def test_entries_that_are_committed_together_are_applied_one_per_tick(
     replica, ended = filled(tmp_path), list[object]()
     monkeypatch.setattr("gale.raft.replica.APPLY_S", 0.0)
     for number in range(10, 20):
-        seen = Passed(NodeInfo(f"n{number}", f"10.1.0.{number}"), 1)
-        proposal = Proposal(ProposalId(ME, 1, number), Report(number, ME, (seen,)))
+        proposal = Proposal(ProposalId(ME, 1, number), passed(ME, f"n{number}", number))
         replica.submit(proposal, lambda outcome, reason: ended.append(outcome))
     applied = [replica.applied_index]
     while len(ended) < 10:

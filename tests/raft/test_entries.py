@@ -1,7 +1,6 @@
 """Tests that every load balancer accepts the entries that any one of them puts into the log."""
 
 import asyncio
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,7 +18,7 @@ from gale.raft.disk import Disk
 from gale.raft.journal import Journal
 from gale.raft.replica import COMMAND, Replica
 from gale.raft.transport import FRAME_MAX
-from tests.raft.trio import announce, trio
+from tests.raft.trio import Trio, announce
 from tests.support.timeouts import WAIT_S
 from tests.unit.strategies import commands, observations
 
@@ -77,47 +76,44 @@ def test_the_largest_batch_of_the_shortest_commands_fits_into_a_frame() -> None:
     assert len(raft_messages.encode({**append, "prevLogIdx": 1, "prevLogTerm": 0})) + ENTRY_MAX < FRAME_MAX
 
 
-async def test_a_command_that_is_too_long_is_refused_at_once_and_stops_nothing(tmp_path: Path) -> None:
-    async with trio(tmp_path) as cluster:
-        leader = await cluster.leader()
-        too_long = Drain(0, "x", True, AuditInfo("", "y" * 20_000))
-        for consensus in cluster.running.values():
-            async with asyncio.timeout(WAIT_S):
-                with pytest.raises(ConsensusError, match=r"the command Drain comes to 20\d\d\d bytes .* 16384 fit"):
-                    await consensus.propose(too_long)
-            assert await consensus.propose(announce(str(leader.status().leader))) is not None
-        await cluster.all_know()
+async def test_a_command_that_is_too_long_is_refused_at_once_and_stops_nothing(cluster: Trio) -> None:
+    leader = await cluster.leader()
+    too_long = Drain(0, "x", True, AuditInfo("", "y" * 20_000))
+    for consensus in cluster.running.values():
+        async with asyncio.timeout(WAIT_S):
+            with pytest.raises(ConsensusError, match=r"the command Drain comes to 20\d\d\d bytes .* 16384 fit"):
+                await consensus.propose(too_long)
+        assert await consensus.propose(announce(str(leader.status().leader))) is not None
+    await cluster.all_know()
 
 
-async def test_a_long_entry_of_an_earlier_build_stops_nothing(tmp_path: Path) -> None:
-    async with trio(tmp_path) as cluster:
-        await (await cluster.leader()).propose(announce(cluster.quorum[0]))
-        await cluster.all_know()
-        for address in cluster.quorum:
-            await cluster.stop(address)
-        holder = cluster.quorum[0]
-        journal = Journal(Disk(cluster.directory_of(holder)))
-        command = LogCodec.encode_command(
-            Proposal(ProposalId(holder, 1, 1), Drain(0, "x", True, AuditInfo("", "y" * 20_000)))
-        )
-        index, term = journal[-1][1] + 1, journal.getCurrentTerm()
-        journal.add(bytes([COMMAND]) + command, index, term)
+async def test_a_long_entry_of_an_earlier_build_stops_nothing(cluster: Trio) -> None:
+    await (await cluster.leader()).propose(announce(cluster.quorum[0]))
+    await cluster.all_know()
+    for address in cluster.quorum:
+        await cluster.stop(address)
+    holder = cluster.quorum[0]
+    journal = Journal(Disk(cluster.directory_of(holder)))
+    command = LogCodec.encode_command(
+        Proposal(ProposalId(holder, 1, 1), Drain(0, "x", True, AuditInfo("", "y" * 20_000)))
+    )
+    index, term = journal[-1][1] + 1, journal.getCurrentTerm()
+    journal.add(bytes([COMMAND]) + command, index, term)
+    journal._destroy()
+    for address in cluster.quorum:
+        await cluster.start(address)
+    assert isinstance(await (await cluster.leader()).propose(Barrier(0)), Applied)
+    await cluster.all_know()
+
+
+async def test_a_replica_that_missed_very_many_elections_rejoins(cluster: Trio) -> None:
+    await (await cluster.leader()).propose(announce(cluster.quorum[0]))
+    for address in cluster.quorum:
+        await cluster.stop(address)
+    for address in cluster.quorum[1:]:
+        journal = Journal(Disk(cluster.directory_of(address)))
+        journal.setCurrentTerm(1_000_000, None)
         journal._destroy()
-        for address in cluster.quorum:
-            await cluster.start(address)
-        assert isinstance(await (await cluster.leader()).propose(Barrier(0)), Applied)
-        await cluster.all_know()
-
-
-async def test_a_replica_that_missed_very_many_elections_rejoins(tmp_path: Path) -> None:
-    async with trio(tmp_path) as cluster:
-        await (await cluster.leader()).propose(announce(cluster.quorum[0]))
-        for address in cluster.quorum:
-            await cluster.stop(address)
-        for address in cluster.quorum[1:]:
-            journal = Journal(Disk(cluster.directory_of(address)))
-            journal.setCurrentTerm(1_000_000, None)
-            journal._destroy()
-        for address in cluster.quorum:
-            await cluster.start(address)
-        assert (await cluster.leader()).status().term > 1_000_000
+    for address in cluster.quorum:
+        await cluster.start(address)
+    assert (await cluster.leader()).status().term > 1_000_000

@@ -13,6 +13,7 @@ from gale.errors import HostError
 from gale.raft.heartbeat import KEY_BYTES, SIZE, Heartbeat, decode_datagram, encode_datagram
 from gale.raft.transport import Peer, PeerTransport, _is_stalled
 from gale.raft.udp import Datagrams
+from tests.raft.disks import flipped
 from tests.raft.trio import Trio, announce, passed, trio
 from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S, eventually
@@ -38,9 +39,7 @@ def test_only_the_intended_receiver_can_decode_a_heartbeat(heartbeat: Heartbeat)
 def test_a_heartbeat_with_any_bit_changed_is_dropped() -> None:
     datagram = encode_datagram(KEY_A + KEY_B, HEARTBEATS[0])
     for bit in range(8 * SIZE):
-        changed = bytearray(datagram)
-        changed[bit // 8] ^= 1 << bit % 8
-        assert decode_datagram(KEY_A + KEY_B, bytes(changed)) is None
+        assert decode_datagram(KEY_A + KEY_B, flipped(datagram, bit)) is None
     for size in range(SIZE):
         assert decode_datagram(KEY_A + KEY_B, datagram[:size]) is None
     assert decode_datagram(KEY_A + KEY_B, datagram + b"x") is None
@@ -59,19 +58,18 @@ async def stall_streams(cluster: Trio, for_s: float) -> None:
 
 
 @pytest.mark.thorough("it waits for timeouts or several elections")
-async def test_streams_that_stall_for_two_seconds_depose_no_leader(tmp_path: Path) -> None:
+async def test_streams_that_stall_for_two_seconds_depose_no_leader(cluster: Trio) -> None:
     """Streams stall like this under packet loss. The data that waited must arrive afterwards."""
-    async with trio(tmp_path) as cluster:
-        await cluster.leader()
-        before = leading(cluster)
-        proposal = asyncio.create_task(cluster.running[cluster.quorum[0]].propose(announce(cluster.quorum[0])))
-        await stall_streams(cluster, 1.5)
-        assert leading(cluster) == before
-        await proposal
-        await stall_streams(cluster, 2.0)
-        await cluster.running[cluster.quorum[1]].propose(passed(cluster.quorum[0], "web", 1))
-        await cluster.all_know("web")
-        assert leading(cluster) == before
+    await cluster.leader()
+    before = leading(cluster)
+    proposal = asyncio.create_task(cluster.running[cluster.quorum[0]].propose(announce(cluster.quorum[0])))
+    await stall_streams(cluster, 1.5)
+    assert leading(cluster) == before
+    await proposal
+    await stall_streams(cluster, 2.0)
+    await cluster.running[cluster.quorum[1]].propose(passed(cluster.quorum[0], "web", 1))
+    await cluster.all_know("web")
+    assert leading(cluster) == before
 
 
 async def test_a_stream_that_stalls_in_one_direction_is_replaced_soon(
@@ -104,15 +102,14 @@ def test_a_report_of_silence_right_after_connecting_refers_to_the_previous_strea
 
 
 @pytest.mark.thorough("it waits for timeouts or several elections")
-async def test_heartbeats_alone_do_not_keep_a_leader_that_no_stream_reaches(tmp_path: Path) -> None:
+async def test_heartbeats_alone_do_not_keep_a_leader_that_no_stream_reaches(cluster: Trio) -> None:
     """A network that carries datagrams but no connections is broken."""
-    async with trio(tmp_path) as cluster:
-        first = (await cluster.leader())._me
-        cluster.streams[first].still = True
-        others = [consensus for address, consensus in cluster.running.items() if address != first]
-        await eventually(lambda: {other.status().leader for other in others} - {first, None} != set())
-        cluster.streams[first].still = False
-        await cluster.leader()
+    first = (await cluster.leader())._me
+    cluster.streams[first].still = True
+    others = [consensus for address, consensus in cluster.running.items() if address != first]
+    await eventually(lambda: {other.status().leader for other in others} - {first, None} != set())
+    cluster.streams[first].still = False
+    await cluster.leader()
 
 
 def keep_copies(transport: PeerTransport, sender: str, copies: list[bytes]) -> None:
@@ -124,39 +121,37 @@ def keep_copies(transport: PeerTransport, sender: str, copies: list[bytes]) -> N
     transport._streams._datagrams.on_datagram = copying  # type: ignore[attr-defined]
 
 
-async def test_replayed_heartbeats_of_a_dead_leader_delay_no_election(tmp_path: Path) -> None:
-    async with trio(tmp_path) as cluster:
-        first = (await cluster.leader())._me
-        term = cluster.running[first].status().term
-        others = [address for address in cluster.quorum if address != first]
-        copies: dict[str, list[bytes]] = {address: [] for address in others}
-        for address in others:
-            keep_copies(cluster.running[address]._replica.transport, first, copies[address])
-        await eventually(lambda: all(len(copied) > 5 for copied in copies.values()))
-        await cluster.kill(first)
-        loop = asyncio.get_running_loop()
-        began = loop.time()
-        while cluster._agreed() is None:
-            for address, copied in copies.items():
-                for datagram in copied[-5:]:
-                    cluster.running[address]._replica.transport._on_datagram(first, datagram)
-            await asyncio.sleep(0.01)
-            assert loop.time() - began < WAIT_S
-        assert leading(cluster)[1] > term
+async def test_replayed_heartbeats_of_a_dead_leader_delay_no_election(cluster: Trio) -> None:
+    first = (await cluster.leader())._me
+    term = cluster.running[first].status().term
+    others = cluster.others(first)
+    copies: dict[str, list[bytes]] = {address: [] for address in others}
+    for address in others:
+        keep_copies(cluster.running[address]._replica.transport, first, copies[address])
+    await eventually(lambda: all(len(copied) > 5 for copied in copies.values()))
+    await cluster.kill(first)
+    loop = asyncio.get_running_loop()
+    began = loop.time()
+    while cluster._agreed() is None:
+        for address, copied in copies.items():
+            for datagram in copied[-5:]:
+                cluster.running[address]._replica.transport._on_datagram(first, datagram)
+        await asyncio.sleep(0.01)
+        assert loop.time() - began < WAIT_S
+    assert leading(cluster)[1] > term
 
 
-async def test_a_replica_with_a_full_disk_follows_no_leader(tmp_path: Path) -> None:
+async def test_a_replica_with_a_full_disk_follows_no_leader(cluster: Trio) -> None:
     """A leader whose followers can write nothing has no majority, even though its heartbeats arrive."""
-    async with trio(tmp_path) as cluster:
-        first = (await cluster.leader())._me
-        replica = next(consensus for address, consensus in cluster.running.items() if address != first)._replica
-        node = next(peer for peer in replica.otherNodes if str(peer.id) == first)
-        assert replica.on_heartbeat_request(node, replica.term)
-        assert not replica.on_heartbeat_request(node, replica.term - 1)
-        assert not replica.on_heartbeat_request(node, replica.term + 1)
-        replica.journal._disk._failing.add("journal")
-        assert not replica.on_heartbeat_request(node, replica.term)
-        replica.journal._disk._failing.discard("journal")
+    first = (await cluster.leader())._me
+    replica = next(consensus for address, consensus in cluster.running.items() if address != first)._replica
+    node = next(peer for peer in replica.otherNodes if str(peer.id) == first)
+    assert replica.on_heartbeat_request(node, replica.term)
+    assert not replica.on_heartbeat_request(node, replica.term - 1)
+    assert not replica.on_heartbeat_request(node, replica.term + 1)
+    replica.journal._disk._failing.add("journal")
+    assert not replica.on_heartbeat_request(node, replica.term)
+    replica.journal._disk._failing.discard("journal")
 
 
 async def test_the_kernel_drops_datagrams_from_unknown_senders() -> None:

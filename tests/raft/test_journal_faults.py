@@ -8,6 +8,7 @@ import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -132,16 +133,16 @@ def test_a_lost_journal_prevents_a_start(lose: Callable[[Path], None], tmp_path:
         Journal(Disk(tmp_path))
 
 
+def failing_with(number: int) -> Mock:
+    return Mock(side_effect=OSError(number, os.strerror(number)))
+
+
 def test_after_a_failed_sync_nothing_is_acknowledged_until_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal = filled(tmp_path)
-
-    def fails(descriptor: int) -> None:
-        raise OSError(errno.EIO, os.strerror(errno.EIO))
-
     with monkeypatch.context() as patch:
-        patch.setattr(os, "fdatasync", fails)
+        patch.setattr(os, "fdatasync", failing_with(errno.EIO))
         with pytest.raises(DiskError, match="Input/output error"):
             journal.barrier()
     acts: list[Callable[[], None]] = [
@@ -167,12 +168,8 @@ def test_a_vote_that_cannot_be_stored_blocks_everything_until_it_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal = filled(tmp_path)
-
-    def fails(*paths: object) -> None:
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
     with monkeypatch.context() as patch:
-        patch.setattr(os, "rename", fails)
+        patch.setattr(os, "rename", failing_with(errno.ENOSPC))
         acts: list[Callable[[], None]] = [
             lambda: journal.setCurrentTerm(4, "10.0.0.2:4321"),
             journal.barrier,

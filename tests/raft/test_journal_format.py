@@ -22,6 +22,7 @@ from gale.raft.journal_format import (
     recover,
     sync_mark,
 )
+from tests.raft.disks import flipped
 
 FILE = Path("/state/journal")
 SALT = b"salt"
@@ -73,8 +74,7 @@ def test_a_rewritten_journal_is_read_back_and_counts_as_synced() -> None:
     content, offsets = journal(SALT, ENTRIES)
     assert recover(content, FILE) == Recovered(SALT, ENTRIES, offsets, len(content))
     for bad in range(len(content)):
-        flipped = content[:bad] + bytes([content[bad] ^ 1]) + content[bad + 1 :]
-        assert read_or_refuse(flipped) in (None, ENTRIES)
+        assert read_or_refuse(flipped(content, 8 * bad)) in (None, ENTRIES)
     torn = record(SALT, (b"more", 16, 9), len(content))[:-1]
     assert recover(content + torn + sync_mark(SALT, len(content)), FILE).end == len(content)
 
@@ -90,24 +90,16 @@ def test_a_cut_at_any_unsynced_byte_keeps_the_intact_records() -> None:
     assert set(lengths) == {KEPT, KEPT + 1, KEPT + 2, KEPT + 3}
 
 
-def test_a_flipped_bit_in_synced_data_is_refused_or_harmless() -> None:
-    refused = 0
+def test_a_flipped_bit_in_synced_data_is_refused() -> None:
     for content in (CONTENT, CONTENT[: SYNCED + len(sync_mark(SALT, SYNCED))]):
-        original = read(content)
+        assert read(content)
         for bit in range(SYNCED * 8):
-            flipped = bytearray(content)
-            flipped[bit // 8] ^= 1 << bit % 8
-            found = read_or_refuse(bytes(flipped))
-            assert found in (None, original)
-            refused += found is None
-    assert refused == 2 * SYNCED * 8
+            assert read_or_refuse(flipped(content, bit)) is None
 
 
 def test_a_flipped_bit_in_unsynced_data_loses_only_unsynced_entries() -> None:
     for bit in range(SYNCED * 8, len(CONTENT) * 8):
-        flipped = bytearray(CONTENT)
-        flipped[bit // 8] ^= 1 << bit % 8
-        found = read(bytes(flipped))
+        found = read(flipped(CONTENT, bit))
         assert found == ENTRIES[: len(found)]
         assert len(found) >= KEPT
 
@@ -179,10 +171,6 @@ def test_meta_is_read_back(meta: Meta) -> None:
 def test_meta_with_any_bit_flipped_or_cut_anywhere_is_refused(meta: Meta) -> None:
     content = encode_meta(meta)
     for bit in range(len(content) * 8):
-        flipped = bytearray(content)
-        flipped[bit // 8] ^= 1 << bit % 8
-        with pytest.raises(HostError, match="vote twice"):
-            decode_meta(bytes(flipped), FILE)
-    for size in range(len(content)):
-        with pytest.raises(HostError, match="vote twice"):
-            decode_meta(content[:size], FILE)
+        for damaged in (flipped(content, bit), content[: bit // 8]):
+            with pytest.raises(HostError, match="vote twice"):
+                decode_meta(damaged, FILE)

@@ -12,127 +12,97 @@ from gale.core.cluster.handshake import Hello, compare_hellos
 from gale.core.config.shared_config import HealthPolicy
 from gale.errors import ConfigError, ConsensusError
 from gale.raft.voting import ELECTION_MAX_S, LogPosition, library_s, would_vote
-from tests.raft.trio import SHARED, Trio, announce, passed, trio
+from tests.raft.trio import SHARED, Trio, announce, passed
 from tests.support.ports import free_addresses
 from tests.support.timeouts import eventually
 
 
-async def filled(cluster: Trio) -> str:
-    """Commit some entries, and return the address of the leader."""
-    leader = await cluster.leader()
-    address = str(leader.status().leader)
-    await leader.propose(announce(address))
-    await leader.propose(passed(address, "kept", 1))
-    await cluster.all_know("kept")
-    return address
-
-
-async def compacted(cluster: Trio, address: str) -> None:
-    cluster.running[address]._replica.forceLogCompaction()
-    await eventually(lambda: cluster.running[address]._replica.journal[0][1] > 1)
+@pytest.mark.thorough("it waits for timeouts or several elections")
+async def test_a_leader_that_is_cut_off_loses_its_quorum_and_the_others_go_on(cluster: Trio) -> None:
+    first = await cluster.fill()
+    cut = cluster.running[first]
+    cluster.streams[first].cut = True
+    await eventually(lambda: not cut.status().quorum)
+    with pytest.raises(ConsensusError):
+        await cut.propose(passed(first, "lost", 2))
+    others = [replica for address, replica in cluster.running.items() if address != first]
+    await eventually(lambda: all(replica.status().quorum for replica in others))
+    await others[0].propose(passed(first, "later", 3))
+    assert "lost" not in others[0].state.nodes
+    cluster.streams[first].cut = False
+    await cluster.all_know("later")
 
 
 @pytest.mark.thorough("it waits for timeouts or several elections")
-async def test_a_leader_that_is_cut_off_loses_its_quorum_and_the_others_go_on(tmp_path: Path) -> None:
-    async with trio(tmp_path) as cluster:
-        first = await filled(cluster)
-        cut = cluster.running[first]
-        cluster.streams[first].cut = True
-        await eventually(lambda: not cut.status().quorum)
-        with pytest.raises(ConsensusError):
-            await cut.propose(passed(first, "lost", 2))
-        others = [replica for address, replica in cluster.running.items() if address != first]
-        await eventually(lambda: all(replica.status().quorum for replica in others))
-        await others[0].propose(passed(first, "later", 3))
-        assert "lost" not in others[0].state.nodes
-        cluster.streams[first].cut = False
-        await cluster.all_know("later")
+async def test_a_follower_that_comes_back_deposes_nobody(cluster: Trio) -> None:
+    first = await cluster.fill()
+    away, stays = cluster.others(first)
+    cluster.streams[away].cut = True
+    await asyncio.sleep(2.5)
+    await cluster.running[first].propose(passed(first, "meanwhile", 2))
+    before = cluster.running[stays].status()
+    cluster.streams[away].cut = False
+    await cluster.all_know("meanwhile")
+    await asyncio.sleep(0.7)
+    after = cluster.running[stays].status()
+    assert (after.leader, after.term) == (before.leader, before.term)
+
+
+async def test_a_follower_that_stalls_within_a_tick_does_not_skip_the_prevote(cluster: Trio) -> None:
+    first = await cluster.fill()
+    replica = next(running for address, running in cluster.running.items() if address != first)._replica
+    term, tick = replica.term, replica.doTick
+
+    def late(wait_s: float) -> None:
+        with mock.patch("pysyncobj.syncobj.monotonicTime", return_value=library_s() + 2 * ELECTION_MAX_S):
+            tick(wait_s)
+
+    with mock.patch.object(replica, "doTick", late):
+        replica.tick()
+    assert replica.term == term
 
 
 @pytest.mark.thorough("it waits for timeouts or several elections")
-async def test_a_follower_that_comes_back_deposes_nobody(tmp_path: Path) -> None:
-    async with trio(tmp_path) as cluster:
-        first = await filled(cluster)
-        away = next(address for address in cluster.quorum if address != first)
-        stays = next(address for address in cluster.quorum if address not in (first, away))
-        cluster.streams[away].cut = True
-        await asyncio.sleep(2.5)
-        await cluster.running[first].propose(passed(first, "meanwhile", 2))
-        before = cluster.running[stays].status()
-        cluster.streams[away].cut = False
-        await cluster.all_know("meanwhile")
-        await asyncio.sleep(0.7)
-        after = cluster.running[stays].status()
-        assert (after.leader, after.term) == (before.leader, before.term)
-
-
-async def test_a_follower_that_stalls_within_a_tick_does_not_skip_the_prevote(tmp_path: Path) -> None:
-    async with trio(tmp_path) as cluster:
-        first = await filled(cluster)
-        replica = next(running for address, running in cluster.running.items() if address != first)._replica
-        term, tick = replica.term, replica.doTick
-
-        def late(wait_s: float) -> None:
-            with mock.patch("pysyncobj.syncobj.monotonicTime", return_value=library_s() + 2 * ELECTION_MAX_S):
-                tick(wait_s)
-
-        with mock.patch.object(replica, "doTick", late):
-            replica.tick()
-        assert replica.term == term
-
-
-async def test_a_leader_that_is_stopped_hands_over_first(tmp_path: Path) -> None:
-    async with trio(tmp_path) as cluster:
-        first = await filled(cluster)
-        term = cluster.running[first].status().term
-        await cluster.stop(first)
-        second = await cluster.leader()
-        assert second.status().term == term + 1
-
-
-@pytest.mark.thorough("it waits for timeouts or several elections")
-async def test_a_majority_that_lost_its_logs_does_not_start_a_new_one(tmp_path: Path) -> None:
+async def test_a_majority_that_lost_its_logs_does_not_start_a_new_one(cluster: Trio) -> None:
     """The third replica's entries would be lost. Only replicas that never had a log may start one."""
-    async with trio(tmp_path) as cluster:
-        first = await filled(cluster)
-        losers = [address for address in cluster.quorum if address != first]
-        for address in losers:
-            await compacted(cluster, address)
-            await cluster.kill(address)
-            (cluster.directory_of(address) / "snapshot").unlink()
-        await cluster.kill(first)
-        for address in losers:
-            await cluster.start(address)
-        await asyncio.sleep(1.5)
-        assert all(replica.status().learner for replica in cluster.running.values())
+    first = await cluster.fill()
+    losers = cluster.others(first)
+    for address in losers:
+        await cluster.compact(address)
+        await cluster.kill(address)
+        (cluster.directory_of(address) / "snapshot").unlink()
+    await cluster.kill(first)
+    for address in losers:
+        await cluster.start(address)
+    await asyncio.sleep(1.5)
+    assert all(replica.status().learner for replica in cluster.running.values())
 
 
 @pytest.mark.thorough("it waits for timeouts or several elections")
 @pytest.mark.parametrize("loss", ["damaged", "missing", "everything"])
-async def test_a_replica_that_lost_its_log_votes_only_after_catching_up(tmp_path: Path, loss: str) -> None:
-    async with trio(tmp_path) as cluster:
-        first = await filled(cluster)
-        lost, other = (address for address in cluster.quorum if address != first)
-        await compacted(cluster, first)
-        await compacted(cluster, lost)
-        await cluster.stop(lost)
-        snapshot = cluster.directory_of(lost) / "snapshot"
-        if loss == "damaged":
-            snapshot.write_bytes(snapshot.read_bytes()[:-1])
-        elif loss == "missing":
-            snapshot.unlink()
-        else:
-            shutil.rmtree(cluster.directory_of(lost))
-        await cluster.kill(first)
-        again = await cluster.start(lost)
-        await asyncio.sleep(1.5)
-        assert again.status().learner
-        assert not cluster.running[other].status().quorum, "with its vote, what only the two others knew could be lost"
-        await cluster.start(first)
-        await cluster.all_know("kept")
-        await eventually(lambda: not again.status().learner)
-        await cluster.kill(first)
-        await cluster.leader()
+async def test_a_replica_that_lost_its_log_votes_only_after_catching_up(cluster: Trio, loss: str) -> None:
+    first = await cluster.fill()
+    lost, other = cluster.others(first)
+    await cluster.compact(first)
+    await cluster.compact(lost)
+    await cluster.stop(lost)
+    snapshot = cluster.directory_of(lost) / "snapshot"
+    if loss == "damaged":
+        snapshot.write_bytes(snapshot.read_bytes()[:-1])
+    elif loss == "missing":
+        snapshot.unlink()
+    else:
+        shutil.rmtree(cluster.directory_of(lost))
+    await cluster.kill(first)
+    again = await cluster.start(lost)
+    await asyncio.sleep(1.5)
+    assert again.status().learner
+    assert not cluster.running[other].status().quorum, "with its vote, what only the two others knew could be lost"
+    await cluster.start(first)
+    await cluster.all_know("kept")
+    await eventually(lambda: not again.status().learner)
+    await cluster.kill(first)
+    await cluster.leader()
 
 
 async def test_a_new_cluster_starts_with_any_two_of_three(tmp_path: Path) -> None:
@@ -142,7 +112,7 @@ async def test_a_new_cluster_starts_with_any_two_of_three(tmp_path: Path) -> Non
         await asyncio.sleep(0.8)
         assert alone.status().learner
         await cluster.start(cluster.quorum[1])
-        await filled(cluster)
+        await cluster.fill()
         third = await cluster.start(cluster.quorum[2])
         await cluster.all_know("kept")
         await eventually(lambda: not third.status().learner)
@@ -151,76 +121,72 @@ async def test_a_new_cluster_starts_with_any_two_of_three(tmp_path: Path) -> Non
             await cluster.stop(address)
 
 
-async def test_where_one_configuration_is_enforced_another_one_is_ignored_on_both_sides(tmp_path: Path) -> None:
+async def test_where_one_configuration_is_enforced_another_one_is_ignored_on_both_sides(cluster: Trio) -> None:
     different = replace(SHARED, health=HealthPolicy(2))
-    async with trio(tmp_path) as cluster:
-        first = await filled(cluster)
-        apart = next(address for address in cluster.quorum if address != first)
-        await cluster.stop(apart)
-        odd = await cluster.start(apart, shared=different, enforces=True)
-        await eventually(lambda: len(odd.status().ignored) == 2)
-        assert f"node_health.checks_before_routing is 1 at {first} and 2 at {apart}" in odd.status().ignored[first]
-        await eventually(lambda: apart in cluster.running[first].status().ignored)
-        seen = cluster.running[first].status()
-        assert f"it enforces a single one: node_health.checks_before_routing is 2 at {apart}" in seen.ignored[apart]
-        assert seen.quorum
-        assert not odd.status().quorum
-        await cluster.running[first].propose(passed(first, "later", 2))
-        assert "later" not in odd.state.nodes
-        await cluster.stop(apart)
-        await cluster.start(apart)
-        await cluster.all_know("later")
-        await eventually(lambda: not cluster.running[first].status().ignored)
+    first = await cluster.fill()
+    apart, _ = cluster.others(first)
+    await cluster.stop(apart)
+    odd = await cluster.start(apart, shared=different, enforces=True)
+    await eventually(lambda: len(odd.status().ignored) == 2)
+    assert f"node_health.checks_before_routing is 1 at {first} and 2 at {apart}" in odd.status().ignored[first]
+    await eventually(lambda: apart in cluster.running[first].status().ignored)
+    seen = cluster.running[first].status()
+    assert f"it enforces a single one: node_health.checks_before_routing is 2 at {apart}" in seen.ignored[apart]
+    assert seen.quorum
+    assert not odd.status().quorum
+    await cluster.running[first].propose(passed(first, "later", 2))
+    assert "later" not in odd.state.nodes
+    await cluster.stop(apart)
+    await cluster.start(apart)
+    await cluster.all_know("later")
+    await eventually(lambda: not cluster.running[first].status().ignored)
 
 
-async def test_where_none_is_enforced_another_configuration_is_no_fault(tmp_path: Path) -> None:
-    async with trio(tmp_path) as cluster:
-        first = await filled(cluster)
-        apart = next(address for address in cluster.quorum if address != first)
-        await cluster.stop(apart)
-        odd = await cluster.start(apart, shared=replace(SHARED, health=HealthPolicy(2)))
-        await eventually(lambda: apart in cluster.running[first].status().connected and odd.status().quorum)
-        assert not any(peer.status().differs or peer.status().ignored for peer in cluster.running.values())
+async def test_where_none_is_enforced_another_configuration_is_no_fault(cluster: Trio) -> None:
+    first = await cluster.fill()
+    apart, _ = cluster.others(first)
+    await cluster.stop(apart)
+    odd = await cluster.start(apart, shared=replace(SHARED, health=HealthPolicy(2)))
+    await eventually(lambda: apart in cluster.running[first].status().connected and odd.status().quorum)
+    assert not any(peer.status().differs or peer.status().ignored for peer in cluster.running.values())
 
 
-async def test_a_new_hello_is_compared_again_and_deposes_nobody(tmp_path: Path) -> None:
-    async with trio(tmp_path) as cluster:
-        first = await filled(cluster)
-        term = cluster.running[first].status().term
-        other = replace(SHARED, health=HealthPolicy(2))
-        longer = tuple(sorted((*cluster.quorum, *free_addresses(1))))
-        hellos = {address: Hello(address, longer, other) for address in cluster.quorum}
-        peers = cluster.running[first]._replica.transport._peers.values()
-        connections = [peer.stream for peer in peers]
-        cluster.running[first].introduce(hellos.pop(first))
-        await eventually(lambda: cluster.running[first].status().differs.keys() == hellos.keys())
-        await eventually(lambda: all(first in cluster.running[apart].status().differs for apart in hellos))
-        for apart, hello in hellos.items():
-            cluster.running[apart].introduce(hello)
-        await eventually(lambda: not any(running.status().differs for running in cluster.running.values()))
-        assert {running.status().leader for running in cluster.running.values()} == {first}
-        assert cluster.running[first].status().term == term
-        assert [peer.stream for peer in peers] == connections, "without them there is no quorum"
-        cluster.running[first].introduce(Hello(first, tuple(sorted(cluster.quorum)), SHARED, enforces=True))
-        await eventually(lambda: all(first in cluster.running[apart].status().ignored for apart in hellos))
+async def test_a_new_hello_is_compared_again_and_deposes_nobody(cluster: Trio) -> None:
+    first = await cluster.fill()
+    term = cluster.running[first].status().term
+    other = replace(SHARED, health=HealthPolicy(2))
+    longer = tuple(sorted((*cluster.quorum, *free_addresses(1))))
+    hellos = {address: Hello(address, longer, other) for address in cluster.quorum}
+    peers = cluster.running[first]._replica.transport._peers.values()
+    connections = [peer.stream for peer in peers]
+    cluster.running[first].introduce(hellos.pop(first))
+    await eventually(lambda: cluster.running[first].status().differs.keys() == hellos.keys())
+    await eventually(lambda: all(first in cluster.running[apart].status().differs for apart in hellos))
+    for apart, hello in hellos.items():
+        cluster.running[apart].introduce(hello)
+    await eventually(lambda: not any(running.status().differs for running in cluster.running.values()))
+    assert {running.status().leader for running in cluster.running.values()} == {first}
+    assert cluster.running[first].status().term == term
+    assert [peer.stream for peer in peers] == connections, "without them there is no quorum"
+    cluster.running[first].introduce(Hello(first, tuple(sorted(cluster.quorum)), SHARED, enforces=True))
+    await eventually(lambda: all(first in cluster.running[apart].status().ignored for apart in hellos))
 
 
-async def test_lists_may_differ_by_one_member_while_they_change_and_not_by_two(tmp_path: Path) -> None:
-    async with trio(tmp_path) as cluster:
-        leader = await cluster.leader()
-        for address in cluster.quorum:
-            await leader.propose(replace(announce(address), members=tuple(sorted(cluster.quorum))))
-        await cluster.all_know()
-        apart = cluster.quorum[0]
-        await cluster.kill(apart)
-        fourth, fifth = free_addresses(2)
-        with pytest.raises(ConfigError, match="change one at a time"):
-            await cluster.start(apart, members=(*cluster.quorum, fourth, fifth))
-        changing = await cluster.start(apart, members=(*cluster.quorum, fourth))
-        await cluster.leader()
-        other = next(replica for address, replica in cluster.running.items() if address != apart)
-        await eventually(lambda: other.status().differs.get(apart) == f"it lists {fourth} too")
-        await eventually(lambda: set(changing.status().differs.values()) == {f"it does not list {fourth}"})
+async def test_lists_may_differ_by_one_member_while_they_change_and_not_by_two(cluster: Trio) -> None:
+    leader = await cluster.leader()
+    for address in cluster.quorum:
+        await leader.propose(replace(announce(address), members=tuple(sorted(cluster.quorum))))
+    await cluster.all_know()
+    apart = cluster.quorum[0]
+    await cluster.kill(apart)
+    fourth, fifth = free_addresses(2)
+    with pytest.raises(ConfigError, match="change one at a time"):
+        await cluster.start(apart, members=(*cluster.quorum, fourth, fifth))
+    changing = await cluster.start(apart, members=(*cluster.quorum, fourth))
+    await cluster.leader()
+    other = next(replica for address, replica in cluster.running.items() if address != apart)
+    await eventually(lambda: other.status().differs.get(apart) == f"it lists {fourth} too")
+    await eventually(lambda: set(changing.status().differs.values()) == {f"it does not list {fourth}"})
 
 
 def test_both_sides_of_a_handshake_reach_the_same_result() -> None:

@@ -69,19 +69,16 @@ async def floating(directory: Path) -> AsyncIterator[Trio]:
             giving.cancel()
 
 
-async def test_a_lease_is_renewed_and_ends_with_its_holder(tmp_path: Path) -> None:
+@pytest.mark.parametrize("datagrams_pass", [True, False])
+async def test_a_lease_is_renewed_and_ends_with_its_holder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, datagrams_pass: bool
+) -> None:
+    if not datagrams_pass:
+        monkeypatch.setattr(CutStreams, "send", lambda streams, address, datagram: None)
     async with floating(tmp_path) as cluster:
         (first,) = holders(cluster)
         await asyncio.sleep(2 * LEASE_MS / 1_000)
         assert holders(cluster) == [first]
-        await cluster.kill(first)
-        await eventually(lambda: len(holders(cluster)) == 1)
-
-
-async def test_leases_pass_where_datagrams_do_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(CutStreams, "send", lambda streams, address, datagram: None)
-    async with floating(tmp_path) as cluster:
-        (first,) = holders(cluster)
         await cluster.kill(first)
         await eventually(lambda: len(holders(cluster)) == 1)
 

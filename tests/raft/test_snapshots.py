@@ -6,14 +6,13 @@ import pytest
 from pysyncobj.config import SERIALIZER_STATE
 
 from gale.codec.log import LogCodec
-from gale.core.apply import apply
-from gale.core.config.shared_config import Service, SharedConfig
 from gale.core.state.cluster_state import ClusterState, NodeInfo
-from gale.core.state.commands import Announce, Passed, Proposal, ProposalId, Report
+from gale.core.state.commands import Passed
 from gale.raft.disk import DiskError
 from gale.raft.journal_format import Entry
 from gale.raft.snapshots import Part, Snapshots
 from tests.raft.disks import SeededDisk
+from tests.unit.states import A, announce, applied, seen
 
 BEFORE_LAST: Entry = (b"\1", 6, 2)
 LAST: Entry = (b"\1", 7, 3)
@@ -31,19 +30,10 @@ class Owner:
         return True
 
 
-def known(nodes: int) -> ClusterState:
-    shared = SharedConfig(services=(Service("default", 8080, 80),))
-    me = "10.0.0.1:9090"
-    observations = tuple(Passed(NodeInfo(f"n{i}", f"10.1.{i // 200}.{i % 200}"), 1) for i in range(nodes))
-    announce = Announce(1, me, "", "", shared, enforces=False, leads=True)
-    state, _ = apply(ClusterState(), Proposal(ProposalId(me, 1, 1), announce))
-    state, _ = apply(state, Proposal(ProposalId(me, 1, 2), Report(2, me, observations)))
-    return state
-
-
 @pytest.fixture(scope="module")
 def state() -> ClusterState:
-    return known(600)
+    observations = tuple(Passed(NodeInfo(f"n{i}", f"10.1.{i // 200}.{i % 200}"), 1) for i in range(600))
+    return applied(ClusterState(), announce(A, leads=True), seen(A, *observations))
 
 
 def written(disk: SeededDisk, state: ClusterState) -> Snapshots:
@@ -67,14 +57,6 @@ def parts(snapshots: Snapshots) -> Iterator[Part]:
             return
 
 
-def test_a_snapshot_that_is_written_in_steps_can_be_loaded(state: ClusterState) -> None:
-    disk = SeededDisk()
-    written(disk, state)
-    again = Snapshots(disk, LogCodec(), Owner(ClusterState()))
-    again.load()
-    assert again.loaded == (state, BEFORE_LAST, LAST)
-
-
 def test_a_snapshot_that_is_sent_in_parts_arrives(state: ClusterState) -> None:
     source, disk = written(SeededDisk(), state), SeededDisk()
     target = Snapshots(disk, LogCodec(), Owner(ClusterState()))
@@ -92,6 +74,7 @@ def test_only_a_complete_newer_snapshot_replaces_the_previous_one(state: Cluster
     owner = Owner(ClusterState())
     target = Snapshots(disk, LogCodec(), owner)
     target.load()
+    assert target.loaded == (state, BEFORE_LAST, LAST)
     sent = list(parts(written(SeededDisk(), state)))
     match fate:
         case "a bit flipped":

@@ -11,7 +11,7 @@ from gale.core.state.commands import Barrier
 from gale.core.state.outcome import Applied
 from gale.raft.disk import Disk
 from gale.raft.journal import Journal
-from tests.raft.trio import announce, trio
+from tests.raft.trio import Trio, announce, trio
 from tests.support.timeouts import WAIT_S, eventually
 
 
@@ -35,20 +35,19 @@ async def test_an_entry_is_neither_sent_nor_applied_before_its_sync_ends(
 
 
 @pytest.mark.thorough("it keeps a disk busy")
-async def test_a_follower_stops_although_the_leader_keeps_its_slow_disk_busy(tmp_path: Path) -> None:
-    async with trio(tmp_path) as cluster:
-        leader = await cluster.leader()
-        address = next(address for address, replica in cluster.running.items() if replica is not leader)
-        disk, batches = cluster.running[address]._recovery._disk, []
-        disk.sync = lambda name: (batches.append(name), time.sleep(0.3), Disk.sync(disk, name))
-        for _ in range(3):
-            await leader.propose(Barrier(1))
-        stopping = asyncio.create_task(cluster.stop(address))
-        batches.clear()
-        while not (await asyncio.wait([stopping], timeout=0.05))[0] and len(batches) < 20:
-            await leader.propose(Barrier(1))
-        assert stopping.done()
-        assert disk.writes.done == disk.writes.submitted
+async def test_a_follower_stops_although_the_leader_keeps_its_slow_disk_busy(cluster: Trio) -> None:
+    leader = await cluster.leader()
+    address = next(address for address, replica in cluster.running.items() if replica is not leader)
+    disk, batches = cluster.running[address]._recovery._disk, []
+    disk.sync = lambda name: (batches.append(name), time.sleep(0.3), Disk.sync(disk, name))
+    for _ in range(3):
+        await leader.propose(Barrier(1))
+    stopping = asyncio.create_task(cluster.stop(address))
+    batches.clear()
+    while not (await asyncio.wait([stopping], timeout=0.05))[0] and len(batches) < 20:
+        await leader.propose(Barrier(1))
+    assert stopping.done()
+    assert disk.writes.done == disk.writes.submitted
 
 
 async def test_an_optional_write_of_the_commit_index_does_not_replace_a_required_one(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from gale.codec import raft_messages
 from gale.core.cluster.handshake import Hello
 from gale.net.identities import Role
 from gale.net.tls import Credentials
-from tests.raft.trio import Trio, announce, passed, trio
+from tests.raft.trio import Trio, passed, trio
 from tests.raft.wire import closed, framed
 from tests.rpc.certificates import Folder
 from tests.support.timeouts import eventually
@@ -26,21 +26,16 @@ def folder(tmp_path: Path) -> Folder:
 @pytest.fixture
 async def cluster(tmp_path: Path, folder: Folder) -> AsyncIterator[Trio]:
     async with trio(tmp_path, credentials=folder.load_balancer()) as cluster:
-        leader = await cluster.leader()
-        await leader.propose(announce(str(leader.status().leader)))
         yield cluster
 
 
 async def test_three_agree_over_tls(cluster: Trio) -> None:
-    leader = await cluster.leader()
-    await leader.propose(passed(str(leader.status().leader), "web", 1))
-    await cluster.all_know("web")
+    await cluster.fill()
 
 
 def old_version(folder: Folder) -> ssl.SSLContext:
     context = folder.credentials("127.0.0.1").client_context()
-    old = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    old.load_verify_locations(folder.path / "ca.crt")
+    old = without_certificate(folder)
     old.load_cert_chain(folder.path / "127.0.0.1.crt", folder.path / "127.0.0.1.key")
     old.maximum_version = ssl.TLSVersion.TLSv1_2
     assert context.minimum_version is ssl.TLSVersion.TLSv1_3
@@ -86,8 +81,7 @@ async def test_a_client_without_this_load_balancers_certificate_is_refused(
     cluster: Trio, folder: Folder, tmp_path: Path, who: str
 ) -> None:
     """Each client connects from the address of a listed peer that is down, and claims to be that peer."""
-    leader = await cluster.leader()
-    victim, absent = (address for address in cluster.quorum if address != leader.status().leader)
+    victim, absent = cluster.others(await cluster.fill())
     await cluster.stop(absent)
     before = cluster.running[victim].status()
     context = REFUSED_CLIENTS[who](folder, Folder(tmp_path / "theirs"))
@@ -108,12 +102,11 @@ async def test_a_client_without_this_load_balancers_certificate_is_refused(
 
 @pytest.mark.thorough("it waits for timeouts or several elections")
 async def test_certificates_are_renewed_without_a_restart(cluster: Trio, folder: Folder) -> None:
-    leader = await cluster.leader()
+    first = await cluster.fill()
     folder.issue(Role.LOAD_BALANCER, "127.0.0.1")
-    for address, streams in cluster.streams.items():
-        if address != leader.status().leader:
-            for stream in list(streams._open):
-                stream.abort()
+    for address in cluster.others(first):
+        for stream in list(cluster.streams[address]._open):
+            stream.abort()
     await cluster.leader()
-    await leader.propose(passed(str(leader.status().leader), "after", 1))
+    await cluster.running[first].propose(passed(first, "after", 2))
     await cluster.all_know("after")

@@ -8,9 +8,9 @@ import os
 import pickle
 import struct
 import subprocess
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pysyncobj.journal
 import pysyncobj.pickle
@@ -25,7 +25,7 @@ from gale.core.cluster.handshake import Hello
 from gale.raft.replica import Replica
 from gale.raft.transport import FRAME_MAX
 from gale.rpc.v1 import raft_pb2 as pb
-from tests.raft.trio import Trio, announce, trio
+from tests.raft.trio import Trio, announce
 from tests.raft.wire import closed, framed
 from tests.support.timeouts import eventually
 
@@ -57,8 +57,12 @@ def gadgets(mark: Path) -> list[bytes]:
     return made + by_hand
 
 
-def append(term: int = 1, **fields: object) -> bytes:
-    return pb.RaftFrame(append_entries=pb.AppendEntries(term=term, sequence=1, **fields)).SerializeToString()  # type: ignore[arg-type]
+def frame(**message: Any) -> bytes:
+    return framed(pb.RaftFrame(**message).SerializeToString())
+
+
+def append(**fields: Any) -> bytes:
+    return frame(append_entries=pb.AppendEntries(term=1, sequence=1, **fields))
 
 
 def attacks(mark: Path, me: str) -> dict[str, list[bytes]]:
@@ -66,33 +70,23 @@ def attacks(mark: Path, me: str) -> dict[str, list[bytes]]:
     hello = framed(raft_messages.encode_hello(Hello(me)))
     gadget = pickle.dumps(Gadget(os.mkdir, str(mark)))
     entry = pb.Entry(kind=0, command=gadget, index=2, term=1)
+    membership = pb.Entry(kind=2, command=gadget, index=2)
     return {
         "silence": [],
         "a pickle in place of a hello": [framed(gadget)],
         "a pickle as the library would frame it": [struct.pack("i", len(gadget)) + gadget],
         "a frame of two gigabytes": [struct.pack(">I", 1 << 31)],
         "a frame just too long": [struct.pack(">I", FRAME_MAX + 1)],
-        "no hello": [framed(append())],
+        "no hello": [append()],
         "two hellos": [hello, hello],
-        "a hello of another protocol": [
-            framed(pb.RaftFrame(hello=pb.Hello(protocol=9, address=me)).SerializeToString())
-        ],
+        "a hello of another protocol": [frame(hello=pb.Hello(protocol=9, address=me))],
         "a hello of a stranger": [framed(raft_messages.encode_hello(Hello("127.0.0.1:1")))],
-        "a pickle as an entry": [hello, framed(append(previous=pb.Position(index=1, term=0), entries=[entry]))],
-        "a pickle as a snapshot": [hello, framed(append(part=pb.SnapshotPart(data=gadget, first=True, last=True)))],
-        "a pickle to forward": [hello, framed(pb.RaftFrame(forward=pb.Forward(command=gadget)).SerializeToString())],
-        "a membership entry": [
-            hello,
-            framed(append(previous=pb.Position(index=1), entries=[pb.Entry(kind=2, command=gadget, index=2)])),
-        ],
-        "a term beyond all bounds": [
-            hello,
-            framed(pb.RaftFrame(request_vote=pb.RequestVote(term=(1 << 64) - 1)).SerializeToString()),
-        ],
-        "a term far ahead": [
-            hello,
-            framed(pb.RaftFrame(request_vote=pb.RequestVote(term=1 << 40)).SerializeToString()),
-        ],
+        "a pickle as an entry": [hello, append(previous=pb.Position(index=1, term=0), entries=[entry])],
+        "a pickle as a snapshot": [hello, append(part=pb.SnapshotPart(data=gadget, first=True, last=True))],
+        "a pickle to forward": [hello, frame(forward=pb.Forward(command=gadget))],
+        "a membership entry": [hello, append(previous=pb.Position(index=1), entries=[membership])],
+        "a term beyond all bounds": [hello, frame(request_vote=pb.RequestVote(term=(1 << 64) - 1))],
+        "a term far ahead": [hello, frame(request_vote=pb.RequestVote(term=1 << 40))],
         "garbage": [hello, framed(os.urandom(100_000))],
         "half a frame": [hello, struct.pack(">I", 1_000) + b"x"],
     }
@@ -101,23 +95,14 @@ def attacks(mark: Path, me: str) -> dict[str, list[bytes]]:
 NAMES = sorted(attacks(Path(), "127.0.0.1:1"))
 
 
-@pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Trio]:
-    async with trio(tmp_path) as cluster:
-        leader = await cluster.leader()
-        await leader.propose(announce(str(leader.status().leader)))
-        yield cluster
-
-
 @pytest.mark.thorough("each case starts a cluster")
 @pytest.mark.parametrize("name", NAMES)
 async def test_an_attack_runs_nothing_and_changes_nothing(cluster: Trio, tmp_path: Path, name: str) -> None:
-    leader = await cluster.leader()
-    victim = next(address for address in cluster.quorum if address != leader.status().leader)
+    leader = cluster.running[await cluster.fill()]
     before = leader.status()
     mark = tmp_path / "executed"
     # The attacker claims to be the third load balancer, which is down, and connects from its address.
-    absent = next(a for a in cluster.quorum if a not in (victim, before.leader))
+    victim, absent = cluster.others(leader._me)
     await cluster.stop(absent)
     reader, writer = await asyncio.open_connection(*victim.split(":"))
     for part in attacks(mark, absent)[name]:
@@ -133,6 +118,7 @@ async def test_an_attack_runs_nothing_and_changes_nothing(cluster: Trio, tmp_pat
 
 
 async def test_an_unlisted_address_is_not_read(cluster: Trio) -> None:
+    await cluster.leader()
     ip, _, port = cluster.quorum[0].partition(":")
     reader, writer = await asyncio.open_connection(ip, int(port), local_addr=("127.0.0.99", 0))
     writer.write(framed(raft_messages.encode_hello(Hello(cluster.quorum[1]))))
@@ -142,8 +128,7 @@ async def test_an_unlisted_address_is_not_read(cluster: Trio) -> None:
 
 @pytest.mark.thorough("it waits for timeouts or several elections")
 async def test_two_hundred_idle_connections_do_not_keep_a_peer_out(cluster: Trio) -> None:
-    leader = await cluster.leader()
-    victim = next(address for address in cluster.quorum if address != leader.status().leader)
+    victim, _ = cluster.others(await cluster.fill())
     idle = [await asyncio.open_connection(*victim.split(":")) for _ in range(200)]
     await cluster.stop(victim)
     again = await cluster.start(victim)
@@ -172,21 +157,21 @@ def test_the_librarys_loaders_refuse(tmp_path: Path) -> None:
 @pytest.mark.thorough("it waits for timeouts or several elections")
 async def test_no_gadget_runs_wherever_a_peer_can_put_bytes(cluster: Trio, tmp_path: Path) -> None:
     """A listed peer sends each gadget as an entry, as a snapshot, as a forwarded command and as a bare frame."""
-    leader = await cluster.leader()
-    victim, absent = (address for address in cluster.quorum if address != leader.status().leader)
+    leader = cluster.running[await cluster.fill()]
+    victim, absent = cluster.others(leader._me)
     await cluster.stop(absent)
     mark = tmp_path / "executed"
     hello = framed(raft_messages.encode_hello(Hello(absent, tuple(sorted(cluster.quorum)))))
     for gadget in gadgets(mark):
         entry = pb.Entry(kind=0, command=gadget, index=2, term=1)
-        for frame in (
+        for sent in (
             append(previous=pb.Position(index=1, term=0), entries=[entry]),
             append(part=pb.SnapshotPart(data=gadget, first=True, last=True)),
-            pb.RaftFrame(forward=pb.Forward(command=b"\0" + gadget)).SerializeToString(),
-            gadget,
+            frame(forward=pb.Forward(command=b"\0" + gadget)),
+            framed(gadget),
         ):
             _, writer = await asyncio.open_connection(*victim.split(":"))
-            writer.write(hello + framed(frame))
+            writer.write(hello + sent)
             await writer.drain()
             writer.close()
     await asyncio.sleep(0.3)
@@ -205,9 +190,9 @@ def test_the_names_we_rely_on_exist() -> None:
 
 @pytest.mark.thorough("it tries many generated examples")
 @given(st.binary(max_size=200))
-def test_any_bytes_are_a_message_or_refused(frame: bytes) -> None:
+def test_any_bytes_are_a_message_or_refused(body: bytes) -> None:
     try:
-        message = raft_messages.decode(frame)
+        message = raft_messages.decode(body)
     except ValueError:
         return
     assert raft_messages.decode(raft_messages.encode(message)) == message
