@@ -1,9 +1,10 @@
 """Builds replicated states for tests, by applying commands."""
 
+from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state.cluster_state import ClusterState, Node, NodeInfo
 from gale.core.state.commands import Announce, Command, Observation, Passed, Report
-from gale.core.state.outcome import Applied
+from gale.core.state.outcome import Applied, Outcome, Rejected
 from tests.unit.strategies import put
 
 A, B, C = "10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090"
@@ -47,3 +48,23 @@ def rise(state: ClusterState, info: NodeInfo = WEB) -> ClusterState:
 
 def owners(state: ClusterState) -> set[int]:
     return set(state.view().owners("default"))
+
+
+def refusal(state: ClusterState, info: NodeInfo) -> str:
+    """Return why a node's check is refused, or an empty string. A refused check must change no node."""
+    after, outcome = put(state, seen(A, Passed(info, 1)))
+    assert isinstance(outcome, Applied)
+    assert not outcome.refusals or after.nodes == state.nodes
+    return outcome.refusals[0].reason if outcome.refusals else ""
+
+
+def rejection(outcome: Outcome) -> str:
+    assert isinstance(outcome, Rejected)
+    return outcome.reason
+
+
+def from_snapshot(state: ClusterState) -> ClusterState:
+    """Write the state to a snapshot, and read it again."""
+    reader = SnapshotReader()
+    reader.feed(b"".join(encode_snapshot(state, (b"", 1, 1), (b"", 2, 1))))
+    return reader.finish()[0]

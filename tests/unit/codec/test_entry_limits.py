@@ -115,15 +115,10 @@ def test_a_configuration_of_any_size_can_be_announced_and_proposed(tmp_path: Pat
     assert joined(list(parts(change))) == change
 
 
-LONG = "\N{SNOWMAN}" * 20_000
-
-
-@pytest.mark.parametrize("order", [Noted(0, LONG, LONG, LONG, LONG, AuditInfo(LONG, LONG))])
-def test_an_admin_command_with_the_longest_texts_fits(order: AdminCommand) -> None:
-    entry = encode(
-        Proposal(ProposalId("10.0.0.1:9090", EPOCH_MAX, SEQUENCE_MAX), replace(truncate_texts(order), time_ms=TIME_MAX))
-    )
-    assert not too_long(1 + len(entry))
+def test_an_admin_command_with_the_longest_texts_fits() -> None:
+    long = "\N{SNOWMAN}" * 20_000
+    order = truncate_texts(Noted(TIME_MAX, long, long, long, long, AuditInfo(long, long)))
+    assert not too_long(1 + len(encode(Proposal(ProposalId("10.0.0.1:9090", EPOCH_MAX, SEQUENCE_MAX), order))))
 
 
 @given(orders)

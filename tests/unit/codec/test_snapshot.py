@@ -15,15 +15,14 @@ from gale.core.state.cluster_state import ClusterState, Floating, Node, NodeInfo
 from gale.core.state.commands import (
     Announce,
     Assign,
-    AuditInfo,
     DrainLoadBalancer,
     Passed,
     Report,
-    SetWeight,
     ShareSecret,
 )
 from gale.core.state.outcome import Applied
 from gale.rpc.v1 import state_pb2
+from tests.unit.states import applied
 from tests.unit.strategies import put
 
 A = "10.0.0.1:9090"
@@ -130,16 +129,14 @@ def test_a_snapshot_of_the_release_is_read() -> None:
 def floating() -> ClusterState:
     address = FloatingAddress(("203.0.113.10", "2001:db8::10"), ("10.0.0.110",), "10.0.0.1")
     shared = replace(SHARED, floating=(address, FloatingAddress(("203.0.113.11",))))
-    state, _ = put(small(), Announce(0, A, "10.0.0.1:5555", "0.3.0", shared, True, True, (A,)))
-    for command in (
+    return applied(
+        small(),
+        Announce(0, A, "10.0.0.1:5555", "0.3.0", shared, True, True, (A,)),
         Assign(5, address.name, 0, A, 0, True, "it is new"),
         DrainLoadBalancer(6, A, True),
         Assign(7, address.name, 0, A, 0, False, "it is drained"),
         ShareSecret(8, SECRET),
-    ):
-        state, outcome = put(state, command)
-        assert isinstance(outcome, Applied)
-    return state
+    )
 
 
 def test_floating_addresses_are_stored_in_fields_that_version_0_2_skips() -> None:
@@ -154,26 +151,6 @@ def test_floating_addresses_are_stored_in_fields_that_version_0_2_skips() -> Non
         # 0.2.0 refuses other kinds of records, and skips fields that it does not know.
         assert record.WhichOneof("kind") in ("head", "load_balancer", "nodes", "table", "transitions", "end")
         start = end
-
-
-def test_all_fields_of_services_and_nodes_survive_a_snapshot() -> None:
-    services = (
-        Service("web", 443, 8443, ("10.0.0.1", "2001:db8::1"), ("tcp", "udp")),
-        Service("far", 53, 53, ("2001:db8::2",), ("udp",), "l3", "ipv6"),
-        Service("near", 80, 80, ("10.0.0.9",), ("tcp",), "l2"),
-    )
-    state, _ = put(ClusterState(), Announce(0, A, "", "0.1.0", SharedConfig(HealthPolicy(1), services), True, True))
-    for position, info in enumerate(
-        (NodeInfo("six", "10.1.0.1", 1, ("far",), 1, "fd00::1"), NodeInfo("4", "10.1.0.2"))
-    ):
-        state, _ = put(state, Report(position, A, (Passed(info, 1),)))
-    state, _ = put(state, SetWeight(9, "six", 7, AuditInfo("operator anna", "new disks")))
-    assert state.transitions[-1].who == "operator anna"
-    again = read([stream(state)])
-    assert again == state
-    assert again.shared.services == services
-    assert again.addresses == {"10.1.0.1": ("six",), "fd00::1": ("six",), "10.1.0.2": ("4",)}
-    assert again.shared.hash == state.shared.hash
 
 
 def test_a_truncated_snapshot_is_refused() -> None:

@@ -17,6 +17,7 @@ from gale.errors import ConfigError, HostError
 from gale.lb.network.addresses import api_listen_addresses, node_listen_addresses, own_address
 from gale.net.certificates import issue, make_ca, write
 from gale.net.identities import Identity, Role
+from tests.unit.config.files import MINIMAL_LB, MINIMAL_NODE, loaded, refusal
 
 SAMPLES = Path(__file__).parents[1] / "samples"
 SHIPPED = Path(__file__).parents[3] / "cmd"
@@ -28,13 +29,8 @@ net_interface_public = "eth1"
 [load_balancer_quorum]
 addresses = [{ ip = "192.168.1.2" }, { ip = "192.168.1.3" }, { ip = "192.168.1.4" }]
 """
-NODE = '[load_balancer]\naddresses = [{ ip = "192.168.1.2" }]\n'
-
-
-def written(path: Path, text: str) -> Path:
-    file = path / "lb.toml"
-    file.write_text(text)
-    return file
+NAMED = "[[service]]\nname = 'a'\n"
+SERVICE = f"{NAMED}port = 1\n"
 
 
 def test_the_original_sample_files_load_unchanged() -> None:
@@ -49,21 +45,15 @@ def test_the_original_sample_files_load_unchanged() -> None:
     )
 
 
-def test_the_shipped_files_load_without_a_warning() -> None:
-    assert load_lb(SHIPPED / "lb.toml").warnings == ()
-    assert len(load_node(SHIPPED / "node.toml").load_balancers) == 3
+def test_the_shipped_files_load_without_a_warning_and_check_the_port_to_which_clients_are_forwarded() -> None:
+    lb, node = load_lb(SHIPPED / "lb.toml"), load_node(SHIPPED / "node.toml")
+    assert (lb.warnings, len(node.load_balancers)) == ((), 3)
+    (service,) = lb.shared.services
+    assert service.check.on(service.target_port).tcp == node.probe.tcp == service.target_port
 
 
-def test_the_shipped_files_check_the_port_to_which_clients_are_forwarded() -> None:
-    (service,) = load_lb(SHIPPED / "lb.toml").shared.services
-    probe = load_node(SHIPPED / "node.toml").probe
-    assert service.check
-    assert probe
-    assert service.check.on(service.target_port).tcp == probe.tcp == service.target_port
-
-
-def test_defaults(tmp_path: Path) -> None:
-    lb = load_lb(written(tmp_path, LB))
+def test_defaults() -> None:
+    lb = loaded(LB)
     assert (lb.node_port, lb.api_port, lb.quorum[0]) == (7070, 5555, "192.168.1.2:9090")
     health = lb.shared.health
     assert (health.checks_before_routing, health.checks_timeout_ms) == (3, 5_000)
@@ -72,10 +62,10 @@ def test_defaults(tmp_path: Path) -> None:
     assert (service.port, service.target_port, service.mode, service.protocols) == (8080, 8080, "l4", ("tcp",))
 
 
-def test_the_displayed_configuration_omits_the_key_file(tmp_path: Path) -> None:
+def test_the_displayed_configuration_omits_the_key_file() -> None:
     """Add a new key of lb.toml to this list only after deciding that it is safe to show."""
     tls = '[tls]\nca = "/ca.crt"\ncert = "/lb.crt"\nkey = "/lb.key"\n'
-    lb = load_lb(written(tmp_path, LB + tls))
+    lb = loaded(LB + tls)
     assert dict(lb.own) == {
         "connection_log.journal": "false",
         "connection_log.max_size": "256MB",
@@ -105,17 +95,13 @@ def test_the_displayed_configuration_omits_the_key_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("address", ["off", "loopback", "private", "10.9.0.2"])
-def test_the_web_address_is_read(tmp_path: Path, address: str) -> None:
-    lb = load_lb(written(tmp_path, f'{LB}[web]\naddress = "{address}"\nport = 9100\n'))
+def test_the_web_address_is_read(address: str) -> None:
+    lb = loaded(f'{LB}[web]\naddress = "{address}"\nport = 9100\n')
     assert (lb.file.web.address, lb.file.web.port) == (address, 9_100)
-    assert (load_lb(written(tmp_path, LB)).file.web.address, load_lb(written(tmp_path, LB)).file.web.port) == (
-        "loopback",
-        5_556,
-    )
-    assert load_lb(written(tmp_path, LB.replace("[public", '[web]\naddress = "off"\nport = 9090\n[public')))
+    assert loaded(LB.replace("[public", '[web]\naddress = "off"\nport = 9090\n[public'))
 
 
-def test_services_of_every_kind_side_by_side(tmp_path: Path) -> None:
+def test_services_of_every_kind_side_by_side() -> None:
     text = """
 [forwarding]
 mode = "l3"
@@ -138,7 +124,7 @@ name = "other"
 port = 8080
 protocols = ["udp"]
 """
-    lb = load_lb(written(tmp_path, LB + text))
+    lb = loaded(LB + text)
     assert lb.file.forwarding.flows == 1 << 20
     assert lb.shared.services == (
         Service("default", 8080, 8080, (), ("tcp",), "l3", "ipv6"),
@@ -159,9 +145,9 @@ source = ["192.168.1.111"]
 """
 
 
-def test_services_without_addresses_are_served_at_all_floating_addresses(tmp_path: Path) -> None:
-    more = "[[service]]\nname = 'a'\nport = 1\n[[service]]\nname = 'b'\nport = 1\naddresses = ['203.0.113.99']\n"
-    shared = load_lb(written(tmp_path, LB + FLOATING + more)).shared
+def test_services_without_addresses_are_served_at_all_floating_addresses() -> None:
+    more = f"{SERVICE}[[service]]\nname = 'b'\nport = 1\naddresses = ['203.0.113.99']\n"
+    shared = loaded(LB + FLOATING + more).shared
     assert shared.floating == (
         FloatingAddress(("203.0.113.10", "2001:db8::10"), ("192.168.1.110", "fd00::110"), "192.168.1.2"),
         FloatingAddress(("203.0.113.11",), ("192.168.1.111",)),
@@ -171,9 +157,9 @@ def test_services_without_addresses_are_served_at_all_floating_addresses(tmp_pat
     assert dict(shared.canonical())["floating_address.203.0.113.10.prefer"] == "192.168.1.2"
 
 
-def test_l2_and_l3_need_no_source(tmp_path: Path) -> None:
+def test_l2_and_l3_need_no_source() -> None:
     text = f'{LB}[forwarding]\nmode = "l3"\n[[floating_address]]\npublic = ["203.0.113.10"]\n'
-    assert load_lb(written(tmp_path, text)).shared.floating == (FloatingAddress(("203.0.113.10",)),)
+    assert loaded(text).shared.floating == (FloatingAddress(("203.0.113.10",)),)
 
 
 ROUTED = """
@@ -185,35 +171,18 @@ source = ["192.168.1.111"]
 """
 
 
-def test_routers_lead_clients_to_every_load_balancer(tmp_path: Path) -> None:
+def test_routers_lead_clients_to_every_load_balancer() -> None:
     text = LB.replace("[load_balancer_quorum]", 'announce = "route"\n[load_balancer_quorum]')
-    config = load_lb(written(tmp_path, text + ROUTED))
+    config = loaded(text + ROUTED)
     assert [address.name for address in config.shared.floating] == ["192.168.1.110", "192.168.1.111"]
     assert config.shared.routed == ("203.0.113.10",)
     assert config.shared.services[0].addresses == ("203.0.113.10",)
     assert "one without a source cannot serve clients in mode l4" in config.warnings[0]
-    with pytest.raises(ConfigError, match="needs a \\[\\[floating_address"):
-        load_lb(written(tmp_path, text))
-    with pytest.raises(ConfigError, match='the limit is 255 with announce = "route"'):
-        load_lb(written(tmp_path, text + ROUTED + "[forwarding]\nports = ['1-255']"))
+    assert "needs a [[floating_address" in refusal(text)
+    assert 'the limit is 255 with announce = "route"' in refusal(text + ROUTED + "[forwarding]\nports = ['1-255']")
     for mode in ("l2", "l3"):
-        load_lb(written(tmp_path, text + ROUTED + f"[forwarding]\nmode = '{mode}'\nports = ['1-5000']"))
-    with pytest.raises(ConfigError, match='announce = "bgp": must be "arp" or "route"'):
-        load_lb(written(tmp_path, text.replace('"route"', '"bgp"')))
-
-
-def test_the_hash_covers_floating_addresses(tmp_path: Path) -> None:
-    hashes = {
-        load_lb(written(tmp_path, LB + text)).shared.hash
-        for text in (
-            "",
-            FLOATING,
-            FLOATING.replace('prefer = "192.168.1.2"', ""),
-            FLOATING.replace("1.110", "1.112"),
-            FLOATING.replace("113.11", "113.12"),
-        )
-    }
-    assert len(hashes) == 5
+        loaded(text + ROUTED + f"[forwarding]\nmode = '{mode}'\nports = ['1-5000']")
+    assert 'announce = "bgp": must be "arp" or "route"' in refusal(text.replace('"route"', '"bgp"'))
 
 
 @pytest.mark.parametrize(
@@ -252,22 +221,19 @@ def test_the_hash_covers_floating_addresses(tmp_path: Path) -> None:
         ('public = ["203.0.113.11"]', "", "floating_address[1].public = []: name the address that clients use"),
     ],
 )
-def test_a_wrong_floating_address_is_refused(tmp_path: Path, before: str, after: str, words: str) -> None:
+def test_a_wrong_floating_address_is_refused(before: str, after: str, words: str) -> None:
     assert FLOATING.count(before) == 1
-    with pytest.raises(ConfigError) as refusal:
-        load_lb(written(tmp_path, LB + FLOATING.replace(before, after)))
-    assert words in str(refusal.value)
-    assert "\n" not in str(refusal.value)
+    assert words in refusal(LB + FLOATING.replace(before, after))
 
 
-def test_one_interface_may_be_both_sides(tmp_path: Path) -> None:
-    lb = load_lb(written(tmp_path, LB.replace("eth1", "eth0")))
+def test_one_interface_may_be_both_sides() -> None:
+    lb = loaded(LB.replace("eth1", "eth0"))
     assert lb.public_interface == lb.private_interface == "eth0"
     udp = LB.replace("eth1", 'eth0"\nclients_port = 9090 # "') + '[forwarding]\nprotocols = ["udp"]\n'
-    assert load_lb(written(tmp_path, udp)).shared.services[0].port == 9090
+    assert loaded(udp).shared.services[0].port == 9090
 
 
-def test_ports_and_ranges(tmp_path: Path) -> None:
+def test_ports_and_ranges() -> None:
     """Without the key `port`, the lowest of `ports` becomes the service's main port."""
     text = """
 [forwarding]
@@ -276,61 +242,56 @@ ports = [443, "10000-10100", 10101, 8080]
 name = "ftp"
 ports = ["20000-20100", 21]
 """
-    default, ftp = load_lb(written(tmp_path, LB + text)).shared.services
+    default, ftp = loaded(LB + text).shared.services
     assert (default.port, default.ports) == (8080, ("443", "10000-10101"))
     assert (ftp.port, ftp.target_port, ftp.ports) == (21, 21, ("20000-20100",))
     assert list(ftp.all_ports()) == [(21, 21), *((port, port) for port in range(20_000, 20_101))]
-    one, other = (
-        f"{LB}[[service]]\nname = 'a'\n{ports}\n" for ports in ("port = 80\nports = [443]", "ports = [443, 80]")
-    )
-    assert load_lb(written(tmp_path, one)).shared.hash == load_lb(written(tmp_path, other)).shared.hash
 
 
-def test_a_hash_outlives_an_upgrade(tmp_path: Path) -> None:
+def test_a_hash_outlives_an_upgrade() -> None:
     """A configuration from before modes and tunnels keeps its hash.
 
     An upgrade starts with one load balancer, and with enforcement the others would otherwise ignore it.
     """
-    assert load_lb(written(tmp_path, LB)).shared.hash == "2360eaf2fd8cc108"
-
-
-def test_order_and_spelling_of_a_service_do_not_matter(tmp_path: Path) -> None:
-    def hashed(addresses: str, protocols: str) -> str:
-        text = f"{LB}[[service]]\nname = 'a'\nport = 1\naddresses = {addresses}\nprotocols = {protocols}\n"
-        return load_lb(written(tmp_path, text)).shared.hash
-
-    first = hashed("['2001:db8::1', '10.0.0.1']", "['tcp', 'udp']")
-    assert hashed("['10.0.0.1', '2001:DB8:0:0::1']", "['udp', 'tcp']") == first
-    assert hashed("['10.0.0.1']", "['udp', 'tcp']") != first
+    assert loaded(LB).shared.hash == "2360eaf2fd8cc108"
 
 
 @pytest.mark.parametrize(
-    "change",
+    ("one", "other"),
     [
-        'mode = "l2"',
-        'mode = "l3"',
-        'mode = "l3"\ntunnel = "ipv6"',
-        'protocols = ["udp"]',
-        'affinity = "client"',
-        "ports = [443]",
-        'slow_start = "30s"',
+        (LB, LB.replace("eth0", "ens3")),
+        (LB, LB + '[node_health]\nchecks_timeout = "5000ms" # the default, in other words'),
+        (LB, LB + '[forwarding]\naffinity = "none"'),
+        (LB + '[forwarding]\nmode = "l3"', LB + '[forwarding]\nmode = "l3"\ntunnel = "ipv4"'),
+        (f"{LB}{NAMED}port = 80\nports = [443]", f"{LB}{NAMED}ports = [443, 80]"),
+        (
+            f"{LB}{SERVICE}addresses = ['2001:db8::1', '10.0.0.1']\nprotocols = ['tcp', 'udp']",
+            f"{LB}{SERVICE}addresses = ['10.0.0.1', '2001:DB8:0:0::1']\nprotocols = ['udp', 'tcp']",
+        ),
     ],
 )
-def test_the_hash_covers_how_a_service_forwards(tmp_path: Path, change: str) -> None:
-    plain = load_lb(written(tmp_path, LB)).shared.hash
-    assert load_lb(written(tmp_path, f"{LB}[forwarding]\n{change}\n")).shared.hash != plain
-    assert load_lb(written(tmp_path, f'{LB}[forwarding]\naffinity = "none"\n')).shared.hash == plain
-    default = load_lb(written(tmp_path, f'{LB}[forwarding]\nmode = "l3"\ntunnel = "ipv4"\n')).shared.hash
-    assert default == load_lb(written(tmp_path, f'{LB}[forwarding]\nmode = "l3"\n')).shared.hash
+def test_the_hash_ignores_order_spelling_and_the_keys_of_one_machine(one: str, other: str) -> None:
+    assert loaded(one).shared.hash == loaded(other).shared.hash
 
 
-def test_the_hash_covers_what_must_agree_and_nothing_else(tmp_path: Path) -> None:
-    plain = load_lb(written(tmp_path, LB)).shared.hash
-    spelled = LB + '[node_health]\nchecks_timeout = "5000ms" # the default, in other words\n'
-    assert load_lb(written(tmp_path, spelled)).shared.hash == plain
-    assert load_lb(written(tmp_path, LB.replace("eth0", "ens3"))).shared.hash == plain
-    assert load_lb(written(tmp_path, LB + '[node_health]\nchecks_timeout = "6s"\n')).shared.hash != plain
-    assert load_lb(written(tmp_path, LB + "[forwarding]\ntarget_port = 80\n")).shared.hash != plain
+def test_the_hash_covers_what_must_agree() -> None:
+    forwarding = ['mode = "l2"', 'mode = "l3"', 'mode = "l3"\ntunnel = "ipv6"', 'protocols = ["udp"]']
+    forwarding += ['affinity = "client"', "ports = [443]", 'slow_start = "30s"', "target_port = 80"]
+    additions = [
+        "",
+        '[node_health]\nchecks_timeout = "6s"',
+        *(f"[forwarding]\n{keys}" for keys in forwarding),
+        f"{SERVICE}addresses = ['10.0.0.1']",
+        f"{SERVICE}addresses = ['10.0.0.1', '2001:db8::1']",
+        FLOATING,
+        FLOATING.replace('prefer = "192.168.1.2"', ""),
+        FLOATING.replace("1.110", "1.112"),
+        FLOATING.replace("113.11", "113.12"),
+    ]
+    assert len({loaded(LB + text).shared.hash for text in additions}) == len(additions)
+
+
+BAD_TUNNEL_SOURCES = ("10.0.0.0/8", "10.9.1.1", "10.9.1.1/24", "fd09::/64", "127.0.0.0/24", "::ffff:a09:100/120", "x")
 
 
 @pytest.mark.parametrize(
@@ -358,22 +319,14 @@ def test_the_hash_covers_what_must_agree_and_nothing_else(tmp_path: Path) -> Non
                 f'[forwarding]\ntunnel_source = "{prefix}"',
                 f'tunnel_source = "{prefix}": write a prefix of 4 to 256 unused',
             )
-            for prefix in (
-                "10.0.0.0/8",
-                "10.9.1.1",
-                "10.9.1.1/24",
-                "fd09::/64",
-                "127.0.0.0/24",
-                "::ffff:a09:100/120",
-                "x",
-            )
+            for prefix in BAD_TUNNEL_SOURCES
         ),
         ('[forwarding]\ntunnel_source = ["10.9.1.0/24", "10.9.2.0/24"]', "at most one prefix for each IP version"),
         ('[forwarding]\nlearning_time = "1h"', 'forwarding.learning_time = "3600000ms": must be at most "10m"'),
         ("[forwarding]\nflows = 512", "forwarding.flows = 512: must be a whole number from 1024 to 16777216"),
         ("[forwarding]\ntarget_port = 70000", "forwarding.target_port = 70000: must be a whole number from 1 to"),
         ("[forwarding]\ntarget_port = true", "forwarding.target_port = true: must be a whole number"),
-        ("[[service]]\nname = 'a'\nport = 8080", "service[0].port = 8080: another service has this port"),
+        (f"{NAMED}port = 8080", "service[0].port = 8080: another service has this port"),
         (
             "[forwarding]\nmode = 'l4'\n[[service]]\nname = 'default'\nport = 1",
             'service[0].name = "default": is the name of another service',
@@ -385,34 +338,34 @@ def test_the_hash_covers_what_must_agree_and_nothing_else(tmp_path: Path) -> Non
         ("[[node]]\naddress = 5", "node[0].address = 5: not an IPv4 address"),
         ("[[node]]\naddress = true", "node[0].address = true: not an IPv4 address"),
         ("[[service]]\nport = 1", "service[0].name: missing"),
-        ("[[service]]\nname = 'a'\nport = 1\naddresses = ['x']", 'service[0].addresses[0] = "x": not an IP address'),
-        ("[[service]]\nname = 'a'\nport = 1\naddresses = [7]", "service[0].addresses[0] = 7: not an IP address"),
-        ("[[service]]\nname = 'a'\nport = 1\naddresses = ['::ffff:1.2.3.4']", "an IPv4 address without ::ffff:"),
-        ("[[service]]\nname = 'a'\nport = 1\naddresses = ['fe80::1%eth0']", "without a zone"),
-        ("[[service]]\nname = 'a'\nport = 1\naddresses = ['fe80::1']", "clients cannot connect to such an address"),
-        ("[[service]]\nname = 'a'\nport = 1\naddresses = ['0.0.0.0']", "clients cannot connect to such an address"),
-        ("[[service]]\nname = 'a'\nport = 1\naddresses = ['224.0.0.1']", "clients cannot connect to such an address"),
+        (f"{SERVICE}addresses = ['x']", 'service[0].addresses[0] = "x": not an IP address'),
+        (f"{SERVICE}addresses = [7]", "service[0].addresses[0] = 7: not an IP address"),
+        (f"{SERVICE}addresses = ['::ffff:1.2.3.4']", "an IPv4 address without ::ffff:"),
+        (f"{SERVICE}addresses = ['fe80::1%eth0']", "without a zone"),
+        (f"{SERVICE}addresses = ['fe80::1']", "clients cannot connect to such an address"),
+        (f"{SERVICE}addresses = ['0.0.0.0']", "clients cannot connect to such an address"),
+        (f"{SERVICE}addresses = ['224.0.0.1']", "clients cannot connect to such an address"),
         (
-            "[[service]]\nname = 'a'\nport = 1\naddresses = ['2001:db8::1', '2001:DB8:0::1']",
+            f"{SERVICE}addresses = ['2001:db8::1', '2001:DB8:0::1']",
             'service[0].addresses = ["2001:db8::1","2001:db8::1"]: lists one twice',
         ),
         (
-            "[[service]]\nname = 'a'\nport = 1\naddresses = ['10.0.0.1']\nprotocols = ['tcp', 'udp']\n"
+            f"{SERVICE}addresses = ['10.0.0.1']\nprotocols = ['tcp', 'udp']\n"
             "[[service]]\nname = 'b'\nport = 1\naddresses = ['10.0.0.2', '10.0.0.1']\nprotocols = ['udp']",
             "service[1].port = 1: another service has this port and address (10.0.0.1 1 udp): a",
         ),
         (
-            "[[service]]\nname = 'a'\nport = 5555\naddresses = ['192.168.1.3']",
+            f"{NAMED}port = 5555\naddresses = ['192.168.1.3']",
             "service[0].port = 5555: load balancers themselves listen there (192.168.1.3 5555 tcp)",
         ),
         (
-            "[[service]]\nname = 'a'\nports = ['10000-42766']",
+            f"{NAMED}ports = ['10000-42766']",
             'service[0].ports = ["10000-42766"]: with it there are 32768 addresses, ports and protocols, and the limit'
             " is 32767",
         ),
         ("[[service]]\nname = 'a'", "service[0].port: missing"),
         ("[forwarding]\nslow_start = '500ms'", 'forwarding.slow_start = "500ms": write "1s" to "1h", or "0s"'),
-        ("[[service]]\nname = 'a'\nport = 1\nslow_start = '2h'", 'service[0].slow_start = "7200000ms": write "1s"'),
+        (f"{SERVICE}slow_start = '2h'", 'service[0].slow_start = "7200000ms": write "1s"'),
         (
             "[forwarding]\nports = ['90-80']",
             'forwarding.ports[0] = "90-80": a range must be ascending, and lie between 1',
@@ -429,17 +382,33 @@ def test_the_hash_covers_what_must_agree_and_nothing_else(tmp_path: Path) -> Non
             "lists 8080 too, which nodes serve on 80: leave it out here",
         ),
         (
-            "[[service]]\nname = 'a'\nports = ['7000-7100']\naddresses = ['192.168.1.3']",
+            f"{NAMED}ports = ['7000-7100']\naddresses = ['192.168.1.3']",
             'service[0].ports = ["7000-7100"]: load balancers themselves listen there (192.168.1.3 7070 tcp)',
         ),
         (
-            "[[service]]\nname = 'a'\nports = [80]\ntarget_port = 81",
+            f"{NAMED}ports = [80]\ntarget_port = 81",
             "service[0].target_port = 81: applies only to `port`",
         ),
         (
-            "[[service]]\nname = 'a'\nports = ['8000-9000']",
+            f"{NAMED}ports = ['8000-9000']",
             'service[0].ports = ["8000-9000"]: another service has this',
         ),
+        *((f"{SERVICE}balance = 'round_robin'\nmode = '{mode}'", "use mode l4") for mode in ("l2", "l3")),
+        (f"{SERVICE}balance = 'round_robin'\naffinity = 'client'", "leave one of them out"),
+        (f"{SERVICE}proxy_version = 1", "without proxy_protocol = true"),
+        (f"{SERVICE}proxy_protocol = true\nproxy_version = 3", "from 1 to 2"),
+        (f"{SERVICE}syn_cookies = 'auto'\nmode = 'l2'", 'syn_cookies = "auto": in l2 nodes answer clients directly'),
+        (
+            f"{SERVICE}syn_cookies = 'always'\nmode = 'l3'",
+            'syn_cookies = "always": in l3 nodes answer clients directly',
+        ),
+        (f"{SERVICE}syn_cookies = 'auto'\nprotocols = ['udp']", "UDP has no handshake"),
+        (f"{SERVICE}syn_cookies = true", 'must be "auto", "always" or "off"'),
+        (f"{SERVICE}idle_timeout = '25d'", 'idle_timeout = "25d": write whole seconds from "1s" to "24d"'),
+        (f"{SERVICE}idle_timeout = '1500ms'", 'idle_timeout = "1500ms": write whole seconds'),
+        (f"{SERVICE}idle_timeout = '1h'\nmode = 'l2'", 'idle_timeout = "1h": l2 does not track connections'),
+        (f"{SERVICE}on_recovery = 'reset'\nmode = 'l3'", 'on_recovery = "reset": l3 does not track connections'),
+        (SERVICE + "nodes = [{ node = 'a', priority = -1 }]", "priority = -1: must be a whole number from 0 to 1000"),
         ("[tls]\nca = 'ca.crt'\ncert = 'lb.crt'", "tls.key: missing"),
         ("[tls]\nca = 'ca.crt'\ncert = ''\nkey = 'lb.key'", 'tls.cert = "": not a path; write e.g. "/etc/gale'),
         ("[tls]\nca = 1\ncert = 'lb.crt'\nkey = 'lb.key'", "tls.ca = 1: not a path"),
@@ -447,13 +416,8 @@ def test_the_hash_covers_what_must_agree_and_nothing_else(tmp_path: Path) -> Non
         ("[", "not TOML"),
     ],
 )
-def test_a_wrong_file_is_refused_with_file_key_value_and_rule(tmp_path: Path, change: str, words: str) -> None:
-    file = written(tmp_path, LB + change + "\n")
-    with pytest.raises(ConfigError) as refusal:
-        load_lb(file)
-    assert str(refusal.value).startswith(f"{file}: ")
-    assert words in str(refusal.value)
-    assert "\n" not in str(refusal.value)
+def test_a_wrong_file_is_refused_with_file_key_value_and_rule(change: str, words: str) -> None:
+    assert words in refusal(LB + change + "\n")
 
 
 @pytest.mark.parametrize(
@@ -505,18 +469,16 @@ def test_a_wrong_file_is_refused_with_file_key_value_and_rule(tmp_path: Path, ch
         ),
     ],
 )
-def test_impossible_combinations_are_refused(tmp_path: Path, before: str, after: str, words: str) -> None:
-    with pytest.raises(ConfigError, match=r"lb\.toml: ") as refusal:
-        load_lb(written(tmp_path, LB.replace(before, after)))
-    assert words in str(refusal.value)
+def test_impossible_combinations_are_refused(before: str, after: str, words: str) -> None:
+    assert words in refusal(LB.replace(before, after))
 
 
-@pytest.mark.parametrize(("load", "rest"), [(load_lb, LB), (load_node, NODE)])
-def test_certificates_are_three_files_or_none(tmp_path: Path, load: Callable[[Path], Any], rest: str) -> None:
-    assert load(written(tmp_path, rest)).tls is None
+@pytest.mark.parametrize(("load", "rest"), [(load_lb, LB), (load_node, MINIMAL_NODE)])
+def test_certificates_are_three_files_or_none(load: Callable[[Path], Any], rest: str) -> None:
+    assert loaded(rest, load).tls is None
     tls = '[tls]\nca = "/etc/gale/ca.crt"\ncert = "/etc/gale/own.crt"\nkey = "/etc/gale/own.key"\n'
     expected = TlsFiles(Path("/etc/gale/ca.crt"), Path("/etc/gale/own.crt"), Path("/etc/gale/own.key"))
-    files = load(written(tmp_path, rest + tls)).tls
+    files = loaded(rest + tls, load).tls
     assert TlsFiles(files.ca, files.cert, files.key) == expected
 
 
@@ -539,34 +501,43 @@ def test_check_reads_the_certificates_too(tmp_path: Path, who: str, certificate:
         role, name = certificate.split()
         write(tmp_path, "own", issue(ca, Identity(Role(role), name), datetime.now(UTC)))
     tls = f'[tls]\nca = "{tmp_path}/ca.crt"\ncert = "{tmp_path}/own.crt"\nkey = "{tmp_path}/own.key"\n'
-    file = written(tmp_path, (LB if who == "lb" else NODE + '[node]\nname = "web-1"\n') + tls)
+    file = tmp_path / "given.toml"
+    file.write_text((LB if who == "lb" else MINIMAL_NODE + '[node]\nname = "web-1"\n') + tls)
     result = CliRunner().invoke(gale_lb if who == "lb" else gale_node, ["--config", str(file), "--check"])
     assert words in result.output
     assert (result.exit_code == 0) is ("valid" in words)
 
 
-def test_a_node_needs_an_address_for_each_load_balancer(tmp_path: Path) -> None:
-    assert load_node(written(tmp_path, NODE)).weight == 1
+def test_a_node_needs_an_address_for_each_load_balancer() -> None:
     for wrong in ("{ port = 1 }", '{ ip = "10.0.0.1", hostname = "lb" }'):
-        with pytest.raises(ConfigError, match="needs either ip or hostname"):
-            load_node(written(tmp_path, f"[load_balancer]\naddresses = [{wrong}]\n"))
+        assert "needs either ip or hostname" in refusal(f"[load_balancer]\naddresses = [{wrong}]\n", load_node)
 
 
-def test_a_node_serves_http_only_where_it_is_configured_to(tmp_path: Path) -> None:
-    node = load_node(written(tmp_path, NODE))
-    assert (node.web_address, node.web_port) == ("off", 5557)
-    assert load_node(written(tmp_path, NODE + '[web]\naddress = "private"\n')).web_address == "private"
-    with pytest.raises(ConfigError, match=r'web.address = "0.0.0.0": must be "off", "loopback"'):
-        load_node(written(tmp_path, NODE + '[web]\naddress = "0.0.0.0"\n'))
+def test_the_defaults_of_a_node_and_its_own_addresses() -> None:
+    node = loaded(MINIMAL_NODE, load_node)
+    assert (node.weight, node.address6, node.web_address, node.web_port) == (1, "", "off", 5557)
+    node = loaded(MINIMAL_NODE + '[node]\naddress6 = "2001:DB8:0::11"\n[web]\naddress = "private"\n', load_node)
+    assert (node.address6, node.web_address) == ("2001:db8::11", "private")
 
 
-def test_a_nodes_ipv6_address(tmp_path: Path) -> None:
-    assert load_node(written(tmp_path, NODE)).address6 == ""
-    table = '[node]\naddress6 = "{}"\n'
-    assert load_node(written(tmp_path, NODE + table.format("2001:DB8:0::11"))).address6 == "2001:db8::11"
-    for wrong in ("", "10.0.0.1", "::1", "fe80::1", "fd00::1%eth0", "ff02::1", "::ffff:10.0.0.1", "::"):
-        with pytest.raises(ConfigError, match=f'node.address6 = "{wrong}": '):
-            load_node(written(tmp_path, NODE + table.format(wrong)))
+@pytest.mark.parametrize(
+    ("table", "words"),
+    [
+        ('[web]\naddress = "0.0.0.0"', 'web.address = "0.0.0.0": must be "off", "loopback"'),
+        *(
+            (f'[node]\naddress6 = "{wrong}"', f'node.address6 = "{wrong}": ')
+            for wrong in ("", "10.0.0.1", "::1", "fe80::1", "fd00::1%eth0", "ff02::1", "::ffff:10.0.0.1", "::")
+        ),
+        ('[health]\ntcp = 80\nhttp = "http://127.0.0.1"', "write one of tcp, tls, http"),
+        *(
+            (f'[health]\nhttp = "{wrong}"', "health.http = ")
+            for wrong in ("ftp://127.0.0.1", "http://[::1/x", "http://127.0.0.1:port/", "http://a b/")
+        ),
+        ('[health]\ntimeout = "5ms"', 'health.timeout = "5ms": must be at least "100ms"'),
+    ],
+)
+def test_a_wrong_file_of_a_node_is_refused(table: str, words: str) -> None:
+    assert words in refusal(MINIMAL_NODE + table, load_node)
 
 
 def test_only_undoing_works_without_a_configuration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -585,25 +556,8 @@ def test_only_undoing_works_without_a_configuration(tmp_path: Path, monkeypatch:
         ('[health]\ncommand = ["/bin/true"]', Check(command=("/bin/true",))),
     ],
 )
-def test_how_a_node_probes_its_service(tmp_path: Path, table: str, probe: Check | None) -> None:
-    assert load_node(written(tmp_path, NODE + table)).probe == probe
-
-
-@pytest.mark.parametrize(
-    ("table", "words"),
-    [
-        ('tcp = 80\nhttp = "http://127.0.0.1"', "write one of tcp, tls, http"),
-        ('http = "ftp://127.0.0.1"', "health.http = "),
-        ('http = "http://[::1/x"', "health.http = "),
-        ('http = "http://127.0.0.1:port/"', "health.http = "),
-        ('http = "http://a b/"', "health.http = "),
-        ('timeout = "5ms"', 'health.timeout = "5ms": must be at least "100ms"'),
-    ],
-)
-def test_an_invalid_probe_is_refused(tmp_path: Path, table: str, words: str) -> None:
-    with pytest.raises(ConfigError) as refusal:
-        load_node(written(tmp_path, f"{NODE}[health]\n{table}\n"))
-    assert words in str(refusal.value)
+def test_how_a_node_probes_its_service(table: str, probe: Check | None) -> None:
+    assert loaded(MINIMAL_NODE + table, load_node).probe == probe
 
 
 def test_a_missing_file_is_reported_in_one_line(tmp_path: Path) -> None:
@@ -611,24 +565,15 @@ def test_a_missing_file_is_reported_in_one_line(tmp_path: Path) -> None:
         load_lb(tmp_path / "none.toml")
 
 
-def test_an_interface_is_enough_for_a_load_balancer_by_itself(tmp_path: Path) -> None:
-    file = tmp_path / "lb.toml"
-    file.write_text('[public_interface]\nnet_interface_public = "eth0"\n')
-    config = load_lb(file)
+def test_an_interface_is_enough_for_a_load_balancer_by_itself() -> None:
+    config = loaded(MINIMAL_LB)
     assert (config.private_interface, config.quorum, config.serves_nodes) == ("eth0", (), False)
-    assert (node_listen_addresses(config, "10.0.0.1"), api_listen_addresses(config, "10.0.0.1")) == (
-        [],
-        ["127.0.0.1:5555"],
-    )
+    assert node_listen_addresses(config, "10.0.0.1") == []
+    assert api_listen_addresses(config, "10.0.0.1") == ["127.0.0.1:5555"]
     assert own_address(config, ["10.0.0.1"]) == "10.0.0.1:9090"
     with pytest.raises(HostError, match="eth0 has no IPv4 address"):
         own_address(config, [])
-    file.write_text('[private_interface]\n[public_interface]\nnet_interface_public = "eth0"\n')
-    config = load_lb(file)
-    assert (node_listen_addresses(config, "10.0.0.1"), len(api_listen_addresses(config, "10.0.0.1"))) == (
-        ["10.0.0.1:7070"],
-        2,
-    )
-    file.write_text('[private_interface]\n[public_interface]\nnet_interface_public = "eth0"\nclients_port = 7070\n')
-    with pytest.raises(ConfigError, match="load balancers themselves listen there"):
-        load_lb(file)
+    config = loaded(f"[private_interface]\n{MINIMAL_LB}")
+    assert node_listen_addresses(config, "10.0.0.1") == ["10.0.0.1:7070"]
+    assert len(api_listen_addresses(config, "10.0.0.1")) == 2
+    assert "load balancers themselves listen there" in refusal(f"[private_interface]\n{MINIMAL_LB}clients_port = 7070")

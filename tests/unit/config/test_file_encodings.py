@@ -7,11 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from gale.config import load_lb, load_node
-from gale.errors import ConfigError, HostError
+from gale.config import load_node
+from gale.errors import HostError
 from gale.net.certificates import issue, make_ca, write
 from gale.net.identities import Identity, Role
 from gale.net.tls import Credentials
+from tests.unit.config.files import loaded, refusal
 
 LB = """\
 # café
@@ -36,12 +37,9 @@ NODE = '# café\nload_balancer.addresses = [{ ip = "192.168.1.2" }]\nnode.name =
         (codecs.BOM_UTF32_LE, "utf-32-le"),
     ],
 )
-def test_an_encoding_with_a_byte_order_mark_is_read(tmp_path: Path, ends: str, mark: bytes, encoding: str) -> None:
-    lb, node = tmp_path / "lb.toml", tmp_path / "node.toml"
-    lb.write_bytes(mark + LB.replace("\n", ends).encode(encoding))
-    node.write_bytes(mark + NODE.replace("\n", ends).encode(encoding))
-    assert load_lb(lb).public_interface == "eth1"
-    assert load_node(node).name == "web-1"
+def test_an_encoding_with_a_byte_order_mark_is_read(ends: str, mark: bytes, encoding: str) -> None:
+    assert loaded(mark + LB.replace("\n", ends).encode(encoding)).public_interface == "eth1"
+    assert loaded(mark + NODE.replace("\n", ends).encode(encoding), load_node).name == "web-1"
 
 
 @pytest.mark.parametrize(
@@ -76,13 +74,8 @@ def test_an_encoding_with_a_byte_order_mark_is_read(tmp_path: Path, ends: str, m
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_other_encodings_are_refused_with_their_cause(tmp_path: Path, data: bytes, words: str) -> None:
-    file = tmp_path / "lb.toml"
-    file.write_bytes(data)
-    with pytest.raises(ConfigError) as refusal:
-        load_lb(file)
-    assert words in str(refusal.value)
-    assert "\n" not in str(refusal.value)
+def test_other_encodings_are_refused_with_their_cause(data: bytes, words: str) -> None:
+    assert words in refusal(data)
 
 
 @pytest.mark.parametrize("which", ["ca.crt", "web-1.crt", "web-1.key"])
@@ -99,7 +92,6 @@ def test_certificates_in_another_form_are_refused_with_their_cause(tmp_path: Pat
     file.write_bytes(codecs.BOM_UTF16_LE + plain.decode().encode("utf-16-le"))
     with pytest.raises(HostError, match=f"{which}: not in PEM form: it begins with a byte-order mark"):
         Credentials(*files)
-    file.write_bytes(plain)
     file.write_bytes(base64.b64decode(b"".join(plain.splitlines()[1:-1])))
     with pytest.raises(HostError, match=f"{which}: not in PEM form but in DER"):
         Credentials(*files)

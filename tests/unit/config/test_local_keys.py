@@ -1,22 +1,17 @@
 """Tests the keys of lb.toml that name a program on this machine: [local_check] and address_command."""
 
-from pathlib import Path
-
 import pytest
 
 from gale.config.address_command import AddressCommand
 from gale.config.health import LocalProbe
-from gale.config.lb import LbConfig, parse_lb
 from gale.core.config.check import Check
-from gale.errors import ConfigError
-
-
-def parsed(text: str) -> LbConfig:
-    return parse_lb(Path("lb.toml"), f'[public_interface]\nnet_interface_public = "eth0"\n{text}\n')
+from tests.unit.config.files import MINIMAL_LB, loaded, refusal
 
 
 def test_a_file_may_only_move_an_address_to_a_local_program() -> None:
-    config = parsed('clients_port = false\n[[floating_address]]\npublic = ["192.0.2.9"]\n[local_check]\ntcp = 443')
+    config = loaded(
+        MINIMAL_LB + 'clients_port = false\n[[floating_address]]\npublic = ["192.0.2.9"]\n[local_check]\ntcp = 443'
+    )
     assert config.local_check == LocalProbe(Check(tcp=443), 1.0, 1.0)
     assert (config.shared.services, config.warnings) == ((), ())
 
@@ -31,12 +26,12 @@ def test_a_file_may_only_move_an_address_to_a_local_program() -> None:
     ],
 )
 def test_an_address_command_is_a_list_or_a_table(value: str, command: AddressCommand) -> None:
-    assert parsed(f"address_command = {value}").address_command == command
+    assert loaded(MINIMAL_LB + f"address_command = {value}").address_command == command
 
 
 def test_neither_key_is_shared_or_shown_with_its_secrets() -> None:
-    config = parsed('address_command = ["curl", "Sesame"]\n[local_check]\ncommand = ["pgrep", "Sesame"]')
-    assert config.shared == parsed("").shared
+    config = loaded(MINIMAL_LB + 'address_command = ["curl", "Sesame"]\n[local_check]\ncommand = ["pgrep", "Sesame"]')
+    assert config.shared == loaded(MINIMAL_LB).shared
     assert config.own["local_check"] == "command pgrep ***"
     assert config.own["public_interface.address_command"] == "gained: curl ***; lost: curl ***"
     assert "Sesame" not in str(config.own)
@@ -60,7 +55,6 @@ def test_neither_key_is_shared_or_shown_with_its_secrets() -> None:
     ],
 )
 def test_a_mistake_is_named_without_secrets(text: str, message: str) -> None:
-    with pytest.raises(ConfigError) as refusal:
-        parsed(text)
-    assert message in str(refusal.value)
-    assert "Sesame" not in str(refusal.value)
+    line = refusal(MINIMAL_LB + text)
+    assert message in line
+    assert "Sesame" not in line

@@ -13,16 +13,12 @@ from gale.config.reading import keys_in, read, type_at
 from gale.core.config.config_change import OPERATOR, change_of
 from gale.errors import ConfigError
 from gale.kubernetes.config import load_kubernetes
+from tests.unit.config.files import MINIMAL_LB as LB
+from tests.unit.config.files import MINIMAL_NODE as NODE
+from tests.unit.config.files import loaded, refusal
 
-LB = '[public_interface]\nnet_interface_public = "eth0"\n'
-NODE = '[load_balancer]\naddresses = ["10.0.0.2"]\n'
 LISTED = f'{LB}[[node]]\naddress = "10.0.0.5"\n'
 SERVICE = f'{LB}[[service]]\nname = "web"\nport = 80\n'
-
-
-def written(tmp_path: Path, text: str) -> Path:
-    (tmp_path / "file.toml").write_text(text)
-    return tmp_path / "file.toml"
 
 
 @pytest.mark.parametrize(
@@ -55,10 +51,8 @@ def written(tmp_path: Path, text: str) -> Path:
         (load_kubernetes, "[[pool]]\nrange = []", "did you mean ranges?"),
     ],
 )
-def test_the_message_names_the_remedy(tmp_path: Path, load: Any, text: str, words: str) -> None:
-    with pytest.raises(ConfigError) as refusal:
-        load(written(tmp_path, text))
-    assert words in str(refusal.value)
+def test_the_message_names_the_remedy(load: Any, text: str, words: str) -> None:
+    assert words in refusal(text, load)
 
 
 def test_files_for_apply_and_calls_of_the_api_get_the_same_suggestions() -> None:
@@ -68,11 +62,11 @@ def test_files_for_apply_and_calls_of_the_api_get_the_same_suggestions() -> None
         change_of({"service": [{"name": "web", "port": 80, "targetPort": 81}]}, OPERATOR, whole=True)
 
 
-def test_load_balancers_can_be_listed_as_plain_addresses(tmp_path: Path) -> None:
+def test_load_balancers_can_be_listed_as_plain_addresses() -> None:
     quorum = f'{LB}[load_balancer_quorum]\naddresses = ["10.0.0.2", "10.0.0.3:9091", {{ ip = "10.0.0.4" }}]'
-    assert load_lb(written(tmp_path, quorum)).quorum == ("10.0.0.2:9090", "10.0.0.3:9091", "10.0.0.4:9090")
+    assert loaded(quorum).quorum == ("10.0.0.2:9090", "10.0.0.3:9091", "10.0.0.4:9090")
     node = '[load_balancer]\naddresses = ["10.0.0.2", "lb.example.org:7071"]\n[node]\nname = "web-1"'
-    assert load_node(written(tmp_path, node)).load_balancers == ("10.0.0.2:7070", "lb.example.org:7071")
+    assert loaded(node, load_node).load_balancers == ("10.0.0.2:7070", "lb.example.org:7071")
 
 
 def wrong_files(root: Any) -> Iterator[dict[str, Any]]:

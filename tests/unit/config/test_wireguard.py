@@ -5,32 +5,28 @@ from pathlib import Path
 import pytest
 
 from gale.cli.subcommands.wireguard import make_key
-from gale.config import load_lb, load_node
+from gale.config import load_node
 from gale.config.wireguard import WireGuardLoadBalancer, invitation
 from gale.errors import ConfigError
 from gale.net.wireguard_keys import new_private_key, public_key, read_key
+from tests.unit.config.files import MINIMAL_LB, loaded, refusal
 
-KEY, OTHER = (public_key(new_private_key()) for _ in range(2))
+KEY = public_key(new_private_key())
 ENTRY = f'{{ ip = "10.99.0.1", endpoint = "198.51.100.2:51820", key = "{KEY}" }}'
 NETWORK = '[private_interface.wireguard]\nnetwork = "10.99.0.0/16"\n'
 
 
-def lb_toml(folder: Path, entries: str = ENTRY, table: str = NETWORK) -> Path:
-    file = folder / "lb.toml"
-    file.write_text(
-        f'[private_interface]\nnet_interface_private = "gale0"\n{table}'
-        f'[public_interface]\nnet_interface_public = "eth0"\n'
-        f"[load_balancer_quorum]\naddresses = [{entries}]\n"
-    )
-    return file
+def lb_toml(entries: str = ENTRY, table: str = NETWORK) -> str:
+    private = f'[private_interface]\nnet_interface_private = "gale0"\n{table}'
+    return f"{private}{MINIMAL_LB}[load_balancer_quorum]\naddresses = [{entries}]\n"
 
 
-def test_the_network_of_load_balancers(tmp_path: Path) -> None:
-    wireguard = load_lb(lb_toml(tmp_path)).wireguard
+def test_the_network_of_load_balancers() -> None:
+    wireguard = loaded(lb_toml()).wireguard
     assert wireguard
     assert (wireguard.network, wireguard.key_file) == ("10.99.0.0/16", Path("/var/lib/gale/wireguard.key"))
     assert wireguard.members == (WireGuardLoadBalancer("10.99.0.1", "198.51.100.2:51820", KEY),)
-    assert load_lb(lb_toml(tmp_path, '{ ip = "10.99.0.1" }', "")).wireguard is None
+    assert loaded(lb_toml('{ ip = "10.99.0.1" }', "")).wireguard is None
 
 
 @pytest.mark.parametrize(
@@ -46,29 +42,21 @@ def test_the_network_of_load_balancers(tmp_path: Path) -> None:
         (ENTRY, NETWORK.replace("/16", "/31"), 'write e.g. "10.99.0.0/16"'),
     ],
 )
-def test_invalid_settings_are_refused_in_one_line(tmp_path: Path, entries: str, table: str, why: str) -> None:
-    with pytest.raises(ConfigError) as refused:
-        load_lb(lb_toml(tmp_path, entries, table))
-    assert why in str(refused.value)
-    assert "\n" not in str(refused.value)
+def test_invalid_settings_are_refused_in_one_line(entries: str, table: str, why: str) -> None:
+    assert why in refusal(lb_toml(entries, table))
 
 
-def test_an_invitation_is_a_whole_configuration(tmp_path: Path) -> None:
-    file, private_key, member = (
-        tmp_path / "web-1.toml",
-        new_private_key(),
-        WireGuardLoadBalancer("10.99.0.1", "[fd00::1]:51820", KEY),
-    )
-    file.write_text(invitation("web-1", "10.99.0.17/16", private_key, [(member, 7071)]))
-    config = load_node(file)
+def test_an_invitation_is_a_whole_configuration() -> None:
+    private_key, member = new_private_key(), WireGuardLoadBalancer("10.99.0.1", "[fd00::1]:51820", KEY)
+    text = invitation("web-1", "10.99.0.17/16", private_key, [(member, 7071)])
+    config = loaded(text, load_node)
     assert (config.name, config.load_balancers, config.address) == ("web-1", ("10.99.0.1:7071",), "10.99.0.17")
     assert config.wireguard
     assert (config.wireguard.members, config.wireguard.invitation) == ((member,), private_key)
     assert private_key not in repr(config)
-    file.write_text(file.read_text().replace(private_key, "secret"))
-    with pytest.raises(ConfigError, match=r"wireguard\.key: not a WireGuard key") as refused:
-        load_node(file)
-    assert "secret" not in str(refused.value)
+    line = refusal(text.replace(private_key, "secret"), load_node)
+    assert "wireguard.key: not a WireGuard key" in line
+    assert "secret" not in line
 
 
 def test_a_key_is_made_once_and_only_its_owner_reads_it(tmp_path: Path) -> None:

@@ -16,8 +16,25 @@ from gale.core.state.commands import (
     Passed,
     SetAlive,
 )
-from gale.core.state.outcome import Applied, Outcome, Rejected
-from tests.unit.states import DB, SHARED, WEB, A, B, C, announce, applied, cluster, node, owners, rise, routing, seen
+from gale.core.state.outcome import Rejected
+from tests.unit.states import (
+    DB,
+    SHARED,
+    WEB,
+    A,
+    B,
+    C,
+    announce,
+    applied,
+    cluster,
+    node,
+    owners,
+    refusal,
+    rejection,
+    rise,
+    routing,
+    seen,
+)
 from tests.unit.strategies import put
 
 
@@ -34,12 +51,6 @@ def test_a_node_routes_once_a_majority_has_three_checks_in_a_row() -> None:
     state = applied(state, seen(B, Passed(WEB, 3)))
     assert node(state).phase is Phase.ROUTING
     assert owners(state) == {node(state).number}
-
-
-def test_a_node_that_reports_to_one_load_balancer_needs_only_its_vote() -> None:
-    alone = replace(WEB, reports_to=1)
-    state = applied(cluster(), *(seen(A, Passed(alone, count)) for count in (1, 2, 3)))
-    assert node(state).phase is Phase.ROUTING
 
 
 def test_one_load_balancer_with_a_broken_link_removes_nothing_and_two_do() -> None:
@@ -63,15 +74,14 @@ def test_a_dead_load_balancer_has_no_vote() -> None:
     assert node(state).phase is Phase.ROUTING
 
 
-def test_a_node_that_falls_too_often_is_banned_and_comes_back_when_the_ban_ends() -> None:
+def test_a_node_that_falls_too_often_is_banned_under_any_name_until_the_ban_ends() -> None:
     state = fall(rise(fall(routing(WEB))), time_ms=7_000)
     assert node(state).phase is Phase.BANNED
     assert node(state).banned_until_ms == 67_000
-    _, outcome = put(state, seen(A, Passed(WEB, 1)))
-    assert isinstance(outcome, Applied)
-    assert outcome.refusals[0].reason == "the node is banned"
-    _, early = put(state, LiftBans(66_999))
-    assert isinstance(early, Rejected)
+    assert refusal(state, WEB) == "the node is banned"
+    assert "banned as node web" in refusal(state, replace(WEB, id="innocent"))
+    assert node(put(state, seen(A, Goodbye("web")))[0]).phase is Phase.BANNED
+    assert rejection(put(state, LiftBans(66_999))[1])
     state = applied(state, LiftBans(67_000))
     assert (node(state).phase, node(state).fails, dict(node(state).checks)) == (Phase.JOINING, 0, {})
     assert node(rise(state)).phase is Phase.ROUTING
@@ -83,12 +93,6 @@ def test_goodbye_and_not_serving_take_a_node_out_at_once_and_only_the_second_cou
     broken = applied(routing(WEB), seen(A, NotServing("web")))
     assert (node(broken).phase, node(broken).fails) == (Phase.FAILED, 1)
     assert owners(left) == owners(broken) == set()
-
-
-def test_goodbye_does_not_end_a_ban() -> None:
-    banned = fall(rise(fall(routing(WEB))))
-    state, _ = put(banned, seen(A, Goodbye("web")))
-    assert node(state).phase is Phase.BANNED
 
 
 def test_a_drain_outlives_a_failure() -> None:
@@ -103,32 +107,13 @@ def test_a_drain_outlives_a_failure() -> None:
 
 def test_a_name_has_one_address_and_an_address_one_name() -> None:
     state = routing(WEB)
-    for identity_conflict, word in (
-        (replace(WEB, address="10.1.0.9"), "name is taken"),
-        (replace(WEB, id="x"), "is taken by"),
-    ):
-        after, outcome = put(state, seen(A, Passed(identity_conflict, 1)))
-        assert isinstance(outcome, Applied)
-        assert word in outcome.refusals[0].reason
-        assert after.nodes == state.nodes
+    assert "name is taken" in refusal(state, replace(WEB, address="10.1.0.9"))
+    assert "is taken by" in refusal(state, replace(WEB, id="x"))
 
 
 def test_a_node_may_come_back_with_another_address_once_it_is_gone() -> None:
     state = applied(routing(WEB), seen(A, Goodbye("web")), seen(A, Passed(replace(WEB, address="10.1.0.9"), 1)))
     assert (node(state).info.address, node(state).phase) == ("10.1.0.9", Phase.JOINING)
-
-
-def test_a_banned_address_cannot_take_another_name() -> None:
-    banned = fall(rise(fall(routing(WEB))))
-    _, outcome = put(banned, seen(A, Passed(replace(WEB, id="innocent"), 1)))
-    assert isinstance(outcome, Applied)
-    assert "banned as node web" in outcome.refusals[0].reason
-
-
-def test_weights_move_slots_in_proportion() -> None:
-    state = routing(WEB, replace(DB, weight=3))
-    slots = list(memoryview(state.tables["default"].owners).cast("H"))
-    assert slots.count(node(state, DB).number) == 3 * slots.count(node(state, WEB).number)
 
 
 def test_the_generation_counts_views_and_nothing_else() -> None:
@@ -143,8 +128,9 @@ def test_with_enforcement_a_load_balancer_that_differs_is_ignored_with_a_reason(
     state = applied(ClusterState(), announce(A, leads=True, enforces=True), announce(B), announce(C, other))
     assert state.voters() == {A, B}
     _, outcome = put(state, seen(C, Passed(WEB, 1)))
-    assert isinstance(outcome, Rejected)
-    assert "after_fails is -1 in its file and 2 in the cluster (gale-ctl config diff shows 1 more)" in outcome.reason
+    assert "after_fails is -1 in its file and 2 in the cluster (gale-ctl config diff shows 1 more)" in rejection(
+        outcome
+    )
 
 
 def test_without_enforcement_a_difference_is_only_shown() -> None:
@@ -165,9 +151,10 @@ def test_nodes_are_evaluated_again_when_the_voters_change() -> None:
 
 
 def test_a_node_whose_services_do_not_exist_is_refused_with_a_reason() -> None:
-    _, outcome = put(cluster(), seen(A, Passed(replace(WEB, services=("postoffice",)), 1)))
-    assert isinstance(outcome, Applied)
-    assert outcome.refusals[0].reason == "none of its services postoffice exists: there are default"
+    assert (
+        refusal(cluster(), replace(WEB, services=("postoffice",)))
+        == "none of its services postoffice exists: there are default"
+    )
 
 
 def test_reports_before_an_announcement_are_rejected() -> None:
@@ -190,16 +177,11 @@ def test_when_all_numbers_are_taken_the_node_gone_longest_is_forgotten() -> None
         return {info.id: Node(info, number, phase, since_ms=number) for number, info in enumerate(infos, first)}
 
     full = replace(cluster(), nodes=crowd(1, Phase.LEFT))
-    state: ClusterState
-    outcome: Outcome
-    state, outcome = put(full, seen(A, Passed(WEB, 1)))
-    assert isinstance(outcome, Applied)
+    state = applied(full, seen(A, Passed(WEB, 1)))
     assert len(state.nodes) == MAX_NODES
     assert "n1" not in state.nodes
     assert node(state).number == 1
-    _, outcome = put(replace(full, nodes=crowd(1, Phase.BANNED)), seen(A, Passed(WEB, 1)))
-    assert isinstance(outcome, Applied)
-    assert "the node table is full" in outcome.refusals[0].reason
+    assert "the node table is full" in refusal(replace(full, nodes=crowd(1, Phase.BANNED)), WEB)
 
 
 def test_a_node_without_an_ipv6_address_has_no_share_of_a_service_that_needs_one() -> None:
@@ -238,14 +220,10 @@ def test_an_ipv6_address_has_one_name_too() -> None:
     first = replace(WEB, address6="fd00::1")
     state = routing(first)
     thief = replace(DB, address6="fd00::1")
-    _, outcome = put(state, seen(A, Passed(thief, 1)))
-    assert isinstance(outcome, Applied)
-    assert outcome.refusals[0].reason == "its address fd00::1 is taken by node web"
+    assert refusal(state, thief) == "its address fd00::1 is taken by node web"
     banned = fall(rise(fall(state), first))
     assert node(banned).phase is Phase.BANNED
-    _, outcome = put(banned, seen(A, Passed(thief, 1)))
-    assert isinstance(outcome, Applied)
-    assert outcome.refusals[0].reason == "its address fd00::1 is banned as node web"
+    assert refusal(banned, thief) == "its address fd00::1 is banned as node web"
     changed = applied(state, seen(A, Passed(replace(WEB, address6="fd00::7"), 3)), seen(A, Passed(thief, 1)))
     assert changed.nodes["db"].info.address6 == "fd00::1"
     assert changed.addresses == {"10.1.0.1": ("web",), "fd00::7": ("web",), "10.1.0.2": ("db",), "fd00::1": ("db",)}

@@ -9,7 +9,6 @@ import pytest
 
 import gale
 from gale.codec.backup import pack_backup, unpack_backup
-from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core.backup import LEFT_OUT, OBSERVED, Origin, differences, in_use, with_awaited_nodes
 from gale.core.changes.owners import undo
 from gale.core.config.config_change import FILE, change_of
@@ -31,6 +30,7 @@ from tests.unit.core.sample_clusters import (
     put,
     used,
 )
+from tests.unit.states import from_snapshot, rejection
 from tests.unit.strategies import LOAD_BALANCERS
 
 SAMPLE = Path(__file__).parents[1] / "samples/format-1.backup"
@@ -105,8 +105,7 @@ def test_a_cluster_in_use_needs_force_which_takes_later_changes_back(command: c.
     before = after(installed(), *checking_in("plain"))
     state = after(before, command)
     refused, outcome = restored(state, packed(before))
-    assert isinstance(outcome, Rejected)
-    assert "--force" in outcome.reason
+    assert "--force" in rejection(outcome)
     assert unchanged(state, refused)
     forced = after(restored(state, packed(before), force=True)[0], *checking_in("plain"))
     assert (forced.owners, forced.nodes, forced.tables.keys()) == (before.owners, before.nodes, {"web"})
@@ -154,9 +153,7 @@ def test_nothing_changes_before_the_last_piece_and_the_pieces_survive_a_snapshot
     *first, last = pieces(packed(used()))
     state = after(installed(), *first)
     assert unchanged(installed(), replace(state, restoring=()))
-    reader = SnapshotReader()
-    reader.feed(b"".join(encode_snapshot(state, (b"", 1, 1), (b"", 2, 1))))
-    assert after(reader.finish()[0], last) == after(state, last)
+    assert after(from_snapshot(state), last) == after(state, last)
     assert not after(state, last).restoring
     assert not after(state, c.Restore(NOW_MS, more=True)).restoring
     assert isinstance(put(after(state, first[0]), last)[1], Rejected), "another restore has begun"
@@ -164,8 +161,7 @@ def test_nothing_changes_before_the_last_piece_and_the_pieces_survive_a_snapshot
 
 def test_a_restore_waits_until_every_load_balancer_knows_it() -> None:
     _, outcome = restored(after(installed(), announce(LOAD_BALANCERS[1], "0.4.0")), packed(used()))
-    assert isinstance(outcome, Rejected)
-    assert "upgrade it first" in outcome.reason
+    assert "upgrade it first" in rejection(outcome)
 
 
 def test_a_file_that_is_changed_or_cut_anywhere_is_refused() -> None:
@@ -194,8 +190,7 @@ def sealed(content: bytes) -> bytes:
 )
 def test_a_refused_file_changes_nothing(damage, reason: str) -> None:
     state, outcome = restored(installed(), damage(packed(used())))
-    assert isinstance(outcome, Rejected)
-    assert reason in outcome.reason
+    assert reason in rejection(outcome)
     assert unchanged(installed(), state)
 
 
@@ -208,11 +203,8 @@ def test_the_sample_of_format_1_is_restored() -> None:
         "team": ["service shop", "floating_address 203.0.113.10"],
     }
     assert state.shared.by_name["shop"].drained_nodes == ("plain",)
-    assert [(revision.number, revision.owner) for revision in state.history] == [
-        (1, FILE),
-        (2, "team"),
-        (3, "operator"),
-    ]
+    revisions = [(revision.number, revision.owner) for revision in state.history]
+    assert revisions == [(1, FILE), (2, "team"), (3, "operator")]
     assert undo(state).remove == ("service mail",)
     assert [ban.owner for ban in state.bans.get("192.0.2.7")] == ["", "sshd"]
     nodes = state.nodes

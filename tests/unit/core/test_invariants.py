@@ -8,15 +8,15 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from gale.codec.commands import decode, encode
-from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core.forwarding.plan import plan
 from gale.core.forwarding.view import View
 from gale.core.health.node_health import HealthChange, health_change, screen_report
 from gale.core.state.cluster_state import MAX_TRANSITIONS, ClusterState, NodeInfo, Phase
-from gale.core.state.commands import Announce, Command, Report, SetClock
+from gale.core.state.commands import Command, Report, SetClock
 from gale.core.state.outcome import Applied
 from tests.support.fakes import after
-from tests.unit.strategies import LOAD_BALANCERS, PLAIN, announcements, commands, proposed, put
+from tests.unit.states import A, B, C, announce, applied, from_snapshot
+from tests.unit.strategies import PLAIN, commands, proposed, put
 
 logs = st.lists(commands, max_size=30)
 slow = settings(max_examples=60, suppress_health_check=[HealthCheck.too_slow])
@@ -24,20 +24,7 @@ slow = settings(max_examples=60, suppress_health_check=[HealthCheck.too_slow])
 
 def started() -> ClusterState:
     """Return a state with three load balancers that agree, so that most generated reports count."""
-    state = ClusterState()
-    for position, address in enumerate(LOAD_BALANCERS):
-        state, _ = put(state, Announce(0, address, "10.0.0.1:5555", "0.1.0", PLAIN, False, position == 0))
-    return state
-
-
-def restored(state: ClusterState) -> ClusterState:
-    """Write the state to a snapshot, and read it again."""
-    entries, reader = ((b"\x01", 7, 2), (b"\x00command", 8, 3)), SnapshotReader()
-    for piece in encode_snapshot(state, *entries):
-        reader.feed(piece)
-    read, *its_entries = reader.finish()
-    assert tuple(its_entries) == entries
-    return read
+    return applied(ClusterState(), announce(A, PLAIN, leads=True), announce(B, PLAIN), announce(C, PLAIN))
 
 
 def run(log: Sequence[Command]) -> list[ClusterState]:
@@ -78,21 +65,20 @@ def test_every_routing_node_of_a_service_has_its_share(log: list[Command]) -> No
 @slow
 @given(logs)
 def test_equal_logs_give_equal_states_also_through_the_codec(log: list[Command]) -> None:
-    assert run(log)[-1] == run([decode(encode(proposed(command, 1))).command for command in log])[-1]
-
-
-@slow
-@given(logs)
-def test_a_state_survives_its_snapshot(log: list[Command]) -> None:
-    state = run(log)[-1]
-    assert restored(state) == state
+    proposals = [proposed(command, 7, epoch=1_753_000_000_000) for command in log]
+    decoded = [decode(encode(proposal)) for proposal in proposals]
+    assert decoded == proposals
+    assert run(log)[-1] == run([proposal.command for proposal in decoded])[-1]
 
 
 @slow
 @given(logs, logs)
-def test_a_state_read_from_its_snapshot_evolves_like_the_original(log: list[Command], rest: list[Command]) -> None:
+def test_a_state_survives_its_snapshot_and_then_evolves_like_the_original(
+    log: list[Command], rest: list[Command]
+) -> None:
     state = run(log)[-1]
-    other = restored(state)
+    other = from_snapshot(state)
+    assert other == state
     for command in rest:
         (state, outcome), (other, its_outcome) = put(state, command), put(other, command)
         assert (state, outcome) == (other, its_outcome)
@@ -100,19 +86,12 @@ def test_a_state_read_from_its_snapshot_evolves_like_the_original(log: list[Comm
 
 @slow
 @given(logs)
-def test_numbers_and_forwarding_addresses_are_unique(log: list[Command]) -> None:
+def test_the_address_index_matches_the_nodes_and_no_number_or_address_is_used_twice(log: list[Command]) -> None:
     for state in run(log):
         numbers = [node.number for node in state.nodes.values()]
         assert len(numbers) == len(set(numbers))
-        views = list(state.view().nodes.values())
-        given = [address for addresses in views for address in addresses if address]
+        given = [address for addresses in state.view().nodes.values() for address in addresses if address]
         assert len(given) == len(set(given))
-
-
-@slow
-@given(logs)
-def test_the_address_index_matches_the_nodes_and_no_address_is_used_twice(log: list[Command]) -> None:
-    for state in run(log):
         index: dict[str, tuple[str, ...]] = {}
         for name, node in sorted(state.nodes.items()):
             for address in node.info.addresses:
@@ -190,9 +169,3 @@ def test_a_plan_cut_off_after_any_write_leaves_no_slot_without_its_node(
             rest = after(rest, again)
         assert (rest.nodes, rest.slots) == (new.nodes, new.slots)
     assert (view.nodes, view.slots) == (new.nodes, new.slots)
-
-
-@given(announcements)
-def test_announcements_survive_the_codec(command: Command) -> None:
-    proposal = proposed(command, 7, epoch=1_753_000_000_000)
-    assert decode(encode(proposal)) == proposal

@@ -19,7 +19,6 @@ from gale.errors import DataplaneError
 WEB = Listener("web", "192.0.2.80", 80, "tcp", 8080)
 WEB6 = replace(WEB, address="2001:db8::80", mode="l3", tunnel=6)
 DNS = Listener("dns", "192.0.2.80", 80, "udp", 53, mode="l2")
-WEB_KEYS: dict[str, object] = {"name": "web", "port": 80}
 SETTINGS = DataplaneSettings("lo", "lo", "10.0.0.1", None, (WEB, WEB6, DNS), slots=64)
 
 
@@ -52,12 +51,7 @@ def test_settings_that_this_machine_cannot_serve_are_refused(change: dict[str, A
 @pytest.mark.parametrize(
     ("services", "floating", "complaint"),
     [
-        ([WEB_KEYS | {"protocols": ["sctp"]}], [], "sctp"),
-        ([WEB_KEYS | {"mode": "nat"}], [], "nat"),
-        ([WEB_KEYS | {"mode": "l3", "tunnel": "ipv5"}], [], "ipv5"),
-        ([WEB_KEYS | {"addresses": ["web.example"]}], [], "web.example"),
         ([{"name": f"s{port}", "port": port} for port in range(1, 4098)], [], "the limit is 4096"),
-        ([], [{"public": []}], "name the address that clients use"),
         ([], [{"public": [f"192.0.2.{host}" for host in range(1, 130)]}], "the limit is 128"),
         ([], [{"public": ["192.0.2.80"], "source": ["web.example"]}], "web.example"),
         ([], [{"public": ["192.0.2.80"]}, {"public": ["2001:db8::80"], "source": ["192.0.2.80"]}], "is used twice"),

@@ -21,7 +21,23 @@ from gale.core.state.commands import (
     Unban,
 )
 from gale.core.state.outcome import Applied, Rejected
-from tests.unit.states import DB, WEB, A, B, applied, cluster, node, owners, rise, routing, seen
+from tests.unit.states import (
+    DB,
+    WEB,
+    A,
+    B,
+    C,
+    announce,
+    applied,
+    cluster,
+    node,
+    owners,
+    refusal,
+    rejection,
+    rise,
+    routing,
+    seen,
+)
 from tests.unit.strategies import proposed, put
 
 ANNA = AuditInfo("operator anna", "new disks")
@@ -32,22 +48,16 @@ def test_a_ban_takes_a_node_out_and_lasts_until_it_is_lifted() -> None:
     assert (node(state).phase, node(state).banned_until_ms, node(state).checks) == (Phase.BANNED, None, {})
     assert owners(state) == {node(state, DB).number}
     assert put(state, LiftBans(10**12))[1] == Rejected("no ban has ended yet")
-    refused, outcome = put(state, seen(A, Passed(WEB, 1)))
-    assert isinstance(outcome, Applied)
-    assert outcome.refusals[0].reason == "the node is banned"
-    state = applied(refused, Unban(0, "web"))
+    assert refusal(state, WEB) == "the node is banned"
+    state = applied(state, Unban(0, "web"))
     assert (node(state).phase, node(state).fails) == (Phase.JOINING, 0)
     assert node(rise(state)).phase is Phase.ROUTING
 
 
-def test_a_temporary_ban_expires() -> None:
+def test_a_temporary_ban_expires_and_may_be_made_longer_or_shorter() -> None:
     state = applied(routing(WEB), Ban(1_000, "web", 5_000))
-    assert node(state).banned_until_ms == 6_000
-    assert node(applied(state, LiftBans(6_000))).phase is Phase.JOINING
-
-
-def test_a_ban_may_be_made_longer_or_shorter() -> None:
-    state = applied(routing(WEB), Ban(1_000, "web", 5_000), Ban(1_000, "web"))
+    assert (node(state).banned_until_ms, node(applied(state, LiftBans(6_000))).phase) == (6_000, Phase.JOINING)
+    state = applied(state, Ban(1_000, "web"))
     assert node(state).banned_until_ms is None
     assert state.transitions[-1].after == "banned"
     assert node(applied(state, Ban(2_000, "web", 5_000))).banned_until_ms == 7_000
@@ -84,8 +94,7 @@ def test_a_repeated_command_changes_nothing(order: Command) -> None:
 def test_an_invalid_command_is_refused_and_changes_nothing(order: Command, words: str) -> None:
     before = routing(WEB)
     state, outcome = put(before, order)
-    assert isinstance(outcome, Rejected)
-    assert words in outcome.reason
+    assert words in rejection(outcome)
     assert (state.nodes, state.transitions) == (before.nodes, before.transitions)
 
 
@@ -148,10 +157,8 @@ def test_events_are_bounded_in_number_and_in_length() -> None:
 
 def test_newer_commands_wait_until_every_load_balancer_knows_them() -> None:
     def versions(*versions: str) -> ClusterState:
-        known = cluster().load_balancers.items()
-        return ClusterState(
-            load_balancers={a: replace(lb, version=v) for (a, lb), v in zip(known, versions, strict=True)}
-        )
+        pairs = zip((A, B, C), versions, strict=True)
+        return applied(cluster(), *(replace(announce(address), version=version) for address, version in pairs))
 
     mixed = versions("0.2.0", "0.2.0", "0.1.7")
     assert "runs gale 0.1.7, which does not know this command" in why_command_unsupported(mixed, Ban(0, "web"))

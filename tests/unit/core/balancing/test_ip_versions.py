@@ -7,7 +7,6 @@ import pytest
 
 from gale.core.balancing.ip_versions import why_clients_are_unserved
 from gale.core.changes.edits import Edit, edited, find_members
-from gale.core.config.keys import InvalidKeyError
 from gale.core.config.shared_config import SharedConfig
 from gale.core.flows.flow_rules import FlowRules
 from gale.core.forwarding.plan import SetSlots, plan
@@ -111,18 +110,3 @@ def test_members_with_ipv6_addresses_are_edited_and_exported() -> None:
     assert tables["service"][0]["nodes"] == [SIX, f"[{SIX}]:81"]
     assert file_of(*tables["service"], node=tables["node"]).digest == log.state.shared.digest
     assert "has it too" in log.set(node=[{"address": ONE, "address6": OTHER_SIX}])
-
-
-@pytest.mark.parametrize(
-    ("node", "words"),
-    [
-        ({"address6": SIX}, "has that in the key address"),
-        ({"address": SIX, "address6": OTHER_SIX}, "has that in the key address"),
-        ({"address": f"[{SIX}]:80"}, "write the address alone"),
-        ({"address": "fe80::1"}, "can reach this machine"),
-        ({"address": ONE, "name": SIX}, "is not this node's address"),
-    ],
-)
-def test_what_cannot_work_is_refused(node: dict[str, str], words: str) -> None:
-    with pytest.raises(InvalidKeyError, match=words):
-        file_of(WEB, node=[node])

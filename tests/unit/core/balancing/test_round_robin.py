@@ -4,11 +4,7 @@ from array import array
 from collections import Counter
 from dataclasses import replace
 
-import pytest
-
 from gale.core.balancing.round_robin import round_of
-from gale.core.config.keys import InvalidKeyError
-from gale.core.config.service import read_service
 from gale.core.forwarding.plan import SetSlots, WrittenView, plan
 from gale.core.forwarding.slots import SlotTable, pack_weights, rebalance
 from gale.core.forwarding.view import View
@@ -59,18 +55,3 @@ def test_the_table_is_written_again_when_round_robin_is_switched() -> None:
         assert write == SetSlots("db", hashed.slots["db"], view.weights.get("db", b""))
         written.take(write)
         assert written.view == view
-
-
-@pytest.mark.parametrize(
-    ("keys", "advice"),
-    [
-        ({"balance": "round_robin", "mode": "l2"}, "use mode l4"),
-        ({"balance": "round_robin", "mode": "l3"}, "use mode l4"),
-        ({"balance": "round_robin", "affinity": "client"}, "leave one of them out"),
-        ({"proxy_version": 1}, "without proxy_protocol = true"),
-        ({"proxy_protocol": True, "proxy_version": 3}, "from 1 to 2"),
-    ],
-)
-def test_keys_are_refused_where_they_cannot_work(keys: dict[str, object], advice: str) -> None:
-    with pytest.raises(InvalidKeyError, match=advice):
-        read_service({"name": "db", "port": 5432, **keys})

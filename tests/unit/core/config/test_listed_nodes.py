@@ -1,13 +1,9 @@
 """Tests how [[node]] entries are read, and how listed nodes behave while the load balancers' lists differ."""
 
-import asyncio
 import socket
-from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 
-from gale.config import load_lb
 from gale.core.config.check import Check
 from gale.core.config.listed_node import ListedNode
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
@@ -15,10 +11,10 @@ from gale.core.health.checks.failure_detector import FailureDetector
 from gale.core.state.cluster_state import ClusterState, Phase
 from gale.core.state.commands import Announce, Goodbye, Observation, Passed, Report
 from gale.core.state.listed_nodes import info_of, is_delisted
-from gale.errors import ConfigError
 from gale.net.probe import probe as run
 from gale.net.source_ports import HIGHEST, LOWEST, SourcePorts
 from tests.support.timeouts import WAIT_S
+from tests.unit.config.files import loaded, refusal
 from tests.unit.strategies import put
 
 FILE = """
@@ -38,15 +34,9 @@ protocols = ["udp"]
 """
 
 
-def nodes(folder: Path, text: str) -> tuple[ListedNode, ...]:
-    file = folder / "lb.toml"
-    file.write_text(FILE + text)
-    return load_lb(file).nodes
-
-
-def test_an_address_is_enough(tmp_path: Path) -> None:
+def test_an_address_is_enough() -> None:
     two = '[[node]]\naddress = "10.0.0.5"\n[[node]]\naddress = "10.0.0.6"\n'
-    assert nodes(tmp_path, two) == tuple(ListedNode(a, a) for a in ("10.0.0.5", "10.0.0.6"))
+    assert loaded(FILE + two).nodes == tuple(ListedNode(a, a) for a in ("10.0.0.5", "10.0.0.6"))
 
 
 @pytest.mark.parametrize(
@@ -60,12 +50,12 @@ def test_an_address_is_enough(tmp_path: Path) -> None:
         ('{ command = ["/bin/check", "{address}"] }', Check(command=("/bin/check", "{address}"))),
     ],
 )
-def test_kinds_of_checks(tmp_path: Path, check: str, probe: Check) -> None:
+def test_kinds_of_checks(check: str, probe: Check) -> None:
     own = f'[[node]]\nname = "db"\naddress = "10.0.0.5"\nservices = ["default"]\nweight = 7\ncheck = {check}\n'
     own += "backup = true\n"
-    assert nodes(tmp_path, own) == (ListedNode("db", "10.0.0.5", 7, ("default",), probe, backup=True),)
+    assert loaded(FILE + own).nodes == (ListedNode("db", "10.0.0.5", 7, ("default",), probe, backup=True),)
     usual = f'[node_health]\ncheck = {check}\n[[node]]\naddress = "10.0.0.5"\n'
-    assert [node.check for node in nodes(tmp_path, usual)] == [probe]
+    assert [node.check for node in loaded(FILE + usual).nodes] == [probe]
 
 
 @pytest.mark.parametrize(
@@ -83,18 +73,20 @@ def test_kinds_of_checks(tmp_path: Path, check: str, probe: Check) -> None:
         ('address = "10.0.0.5"\ncheck = { http = "/a b" }', 'write e.g. "/healthz"'),
         ('address = "10.0.0.5"\ncheck = { command = [] }', "write the program and its arguments"),
         ('address = "10.0.0.5"\naddress6 = "fe80::1"', "an address at which the load balancers can reach"),
+        ('address6 = "fd00::6"', "has that in the key address"),
+        ('address = "fd00::6"\naddress6 = "fd00::7"', "has that in the key address"),
+        ('address = "[fd00::6]:80"', "write the address alone"),
+        ('address = "fe80::1"', "can reach this machine"),
+        ('address = "10.0.0.5"\nname = "fd00::6"', "is not this node's address"),
     ],
 )
-def test_an_invalid_node_is_refused_in_one_line(tmp_path: Path, text: str, words: str) -> None:
-    with pytest.raises(ConfigError) as refused:
-        nodes(tmp_path, f"[[node]]\n{text}\n")
-    assert words in str(refused.value)
-    assert "\n" not in str(refused.value)
+def test_an_invalid_node_is_refused_in_one_line(text: str, words: str) -> None:
+    assert words in refusal(f"{FILE}[[node]]\n{text}\n")
 
 
-def test_a_node_with_gale_node_needs_only_a_name_and_a_check(tmp_path: Path) -> None:
+def test_a_node_with_gale_node_needs_only_a_name_and_a_check() -> None:
     text = '[[node]]\nname = "web-1"\ncheck = { tcp = 80 }\n'
-    assert nodes(tmp_path, text) == (ListedNode("web-1", "", check=Check(tcp=80)),)
+    assert loaded(FILE + text).nodes == (ListedNode("web-1", "", check=Check(tcp=80)),)
 
 
 # These tests run while the lists differ.
@@ -107,9 +99,9 @@ DB = ListedNode("db", "10.1.0.1")
 class Trio:
     """A Trio has three load balancers with a list each, whose reports are committed as soon as they are made."""
 
-    def __init__(self) -> None:
+    def __init__(self, listed: ListedNode | None = None) -> None:
         self.state, self.now_ms, self.leader = ClusterState(), 0, A
-        self.lists: dict[str, ListedNode | None] = dict.fromkeys(LOAD_BALANCERS)
+        self.lists: dict[str, ListedNode | None] = dict.fromkeys(LOAD_BALANCERS, listed)
         self.watches = {name: FailureDetector(name) for name in LOAD_BALANCERS}
         for name in LOAD_BALANCERS:
             announce = Announce(0, name, "", "0.3.0", SHARED, False, leads=name == A, members=LOAD_BALANCERS)
@@ -154,8 +146,7 @@ def test_a_node_comes_with_the_leaders_list_and_routes_once_a_majority_has_it() 
 
 
 def test_the_leaders_weight_counts_and_lists_that_differ_fill_no_log() -> None:
-    trio = Trio()
-    trio.lists = dict.fromkeys(LOAD_BALANCERS, DB)
+    trio = Trio(DB)
     trio.rounds()
     heavy = ListedNode("db", "10.1.0.1", weight=5)
     trio.lists[B] = heavy
@@ -167,8 +158,7 @@ def test_the_leaders_weight_counts_and_lists_that_differ_fill_no_log() -> None:
 
 @pytest.mark.parametrize("order", [(A, B, C), (B, C, A)])
 def test_a_node_that_lists_lose_one_by_one_drains_and_never_fails(order: tuple[str, ...]) -> None:
-    trio = Trio()
-    trio.lists = dict.fromkeys(LOAD_BALANCERS, DB)
+    trio = Trio(DB)
     trio.rounds()
     for name in order:
         trio.lists[name] = None
@@ -181,8 +171,7 @@ def test_a_node_that_lists_lose_one_by_one_drains_and_never_fails(order: tuple[s
 
 
 def test_a_dismissed_node_does_not_come_back_by_a_follower_that_still_lists_it() -> None:
-    trio = Trio()
-    trio.lists = dict.fromkeys(LOAD_BALANCERS, DB)
+    trio = Trio(DB)
     trio.rounds()
     trio.state, _ = put(trio.state, Report(trio.now_ms, A, (Goodbye("db"),)))
     trio.lists[A] = None
@@ -192,16 +181,7 @@ def test_a_dismissed_node_does_not_come_back_by_a_follower_that_still_lists_it()
 # These tests cover the checks of one load balancer.
 
 
-@pytest.fixture
-async def port() -> AsyncIterator[int]:
-    async def close(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.close()
-
-    async with await asyncio.start_server(close, "127.0.0.1", 0) as server:
-        yield server.sockets[0].getsockname()[1]
-
-
-async def test_connections_to_nodes_come_from_ports_that_no_flow_has(port: int) -> None:
+async def test_connections_to_nodes_come_from_ports_that_no_flow_has() -> None:
     ports = SourcePorts("127.0.0.1", taken=range(LOWEST, HIGHEST - 1))
     seen = []
     for _ in range(4):
@@ -209,5 +189,6 @@ async def test_connections_to_nodes_come_from_ports_that_no_flow_has(port: int) 
             ports.bind(connection)
             seen.append(connection.getsockname()[1])
     assert seen == [HIGHEST - 1, HIGHEST] * 2
-    for _ in range(4):
-        assert not (await run(Check(tcp=port), WAIT_S, "127.0.0.1", ports)).problem
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        for _ in range(4):
+            assert not (await run(Check(tcp=server.getsockname()[1]), WAIT_S, "127.0.0.1", ports)).problem

@@ -1,13 +1,12 @@
 """Tests services and members in the log: their owners, files, undo and health, and older versions."""
 
+import re
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from gale.codec.changes import parts
-from gale.config import load_lb
 from gale.config.writing import to_toml
 from gale.core.apply import apply_in_steps
 from gale.core.changes.file_edits import is_due
@@ -19,7 +18,7 @@ from gale.core.replication.next_proposal import next_proposal
 from gale.core.state import state_builder
 from gale.core.state.commands import Announce, Configure, NotServing, Report, SetAlive, SlowStart
 from gale.core.state.outcome import Rejected
-from gale.errors import ConfigError
+from tests.unit.config.files import MINIMAL_LB, loaded, refusal
 from tests.unit.service_log import MAIL, NODES, ONE, TWO, WEB, Log, file_of
 from tests.unit.states import A, B, C
 from tests.unit.strategies import proposed
@@ -226,16 +225,12 @@ def test_an_older_version_takes_no_service_away(log: Log) -> None:
     assert list(log.state.tables) == ["web", "mail"]
 
 
-def loaded(folder: Path, text: str) -> Any:
-    (folder / "lb.toml").write_text(text)
-    return load_lb(folder / "lb.toml")
+SERVICE = f"{MINIMAL_LB}[[service]]\nname = 'a'\nport = 1\n"
 
 
-HEAD = '[public_interface]\nnet_interface_public = "eth0"\n'
-SERVICE = f"{HEAD}[[service]]\nname = 'a'\nport = 1\n"
-
-
-def test_an_exported_file_changes_nothing(log: Log, tmp_path: Path) -> None:
+def test_an_exported_file_changes_nothing(
+    log: Log,
+) -> None:
     check = {"http": "/", "headers": {"Authorization": "secret"}}
     log.set({**MAIL, "mode": "l3"}, node=[{"address": "10.1.0.3"}])
     log.set({"name": "a", "port": 1, "nodes": ["one:2"]}, owner="shop")
@@ -243,14 +238,14 @@ def test_an_exported_file_changes_nothing(log: Log, tmp_path: Path) -> None:
     assert "secret" not in str((log.state.transitions, log.state.history, log.state.shared.pairs))
     log.set({"name": "b", "port": 2}, owner="b", floating_address=[{"public": ["203.0.113.1"], "source": ["10.0.0.9"]}])
     before = log.state
-    file = loaded(tmp_path, to_toml({**loaded(tmp_path, HEAD).own_tables, **before.shared.tables()}, "")).shared
+    file = loaded(to_toml({**loaded(MINIMAL_LB).own_tables, **before.shared.tables()}, "")).shared
     assert not log.change(Change.to(FILE, file))
     assert (log.state.owners, file.digest) == (before.owners, before.shared.digest)
 
 
-def test_the_service_default_may_be_left_out(tmp_path: Path) -> None:
-    texts = (SERVICE, f"{SERVICE}nodes = ['{ONE}']", f"{HEAD}clients_port = false")
-    assert [list(loaded(tmp_path, text).shared.by_name) for text in texts] == [["default", "a"], ["a"], []]
+def test_the_service_default_may_be_left_out() -> None:
+    texts = (SERVICE, f"{SERVICE}nodes = ['{ONE}']", f"{MINIMAL_LB}clients_port = false")
+    assert [list(loaded(text).shared.by_name) for text in texts] == [["default", "a"], ["a"], []]
 
 
 @pytest.mark.parametrize(
@@ -265,17 +260,15 @@ def test_the_service_default_may_be_left_out(tmp_path: Path) -> None:
         ("clients_port = false", '[[service]]\nname = "a"\nport = 1', False),
     ],
 )
-def test_a_port_that_the_file_does_not_mention_gets_a_warning(
-    tmp_path: Path, public: str, rest: str, warns: bool
-) -> None:
-    warnings = loaded(tmp_path, f"{HEAD}{public}\n[private_interface]\n{rest}").warnings
+def test_a_port_that_the_file_does_not_mention_gets_a_warning(public: str, rest: str, warns: bool) -> None:
+    warnings = loaded(f"{MINIMAL_LB}{public}\n[private_interface]\n{rest}").warnings
     assert ["the service default forwards port 8080" in warning for warning in warnings] == ([True] if warns else [])
 
 
-def test_a_file_whose_services_have_no_nodes_gets_a_warning(tmp_path: Path) -> None:
-    assert loaded(tmp_path, HEAD).warnings[0].startswith("no node can serve default: list servers as [[node]]")
+def test_a_file_whose_services_have_no_nodes_gets_a_warning() -> None:
+    assert loaded(MINIMAL_LB).warnings[0].startswith("no node can serve default: list servers as [[node]]")
     for rest in ("[private_interface]", f"[[node]]\naddress = '{ONE}'"):
-        assert not loaded(tmp_path, HEAD + rest).warnings
+        assert not loaded(MINIMAL_LB + rest).warnings
 
 
 @pytest.mark.parametrize(
@@ -290,9 +283,8 @@ def test_a_file_whose_services_have_no_nodes_gets_a_warning(tmp_path: Path) -> N
         ("nodes = ['db']", "has this name"),
     ],
 )
-def test_wrong_members_are_refused(tmp_path: Path, keys: str, words: str) -> None:
-    with pytest.raises(ConfigError, match=rf"service\[0\]\.nodes.*{words}"):
-        loaded(tmp_path, SERVICE + keys)
+def test_wrong_members_are_refused(keys: str, words: str) -> None:
+    assert re.search(rf"service\[0\]\.nodes.*{words}", refusal(SERVICE + keys))
 
 
 def test_with_routes_only_l4_is_limited_once_every_load_balancer_knows_that() -> None:

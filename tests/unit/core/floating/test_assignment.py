@@ -1,6 +1,7 @@
 """Tests how floating addresses are assigned: the leader's decisions, and their effect on the state."""
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -13,7 +14,6 @@ from gale.core.floating.reach import Failure, Reach, Span
 from gale.core.replication.next_proposal import next_proposal
 from gale.core.state.cluster_state import ClusterState, Floating
 from gale.core.state.commands import (
-    Announce,
     Assign,
     AuditInfo,
     Command,
@@ -25,6 +25,7 @@ from gale.core.state.commands import (
 )
 from gale.core.state.outcome import Applied, Rejected
 from tests.unit.core.floating.log import ALL, ONE, SECRET, SHARED, TERM, TWO, A, B, C, Log, announce
+from tests.unit.states import rejection
 
 
 def held() -> Log:
@@ -35,8 +36,21 @@ def held() -> Log:
     return log
 
 
-def eligible(*load_balancers: str, ms: int = 0) -> dict[str, int]:
-    return dict.fromkeys(load_balancers, ms)
+def ready(*eligible: str, ms: int = 0, **facts: Any) -> LoadBalancerReadiness:
+    """Return the leader's view in which these load balancers have been eligible for `ms`."""
+    return LoadBalancerReadiness(dict.fromkeys(eligible, ms), **facts)
+
+
+def beside_0_2(state: ClusterState) -> ClusterState:
+    old = replace(state.load_balancers[B], version="0.2.0")
+    return replace(state, load_balancers={**state.load_balancers, B: old})
+
+
+def proposal_of(state: ClusterState, shared: SharedConfig = SHARED, secret: bytes = b"") -> Command | None:
+    """Return what the leader A proposes next, if its file has this configuration."""
+    return next_proposal(
+        state, announce(A, shared, leads=True), leads=True, connected=set(ALL), time_ms=5, secret=secret
+    )
 
 
 def test_a_new_address_has_no_holder_until_the_leader_gives_it_away() -> None:
@@ -60,6 +74,7 @@ def test_an_assignment_that_comes_late_has_no_effect(was: int, term: int) -> Non
 
 def test_a_planned_move_waits_for_the_holder() -> None:
     log = held()
+    assert log.put(Release(0, A, ONE.name, 5)) == Rejected(f"no move of address {ONE.name} is planned")
     assert isinstance(log.put(MoveAddress(0, "2001:db8::10", C, AuditInfo("anna", "new disks"))), Applied)
     moving = log.state.floating[ONE.name]
     assert (moving.holder, moving.index, moving.to) == (A, 5, C)
@@ -71,11 +86,6 @@ def test_a_planned_move_waits_for_the_holder() -> None:
     assert log.state.floating[ONE.name] == Floating(C, log.index, ordered=True)
     event = log.state.transitions[-1]
     assert (event.before, event.after, event.cause) == (A, C, "an operator moves it: new disks")
-
-
-def test_a_release_without_a_planned_move_is_rejected() -> None:
-    log = held()
-    assert log.put(Release(0, A, ONE.name, 5)) == Rejected(f"no move of address {ONE.name} is planned")
 
 
 def test_a_move_back_gives_the_holder_a_new_index() -> None:
@@ -104,8 +114,7 @@ def test_an_invalid_command_is_refused(order: Command, words: str) -> None:
     log.put(DrainLoadBalancer(0, C, True))
     before = log.state.floating, log.state.drained
     outcome = log.put(order)
-    assert isinstance(outcome, Rejected)
-    assert words in outcome.reason
+    assert words in rejection(outcome)
     assert (log.state.floating, log.state.drained) == before
 
 
@@ -120,7 +129,7 @@ def test_a_floating_address_with_changed_ip_addresses_is_a_new_one() -> None:
 
 def test_the_leader_gives_new_addresses_to_those_with_the_fewest() -> None:
     log = Log()
-    everybody = LoadBalancerReadiness(eligible(*ALL), ended_ms={ONE.name: REPORTS_MS, TWO.name: REPORTS_MS})
+    everybody = ready(*ALL, ended_ms={ONE.name: REPORTS_MS, TWO.name: REPORTS_MS})
     assert log.decide(everybody) == (ONE.name, A, True, "it is new")
     log.give(ONE, A)
     assert log.decide(replace(everybody, ended_ms={TWO.name: REPORTS_MS})) == (TWO.name, B, True, "it is new")
@@ -128,15 +137,14 @@ def test_the_leader_gives_new_addresses_to_those_with_the_fewest() -> None:
 
 def test_new_addresses_wait_for_load_balancers_that_start() -> None:
     log = Log()
-    only_b = eligible(B, ms=STARTUP_GRACE_MS)
-    assert log.decide(LoadBalancerReadiness(only_b, ended_ms={ONE.name: STARTUP_GRACE_MS - 1})) is None
-    waited = LoadBalancerReadiness(only_b, ended_ms={ONE.name: STARTUP_GRACE_MS})
+    assert log.decide(ready(B, ms=STARTUP_GRACE_MS, ended_ms={ONE.name: STARTUP_GRACE_MS - 1})) is None
+    waited = ready(B, ms=STARTUP_GRACE_MS, ended_ms={ONE.name: STARTUP_GRACE_MS})
     assert log.decide(waited) == (ONE.name, B, True, "it is new")
 
 
 def test_the_first_load_balancer_to_finish_a_slow_start_does_not_get_all_addresses() -> None:
     log = Log()
-    first = LoadBalancerReadiness(eligible(B, ms=STARTUP_GRACE_MS - 1), ended_ms={ONE.name: 3 * STARTUP_GRACE_MS})
+    first = ready(B, ms=STARTUP_GRACE_MS - 1, ended_ms={ONE.name: 3 * STARTUP_GRACE_MS})
     assert log.decide(first) is None
     for dead in (A, C):
         log.put(SetAlive(0, dead, False))
@@ -145,37 +153,32 @@ def test_the_first_load_balancer_to_finish_a_slow_start_does_not_get_all_address
 
 def test_an_address_leaves_a_silent_holder_and_no_other() -> None:
     log = held()
-    assert log.decide(LoadBalancerReadiness(eligible(*ALL))) is None
-    assert log.decide(LoadBalancerReadiness(eligible(B, C), ended_ms={ONE.name: 523})) == (
-        ONE.name,
-        C,
-        True,
-        "silent for 523 ms",
-    )
-    assert log.decide(LoadBalancerReadiness(eligible(), ended_ms={ONE.name: 523})) is None
-    assert log.decide(LoadBalancerReadiness(eligible(*ALL), ended_ms={ONE.name: 523})) is None  # The holder is back.
-    back = LoadBalancerReadiness(eligible(*ALL), ended_ms={ONE.name: 523}, withheld={ONE.name})
+    assert log.decide(ready(*ALL)) is None
+    assert log.decide(ready(B, C, ended_ms={ONE.name: 523})) == (ONE.name, C, True, "silent for 523 ms")
+    assert log.decide(ready(ended_ms={ONE.name: 523})) is None
+    assert log.decide(ready(*ALL, ended_ms={ONE.name: 523})) is None  # The holder is back.
+    back = ready(*ALL, ended_ms={ONE.name: 523}, withheld={ONE.name})
     assert log.decide(back) == (ONE.name, A, True, "silent for 523 ms")
 
 
 def test_an_address_moves_away_from_a_drained_or_ineligible_holder() -> None:
     log = held()
-    ineligible = LoadBalancerReadiness(eligible(B, C), {A: "its public interface has no carrier"})
+    ineligible = ready(B, C, ineligible={A: "its public interface has no carrier"})
     assert log.decide(ineligible) == (ONE.name, C, False, "its public interface has no carrier")
-    assert log.decide(LoadBalancerReadiness(eligible(), ineligible.ineligible)) is None
+    assert log.decide(ready(ineligible=ineligible.ineligible)) is None
     log.put(DrainLoadBalancer(0, A, True))
-    assert log.decide(LoadBalancerReadiness(eligible(*ALL))) == (ONE.name, C, False, "it is drained")
+    assert log.decide(ready(*ALL)) == (ONE.name, C, False, "it is drained")
     log.put(DrainLoadBalancer(0, C, True))
-    assert log.decide(LoadBalancerReadiness(eligible(*ALL))) == (ONE.name, B, False, "it is drained")
+    assert log.decide(ready(*ALL)) == (ONE.name, B, False, "it is drained")
     log.put(MoveAddress(0, ONE.name, B))
-    assert log.decide(LoadBalancerReadiness(eligible(*ALL))) is None  # The move is in progress.
+    assert log.decide(ready(*ALL)) is None  # The move is in progress.
 
 
 def test_an_address_returns_to_the_one_it_prefers_unless_an_operator_moved_it() -> None:
     log = Log(replace(SHARED, floating=(replace(ONE, prefer="10.0.0.3"),)))
     log.give(ONE, A)
-    assert log.decide(LoadBalancerReadiness(eligible(*ALL, ms=SETTLED_MS - 1))) is None
-    settled = LoadBalancerReadiness(eligible(*ALL, ms=SETTLED_MS))
+    assert log.decide(ready(*ALL, ms=SETTLED_MS - 1)) is None
+    settled = ready(*ALL, ms=SETTLED_MS)
     assert log.decide(settled) == (ONE.name, C, False, "it prefers 10.0.0.3")
     log.put(MoveAddress(0, ONE.name, B))
     log.put(Release(0, A, ONE.name, log.state.floating[ONE.name].index))
@@ -188,16 +191,10 @@ def test_with_routes_a_load_balancer_without_a_source_gets_one() -> None:
     for address in shared.floating:
         log.give(address, A)
     assert log.decide(LoadBalancerReadiness(eligible_ms={A: SETTLED_MS, B: SOURCELESS_MS - 1})) is None
-    assert log.decide(LoadBalancerReadiness(eligible_ms={A: SETTLED_MS, B: SOURCELESS_MS})) == (
-        "10.0.0.110",
-        B,
-        False,
-        f"{B} has none",
-    )
+    waited = LoadBalancerReadiness(eligible_ms={A: SETTLED_MS, B: SOURCELESS_MS})
+    assert log.decide(waited) == ("10.0.0.110", B, False, f"{B} has none")
     log.give(shared.floating[0], B)
-    assert log.decide(LoadBalancerReadiness(eligible_ms=dict.fromkeys(ALL, SETTLED_MS))) is None, (
-        "a third one has none, others one each"
-    )
+    assert log.decide(ready(*ALL, ms=SETTLED_MS)) is None, "a third one has none, others one each"
 
 
 def test_with_routes_a_preference_takes_no_machines_last_source() -> None:
@@ -205,7 +202,7 @@ def test_with_routes_a_preference_takes_no_machines_last_source() -> None:
     log = Log(SharedConfig(floating=tables))
     for table, holder in zip(tables, (A, B), strict=True):
         log.give(table, holder)
-    assert log.decide(LoadBalancerReadiness(eligible_ms={A: SETTLED_MS, B: SETTLED_MS})) is None
+    assert log.decide(ready(A, B, ms=SETTLED_MS)) is None
 
 
 def test_with_routes_a_table_without_a_source_does_not_replace_one() -> None:
@@ -213,7 +210,7 @@ def test_with_routes_a_table_without_a_source_does_not_replace_one() -> None:
     log = Log(SharedConfig(floating=(bare, replace(ONE, routed=True), replace(TWO, public=(), routed=True))))
     for address in log.state.shared.floating:
         log.give(address, B if address == bare else A)
-    decision = log.decide(LoadBalancerReadiness(eligible_ms={A: SETTLED_MS, B: SETTLED_MS}))
+    decision = log.decide(ready(A, B, ms=SETTLED_MS))
     assert decision == ("10.0.0.110", B, False, f"{B} has none")
 
 
@@ -231,75 +228,47 @@ def test_with_routes_everybody_who_gets_clients_must_confirm_a_move(routed: bool
 def test_a_load_balancer_with_another_configuration_gets_no_address() -> None:
     log = held()
     log.put(announce(C, replace(SHARED, floating=(replace(ONE, source=("10.0.0.113",)), TWO))))
-    assert log.decide(LoadBalancerReadiness(eligible(B, C), ended_ms={ONE.name: 610})) == (
-        ONE.name,
-        B,
-        True,
-        "silent for 610 ms",
-    )
+    assert log.decide(ready(B, C, ended_ms={ONE.name: 610})) == (ONE.name, B, True, "silent for 610 ms")
 
 
 def test_floating_addresses_wait_until_no_load_balancer_runs_0_2() -> None:
     """They would skip the commands, and their states would differ."""
     state = Log(SharedConfig()).state
-    me = replace(announce(A, leads=True), version="0.3.0")
-    old = replace(state.load_balancers[B], version="0.2.0")
-    mixed = replace(state, load_balancers={**state.load_balancers, B: old})
-    proposal_for = next_proposal(mixed, me, leads=True, connected=set(ALL), time_ms=0)
-    assert proposal_for is None
-    assert why_command_unsupported(mixed, MoveAddress(0, ONE.name, B))
-    assert why_command_unsupported(mixed, DrainLoadBalancer(0, B, True))
-    proposal_for = next_proposal(state, me, leads=True, connected=set(ALL), time_ms=0)
-    assert isinstance(proposal_for, Announce)
-    assert proposal_for.shared.floating == SHARED.floating
+    assert proposal_of(beside_0_2(state)) is None
+    assert why_command_unsupported(beside_0_2(state), MoveAddress(0, ONE.name, B))
+    assert why_command_unsupported(beside_0_2(state), DrainLoadBalancer(0, B, True))
+    assert proposal_of(state).shared.floating == SHARED.floating
     # A load balancer that is downgraded to 0.2 takes no address away from the others.
-    floating = held().state
-    mixed = replace(floating, load_balancers={**floating.load_balancers, B: old})
-    assert next_proposal(mixed, me, leads=True, connected=set(ALL), time_ms=0) is None
+    assert proposal_of(beside_0_2(held().state)) is None
 
 
 def test_new_keys_are_not_announced_while_an_older_version_runs() -> None:
     """They would drop them, and their states would differ."""
     state = Log(SharedConfig()).state
     shared = SharedConfig(services=(Service("web", 80, 80, affinity="client"),))
-    me = replace(announce(A, shared, leads=True), version="0.3.0")
-    old = replace(state.load_balancers[B], version="0.2.0")
-    mixed = replace(state, load_balancers={**state.load_balancers, B: old})
-    for known, services in ((mixed, (Service("web", 80, 80),)), (state, shared.services)):
-        proposal_for = next_proposal(known, me, leads=True, connected=set(ALL), time_ms=0)
-        assert isinstance(proposal_for, Announce)
-        assert proposal_for.shared.services == services
+    assert proposal_of(beside_0_2(state), shared).shared.services == (Service("web", 80, 80),)
+    assert proposal_of(state, shared).shared.services == shared.services
 
 
 def test_the_leader_chooses_one_secret_before_it_gives_addresses_away() -> None:
     log = Log()
     log.state = replace(log.state, secret=b"")
-    me = announce(A, leads=True)
-
-    def proposal_for(state: ClusterState, secret: bytes = SECRET, *, leads: bool = True) -> Command | None:
-        return next_proposal(state, me, leads=leads, connected=set(ALL), time_ms=5, secret=secret)
-
-    ready = LoadBalancerReadiness(eligible(*ALL), ended_ms={ONE.name: REPORTS_MS, TWO.name: REPORTS_MS})
-    assert log.decide(ready) is None
-    assert proposal_for(log.state, leads=False) is None
-    command = proposal_for(log.state)
+    readiness = ready(*ALL, ended_ms={ONE.name: REPORTS_MS, TWO.name: REPORTS_MS})
+    assert log.decide(readiness) is None
+    assert not next_proposal(log.state, announce(A, leads=True), leads=False, connected=ALL, time_ms=5, secret=SECRET)
+    command = proposal_of(log.state, secret=SECRET)
     assert command == ShareSecret(5, SECRET)
     assert isinstance(log.put(ShareSecret(5, b"short")), Rejected)
     assert isinstance(log.put(command), Applied)
     assert isinstance(log.put(ShareSecret(6, SECRET[::-1])), Rejected)
     assert log.state.secret == SECRET
-    assert proposal_for(log.state, SECRET[::-1]) is None
-    assert log.decide(ready) is not None
+    assert proposal_of(log.state, secret=SECRET[::-1]) is None
+    assert log.decide(readiness) is not None
 
 
 def test_no_secret_is_proposed_without_floating_addresses_or_beside_version_0_2() -> None:
-    state = replace(Log().state, secret=b"")
-    old = replace(state.load_balancers[B], version="0.2.0")
-    mixed = replace(state, load_balancers={**state.load_balancers, B: old})
-    plain = Log(SharedConfig()).state
-    for cluster_state, me in ((mixed, announce(A, leads=True)), (plain, announce(A, SharedConfig(), leads=True))):
-        cluster_state = replace(cluster_state, secret=b"")
-        assert next_proposal(cluster_state, me, leads=True, connected=set(ALL), time_ms=5, secret=SECRET) is None
+    for state, shared in ((beside_0_2(Log().state), SHARED), (Log(SharedConfig()).state, SharedConfig())):
+        assert proposal_of(replace(state, secret=b""), shared, SECRET) is None
 
 
 def test_the_secret_is_not_shown() -> None:
@@ -324,7 +293,7 @@ def one_address() -> Log:
     ids=["both are current", "one was cut off", "the holder is silent for both", "both lag, one much more"],
 )
 def test_a_failover_prefers_the_load_balancer_that_has_the_flows(lags_ms: dict[str, int], holder: str) -> None:
-    readiness = LoadBalancerReadiness(eligible(B, C), ended_ms={ONE.name: 700}, flows_lag_ms=lags_ms)
+    readiness = ready(B, C, ended_ms={ONE.name: 700}, flows_lag_ms=lags_ms)
     assert one_address().decide(readiness)[1] == holder
 
 
@@ -342,7 +311,7 @@ def test_a_load_balancer_that_has_just_returned_is_the_last_choice() -> None:
 def test_a_move_that_can_wait_needs_the_confirmation_of_its_target(cause: str) -> None:
     log = Log(SharedConfig(floating=(replace(ONE, prefer="10.0.0.2" if cause == "prefer" else ""),)))
     log.give(ONE, A)
-    ready, reaches = LoadBalancerReadiness(eligible(*ALL, ms=SETTLED_MS)), []
+    readiness, reaches = ready(*ALL, ms=SETTLED_MS), []
     if cause == "drain":
         log.put(DrainLoadBalancer(0, A, True))
     elif cause == "remove":
@@ -351,12 +320,12 @@ def test_a_move_that_can_wait_needs_the_confirmation_of_its_target(cause: str) -
             roster = roster.with_entry(RosterEntry(name, name, LEAVING if name == A else VOTER))
         log.state = replace(log.state, roster=roster)
     elif cause == "stop":
-        ready = LoadBalancerReadiness(eligible(B, C), {A: STOPS})
+        readiness = ready(B, C, ineligible={A: STOPS})
     elif cause == "fewer servers":
         reaches = [Reach(A, servers=Span(1, 1)), Reach(B, servers=Span(2, 2))]
 
     def target() -> str | None:
-        decision = log.decide(ready, *reaches)
+        decision = log.decide(readiness, *reaches)
         return decision and decision[1]
 
     assert target() == B
@@ -366,16 +335,16 @@ def test_a_move_that_can_wait_needs_the_confirmation_of_its_target(cause: str) -
     assert target() == (None if cause == "prefer" else C)
     log.confirmations[C] = Confirmation.OVERDUE
     assert target() is None
-    assert log.decide(ready, Reach(A, any_server=Span(0, 0)), Reach(B, any_server=Span(1, 1))), "it cannot serve"
+    assert log.decide(readiness, Reach(A, any_server=Span(0, 0)), Reach(B, any_server=Span(1, 1))), "it cannot serve"
     for reason in ("eth1 has no carrier", STOPS_UNCONFIRMED):
-        assert log.decide(LoadBalancerReadiness(eligible(B, C), {A: reason}))
+        assert log.decide(ready(B, C, ineligible={A: reason}))
 
 
 def test_only_a_lasting_difference_between_load_balancers_moves_an_address() -> None:
-    log, ready = one_address(), LoadBalancerReadiness(eligible(A, B))
+    log, readiness = one_address(), ready(A, B)
 
     def move(holder: Span, standby: Span) -> object:
-        return log.decide(ready, Reach(A, any_server=holder), Reach(B, any_server=standby))
+        return log.decide(readiness, Reach(A, any_server=holder), Reach(B, any_server=standby))
 
     assert move(Span(0, 0), Span(1, 1)) == (ONE.name, B, False, "it reaches no server")
     assert not any(move(Span(0, 0), standby) for standby in (Span(0, 0), Span(0, 1), Span()))
@@ -383,39 +352,39 @@ def test_only_a_lasting_difference_between_load_balancers_moves_an_address() -> 
 
 
 def test_a_drain_does_not_send_the_address_where_it_cannot_work_and_is_undone_if_it_did() -> None:
-    log, ready = one_address(), LoadBalancerReadiness(eligible(A, B))
+    log, readiness = one_address(), ready(A, B)
     log.put(DrainLoadBalancer(0, A, True))
-    assert log.decide(ready, Reach(A, public=Span(2, 2)), Reach(B, public=Span(0, 0))) is None
+    assert log.decide(readiness, Reach(A, public=Span(2, 2)), Reach(B, public=Span(0, 0))) is None
     log.give(ONE, B)
     failure = Failure(0, False, log.index, 0)
-    assert log.decide(ready, Reach(B, failures=(failure,)))[1] == A
+    assert log.decide(readiness, Reach(B, failures=(failure,)))[1] == A
     log.give(ONE, A)
-    assert log.decide(ready, Reach(B, failures=(replace(failure, is_old=True),))) is None
+    assert log.decide(readiness, Reach(B, failures=(replace(failure, is_old=True),))) is None
     log.give(ONE, B)
-    assert log.decide(ready, Reach(B, failures=(failure,))) is None, "an earlier failure does not end a new attempt"
+    assert log.decide(readiness, Reach(B, failures=(failure,))) is None, "an earlier failure does not end a new attempt"
 
 
 def test_the_best_candidate_replaces_a_dead_holder_even_if_all_are_impaired() -> None:
     log = one_address()
-    ready = LoadBalancerReadiness(eligible(C), {B: "eth2 has no carrier"}, {ONE.name: 700})
+    readiness = ready(C, ineligible={B: "eth2 has no carrier"}, ended_ms={ONE.name: 700})
     log.put(DrainLoadBalancer(0, C, True))
-    assert log.decide(ready)[1] == C
-    assert log.decide(replace(ready, eligible_ms={}))[1] == B
-    assert log.decide(replace(ready, eligible_ms={}, without_grants={B})) is None
+    assert log.decide(readiness)[1] == C
+    assert log.decide(replace(readiness, eligible_ms={}))[1] == B
+    assert log.decide(replace(readiness, eligible_ms={}, without_grants={B})) is None
 
 
 def test_a_new_address_waits_for_the_machine_on_which_keepalived_has_it() -> None:
     log, master = Log(), Reach(C, on_interface=(0,))
-    assert log.decide(LoadBalancerReadiness(eligible(*ALL), ended_ms={ONE.name: REPORTS_MS - 1})) is None
-    waited = LoadBalancerReadiness(eligible(A, B, ms=SETTLED_MS), {C: STARTS}, ended_ms={ONE.name: SETTLED_MS})
+    assert log.decide(ready(*ALL, ended_ms={ONE.name: REPORTS_MS - 1})) is None
+    waited = ready(A, B, ms=SETTLED_MS, ineligible={C: STARTS}, ended_ms={ONE.name: SETTLED_MS})
     assert log.decide(waited, master) is None
     assert log.decide(replace(waited, ineligible={C: "eth0 is down"}), master)[1] == A
-    assert log.decide(replace(waited, eligible_ms=eligible(*ALL), ineligible={}), master)[1] == C
+    assert log.decide(replace(waited, eligible_ms=dict.fromkeys(ALL, 0), ineligible={}), master)[1] == C
 
 
 def test_an_address_follows_keepalived_only_to_a_machine_that_can_serve() -> None:
-    log, master, everybody = held(), Reach(C, on_interface=(0,)), LoadBalancerReadiness(eligible(*ALL))
+    log, master, everybody = held(), Reach(C, on_interface=(0,)), ready(*ALL)
     assert log.decide(everybody, master)[:3] == (ONE.name, C, False)
     assert log.decide(everybody, master, Reach(A, on_interface=(0,))) is None
     assert log.decide(everybody, replace(master, any_server=Span(0, 0)), Reach(A, any_server=Span(1, 1))) is None
-    assert log.decide(LoadBalancerReadiness(eligible(A, B), {C: "eth0 is down"}), master) is None
+    assert log.decide(ready(A, B, ineligible={C: "eth0 is down"}), master) is None

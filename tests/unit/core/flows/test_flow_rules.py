@@ -191,21 +191,6 @@ def test_turning_on_recovery_on_ends_flows_although_no_slot_moves() -> None:
     assert after.may_end_backups(before)
 
 
-@pytest.mark.parametrize(
-    ("keys", "refusal"),
-    [
-        ({"idle_timeout": "25d"}, 'idle_timeout = "25d": write whole seconds from "1s" to "24d"'),
-        ({"idle_timeout": "1500ms"}, 'idle_timeout = "1500ms": write whole seconds'),
-        ({"idle_timeout": "1h", "mode": "l2"}, 'idle_timeout = "1h": l2 does not track connections'),
-        ({"on_recovery": "reset", "mode": "l3"}, 'on_recovery = "reset": l3 does not track connections'),
-        ({"nodes": [{"node": "one", "priority": -1}]}, "priority = -1: must be a whole number from 0 to 1000"),
-    ],
-)
-def test_keys_that_cannot_work_are_refused(keys: dict[str, Any], refusal: str) -> None:
-    with pytest.raises(ValueError, match=refusal):
-        serving(**keys)
-
-
 def test_the_timestamp_of_a_copy_does_not_prove_that_a_connection_is_idle() -> None:
     day_s = 86_400
     assert idle_limit_s(50, held_s=49) == idle_limit_s(day_s, held_s=COPY_AGE_MAX_S - 1) == math.inf

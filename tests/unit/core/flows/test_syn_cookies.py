@@ -2,7 +2,6 @@
 
 import pytest
 
-from gale.core.config.keys import InvalidKeyError
 from gale.core.config.service import Service, read_service
 from gale.core.config.speaks_first import cookie_warning
 from gale.core.flows.syn_floods import Sighting, next_sightings
@@ -10,20 +9,6 @@ from gale.core.flows.syn_floods import Sighting, next_sightings
 
 def service(**keys: object) -> Service:
     return read_service({"name": "one", "port": 443, **keys})
-
-
-@pytest.mark.parametrize(
-    ("keys", "message"),
-    [
-        ({"syn_cookies": "auto", "mode": "l2"}, 'syn_cookies = "auto": in l2 nodes answer clients directly'),
-        ({"syn_cookies": "always", "mode": "l3"}, 'syn_cookies = "always": in l3 nodes answer clients directly'),
-        ({"syn_cookies": "auto", "protocols": ["udp"]}, "UDP has no handshake"),
-        ({"syn_cookies": True}, 'must be "auto", "always" or "off"'),
-    ],
-)
-def test_cookies_are_refused_where_they_cannot_work(keys: dict[str, object], message: str) -> None:
-    with pytest.raises(InvalidKeyError, match=message):
-        service(**keys)
 
 
 def test_cookies_are_off_by_default_and_then_change_no_hash() -> None:

@@ -31,13 +31,9 @@ def moved(before: SlotTable, table: SlotTable) -> int:
 @given(histories)
 def test_every_share_is_less_than_one_slot_from_its_exact_weighted_quota(history: list[dict[int, int]]) -> None:
     held, total = Counter(owners(after(history))), sum(history[-1].values())
+    assert held.keys() <= (history[-1].keys() or {0}), "slots belong to no node only when there is none"
     for number, weight in history[-1].items():
         assert abs(held[number] * total - SLOTS * weight) < total
-
-
-@given(histories)
-def test_slots_belong_to_the_given_nodes_and_to_none_only_when_there_are_none(history: list[dict[int, int]]) -> None:
-    assert set(owners(after(history))) <= (set(history[-1]) or {0})
 
 
 @given(histories, weights.filter(bool))

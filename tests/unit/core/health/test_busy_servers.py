@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from gale.core.config.check import Check
-from gale.core.health.checks.causes import shows_life
+from gale.core.health.checks.causes import ALIVE, shows_life
 from gale.core.state.cluster_state import NodeInfo
 from gale.net.probe import Result
 from gale.net.prober import Prober
@@ -129,24 +129,37 @@ def test_a_hung_primary_loses_its_connections_when_a_replica_is_promoted(rig: Ri
         assert (A in rig.open_flows()) == keeps
 
 
-@pytest.mark.parametrize("end", ["demoted", "dead"])
-def test_the_heartbeats_of_gale_node_show_that_its_machine_is_alive(rig: Rig, end: str) -> None:
+def check_in(rig: Rig, agent: Prober, result: Result | None, seconds: int) -> None:
+    """Let both nodes send heartbeats. The agent of A has this result of its check, or with None is silent."""
+    for _ in range(2 * seconds):
+        if result:
+            agent.record_result(result.problem or None)
+            rig.lb.heartbeats.check(NodeInfo(A, A), agent.serving, agent.reason)
+        rig.lb.heartbeats.check(NodeInfo(B, B), True, "")
+        rig.wait(0.5)
+
+
+@pytest.mark.parametrize("end", [(UNAVAILABLE, 2), (None, 6)], ids=["demoted", "dead"])
+def test_the_heartbeats_of_gale_node_show_that_its_machine_is_alive(rig: Rig, end: tuple[Result | None, int]) -> None:
     agent = Prober(None, 1, 1)
-
-    def check_in(result: Result | None, seconds: int) -> None:
-        for _ in range(2 * seconds):
-            if result:
-                agent.record_result(result.problem or None)
-                rig.lb.heartbeats.check(NodeInfo(A, A), agent.serving, agent.reason)
-            rig.lb.heartbeats.check(NodeInfo(B, B), True, "")
-            rig.wait(0.5)
-
     rig.load(WEB)
     answer(rig, SILENT, pings=False)
-    check_in(PASSING, 3)
-    check_in(SILENT, 8)
+    check_in(rig, agent, PASSING, 3)
+    check_in(rig, agent, SILENT, 8)
     assert (rig.serving(), rig.open_flows(), rig.cut) == ({B}, {A, B}, False)
-    check_in(*((UNAVAILABLE, 2) if end == "demoted" else (None, 6)))
+    check_in(rig, agent, *end)
+    assert rig.open_flows() == {B}
+
+
+def test_a_server_that_gale_node_finds_full_keeps_its_connections_until_it_is_demoted(rig: Rig) -> None:
+    agent, full = Prober(None, 1, 1), Result(f'{ALIVE}: unexpected answer: "-ERR max number of clients reached"')
+    rig.load(WEB)
+    check_in(rig, agent, PASSING, 3)
+    check_in(rig, agent, full, 2)
+    agent.record_result(SILENT.problem)  # One late answer changes nothing.
+    check_in(rig, agent, full, 2)
+    assert (rig.serving(), rig.open_flows(), rig.cut) == ({B}, {A, B}, False)
+    check_in(rig, agent, Result('unexpected answer: "role:slave"'), 2)
     assert rig.open_flows() == {B}
 
 

@@ -21,9 +21,14 @@ def missed(*load_balancers: str) -> ClusterState:
     return state
 
 
-def test_a_load_balancer_that_reaches_the_nodes_is_in_contact() -> None:
-    assert not cut_off_condition(routing(), ME, "", quorum=True, isolated=False).text
-    assert not cut_off_condition(routing(), ME, "", quorum=False, isolated=False).text
+@pytest.mark.parametrize(("me", "quorum"), [(ME, True), (ME, False), ("10.0.0.4:9090", True)])
+def test_a_load_balancer_that_reaches_the_nodes_is_in_contact_even_if_none_reports_to_it(me: str, quorum: bool) -> None:
+    assert not cut_off_condition(routing(), me, "", quorum, isolated=False).text
+
+
+def test_without_a_quorum_total_silence_means_no_contact() -> None:
+    condition = cut_off_condition(routing(), ME, "", quorum=False, isolated=True)
+    assert "no contact with any node or other load balancer" in condition.text
 
 
 @pytest.mark.parametrize("quorum", [True, False])
@@ -56,17 +61,6 @@ def test_without_routing_nodes_no_load_balancer_is_cut_off() -> None:
         banned, _ = put(banned, Ban(0, info.id))
     for state in (ClusterState(), drained, banned):
         assert not cut_off_condition(state, ME, NO_ROUTE, quorum=False, isolated=True).text
-
-
-def test_without_a_quorum_total_silence_means_no_contact() -> None:
-    assert (
-        "no contact with any node or other load balancer"
-        in cut_off_condition(routing(), ME, "", quorum=False, isolated=True).text
-    )
-
-
-def test_a_load_balancer_that_nodes_do_not_report_to_forwards_all_the_same() -> None:
-    assert not cut_off_condition(routing(), "10.0.0.4:9090", "", quorum=True, isolated=False).text
 
 
 def test_contact_can_be_lost_only_after_a_node_was_seen() -> None:

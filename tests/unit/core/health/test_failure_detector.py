@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 
 from gale.codec.commands import encode
@@ -59,6 +60,12 @@ class World:
         return self
 
 
+@pytest.fixture
+def world() -> World:
+    """Provide a world in which the node is healthy."""
+    return World().routing()
+
+
 def test_heartbeats_are_reported_only_until_three_are_counted() -> None:
     world = World()
     reports = []
@@ -69,20 +76,13 @@ def test_heartbeats_are_reported_only_until_three_are_counted() -> None:
     assert reports == [(Passed(WEB, 1),), (Passed(WEB, 2),), (Passed(WEB, 3),), (), (), ()]
 
 
-def test_silence_for_the_timeout_is_reported_once() -> None:
-    world = World().routing()
+def test_silence_for_the_timeout_is_reported_until_the_log_has_it(world: World) -> None:
     world.elapse(TIMEOUT_MS - 50)
     assert world.report() == ()
     world.elapse(50)
+    assert world.detector.due(world.state, world.now_ms) == (Missed("web"),)  # This report is lost.
     assert world.report() == (Missed("web"),)
     assert world.report() == ()
-
-
-def test_a_report_that_was_lost_is_due_again() -> None:
-    world = World().routing()
-    world.elapse(TIMEOUT_MS)
-    assert world.detector.due(world.state, world.now_ms) == (Missed("web"),)
-    assert world.detector.due(world.state, world.now_ms) == (Missed("web"),)
 
 
 def test_several_checks_before_a_report_count_as_one() -> None:
@@ -93,8 +93,7 @@ def test_several_checks_before_a_report_count_as_one() -> None:
     assert world.report() == ()
 
 
-def test_time_in_which_this_process_did_not_run_is_not_held_against_a_node() -> None:
-    world = World().routing()
+def test_time_in_which_this_process_did_not_run_is_not_held_against_a_node(world: World) -> None:
     world.elapse(50)
     world.now_ms += 10 * TIMEOUT_MS
     world.detector.tick(world.state, world.now_ms)
@@ -103,16 +102,14 @@ def test_time_in_which_this_process_did_not_run_is_not_held_against_a_node() -> 
     assert world.report() == (Missed("web"),)
 
 
-def test_a_node_that_only_the_log_knows_is_missed_too() -> None:
-    world = World().routing()
+def test_a_node_that_only_the_log_knows_is_missed_too(world: World) -> None:
     world.detector = FailureDetector(ME)
     world.detector.tick(world.state, world.now_ms)
     world.elapse(TIMEOUT_MS)
     assert world.report() == (Missed("web"),)
 
 
-def test_goodbye_and_not_serving_are_reported_once() -> None:
-    world = World().routing()
+def test_goodbye_and_not_serving_are_reported_once(world: World) -> None:
     world.check(serving=False)
     assert world.report() == (NotServing("web"),)
     world.state, _ = put(world.state, Report(0, ME, (Passed(WEB, 1),)))
@@ -123,8 +120,7 @@ def test_goodbye_and_not_serving_are_reported_once() -> None:
     assert world.report() == ()
 
 
-def test_a_banned_node_is_ignored_and_counts_from_one_afterwards() -> None:
-    world = World().routing()
+def test_a_banned_node_is_ignored_and_counts_from_one_afterwards(world: World) -> None:
     world.elapse(TIMEOUT_MS)
     world.report()
     assert world.state.nodes["web"].phase is Phase.BANNED
@@ -154,8 +150,7 @@ def test_no_observation_is_longer_in_the_log_than_it_is_counted(observation: Obs
     assert len(encode(proposed(Report(0, ME, (observation,)), 1))) - empty <= max_encoded_size(observation)
 
 
-def test_unknown_nodes_neither_fill_the_memory_nor_displace_others() -> None:
-    world = World().routing()
+def test_unknown_nodes_neither_fill_the_memory_nor_displace_others(world: World) -> None:
     for i in range(MAX_NODES + 10):
         world.detector.record(NodeInfo(f"stranger-{i}", "10.9.0.1"), True, world.now_ms)
     world.check()
@@ -168,8 +163,7 @@ def test_unknown_nodes_neither_fill_the_memory_nor_displace_others() -> None:
     assert list(world.detector._seen) == ["web"]
 
 
-def test_silence_is_detected_however_often_other_nodes_report() -> None:
-    world = World().routing()
+def test_silence_is_detected_however_often_other_nodes_report(world: World) -> None:
     world.detector.record(NodeInfo("db", "10.1.0.2"), True, world.now_ms)
     assert world.report()
     for _ in range(TIMEOUT_MS // 50):
@@ -178,8 +172,7 @@ def test_silence_is_detected_however_often_other_nodes_report() -> None:
     assert world.report() == (Missed("db"),)
 
 
-def test_the_next_silence_is_known_to_the_millisecond() -> None:
-    world = World().routing()
+def test_the_next_silence_is_known_to_the_millisecond(world: World) -> None:
     assert world.detector.until_silence_ms(world.now_ms + 400) == TIMEOUT_MS - 400
     assert world.detector.until_silence_ms(world.now_ms + TIMEOUT_MS) is None
     assert FailureDetector(ME).until_silence_ms(world.now_ms) is None
@@ -190,8 +183,7 @@ def policy(world: World, timeout_ms: int) -> None:
     world.state, _ = put(world.state, Announce(world.now_ms, ME, "", "0.1.0", shared, enforces=False, leads=True))
 
 
-def test_a_shorter_timeout_waits_for_nodes_that_keep_the_previous_pace() -> None:
-    world = World().routing()
+def test_a_shorter_timeout_waits_for_nodes_that_keep_the_previous_pace(world: World) -> None:
     policy(world, 1_000)
     for _ in range(3):  # A third of the old timeout is the whole new one.
         world.elapse(TIMEOUT_MS // 3)
@@ -201,8 +193,7 @@ def test_a_shorter_timeout_waits_for_nodes_that_keep_the_previous_pace() -> None
     assert world.report() == (Missed("web"),)
 
 
-def test_a_longer_timeout_applies_at_once() -> None:
-    world = World().routing()
+def test_a_longer_timeout_applies_at_once(world: World) -> None:
     world.elapse(TIMEOUT_MS - 50)
     policy(world, 2 * TIMEOUT_MS)
     world.elapse(TIMEOUT_MS)
@@ -221,8 +212,7 @@ def test_a_follower_introduces_a_node_only_while_the_log_lists_it() -> None:
         assert detector.due(state, 0, leads=False) == expected
 
 
-def test_a_self_call_is_needed_only_while_an_agent_is_overdue_and_a_quick_one_delays_nothing() -> None:
-    world = World().routing()
+def test_a_self_call_is_needed_only_while_an_agent_is_overdue_and_a_quick_one_delays_nothing(world: World) -> None:
     while world.now_ms < TIMEOUT_MS:
         assert world.detector.needs_self_call == (world.now_ms >= TIMEOUT_MS / 2)
         world.detector.self_call_since_ms = world.now_ms
@@ -232,8 +222,7 @@ def test_a_self_call_is_needed_only_while_an_agent_is_overdue_and_a_quick_one_de
     assert not world.detector.needs_self_call
 
 
-def test_silence_counts_only_after_a_backlog_and_the_time_to_reconnect() -> None:
-    world = World().routing()
+def test_silence_counts_only_after_a_backlog_and_the_time_to_reconnect(world: World) -> None:
     world.detector.self_call_since_ms = 0
     world.elapse(60_000)
     assert (world.report(), world.detector.is_overloaded) == ((), True)
@@ -244,16 +233,14 @@ def test_silence_counts_only_after_a_backlog_and_the_time_to_reconnect() -> None
     assert (world.report(), world.detector.is_overloaded) == ((Missed("web"),), False)
 
 
-def test_a_backlog_after_a_restart_protects_agents_that_were_not_heard_yet() -> None:
-    world = World().routing()
+def test_a_backlog_after_a_restart_protects_agents_that_were_not_heard_yet(world: World) -> None:
     world.detector = FailureDetector(ME)
     world.detector.self_call_since_ms = 0
     world.elapse(5 * TIMEOUT_MS)
     assert world.report() == ()
 
 
-def test_a_backlog_does_not_revive_a_node_that_was_silent_before() -> None:
-    world = World().routing()
+def test_a_backlog_does_not_revive_a_node_that_was_silent_before(world: World) -> None:
     world.elapse(TIMEOUT_MS)
     world.detector.self_call_since_ms = world.now_ms
     world.elapse(TIMEOUT_MS)

@@ -3,16 +3,13 @@
 import pytest
 
 from gale.core.health.checks.causes import ALIVE, cause_of, shows_life
-from gale.core.state.cluster_state import NodeInfo
 from gale.net.probe import Result
-from gale.net.prober import Prober
-from tests.unit.check_rig import FAIL_OPEN, PASSING, REFUSED, SILENT, WEB, A, B, Rig
+from tests.unit.check_rig import FAIL_OPEN, LONG, PASSING, REFUSED, SILENT, A, B, Rig
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
 FULL = Result(f'{ALIVE}: unexpected answer: "-ERR max number of clients reached"')
 REPLICA = Result('unexpected answer: "role:slave"')
 PRIMARY_CHECK = 'check = { protocol = "redis", role = "master" }'
-LONG = pytest.mark.thorough("many seconds of checks are simulated")
 
 
 def redis(keys: str = "", name: str = "web", port: int = 80, nodes: tuple[str, ...] = (A, B)) -> str:
@@ -52,26 +49,6 @@ def test_on_failure_reset_also_applies_to_a_full_server(rig: Rig) -> None:
     answer(rig, FULL, REPLICA)
     rig.wait(8)
     assert A not in rig.open_flows()
-
-
-def test_a_server_that_gale_node_finds_full_keeps_its_connections_until_it_is_demoted(rig: Rig) -> None:
-    agent = Prober(None, 1, 1)
-
-    def check_in(result: Result, seconds: int) -> None:
-        for _ in range(2 * seconds):
-            agent.record_result(result.problem or None)
-            rig.lb.heartbeats.check(NodeInfo(A, A), agent.serving, agent.reason)
-            rig.lb.heartbeats.check(NodeInfo(B, B), True, "")
-            rig.wait(0.5)
-
-    rig.load(WEB)
-    check_in(PASSING, 3)
-    check_in(FULL, 2)
-    agent.record_result(SILENT.problem)  # One late answer changes nothing.
-    check_in(FULL, 2)
-    assert (rig.serving(), rig.open_flows(), rig.cut) == ({B}, {A, B}, False)
-    check_in(REPLICA, 2)
-    assert rig.open_flows() == {B}
 
 
 def test_only_gale_can_say_that_a_server_is_alive() -> None:

@@ -54,20 +54,21 @@ def test_a_tunnel_is_refused() -> None:
     assert not any(refusal(interface) for interface in KNOWN.values() if interface.ethernet)
 
 
-def test_a_tunnel_to_nodes_is_refused_only_for_l2() -> None:
-    message = why_l2_unsupported(KNOWN["wg0"], ["video"])
-    assert message.startswith("mode l2 of video: wg0 is a tunnel without MAC addresses")
+@pytest.mark.parametrize(
+    ("why_unsupported", "user", "subject"),
+    [
+        (why_l2_unsupported, "video", "mode l2 of video"),
+        (why_floating_source_unsupported, "10.0.0.9", "floating_address.source 10.0.0.9"),
+    ],
+)
+def test_a_tunnel_to_nodes_is_refused_only_for_l2_and_floating_sources(
+    why_unsupported, user: str, subject: str
+) -> None:
+    message = why_unsupported(KNOWN["wg0"], [user])
+    assert message.startswith(f"{subject}: wg0 is a tunnel without MAC addresses")
     assert "\n" not in message
-    assert not why_l2_unsupported(KNOWN["wg0"], [])
-    assert not why_l2_unsupported(KNOWN["br0"], ["video"])
-
-
-def test_nodes_cannot_follow_floating_addresses_through_a_tunnel() -> None:
-    message = why_floating_source_unsupported(KNOWN["wg0"], ["10.0.0.9"])
-    assert message.startswith("floating_address.source 10.0.0.9: wg0 is a tunnel without MAC addresses")
-    assert "\n" not in message
-    assert not why_floating_source_unsupported(KNOWN["wg0"], [])
-    assert not why_floating_source_unsupported(KNOWN["br0"], ["10.0.0.9"])
+    assert not why_unsupported(KNOWN["wg0"], [])
+    assert not why_unsupported(KNOWN["br0"], [user])
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,6 @@ from unittest import mock
 
 import pytest
 
-from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core.replication import divergence
 from gale.core.replication.divergence import (
     NOT_COMPARED,
@@ -23,6 +22,7 @@ from gale.core.state.cluster_state import ClusterState
 from gale.core.steps import at_once
 from tests.unit.core.sample_clusters import NOW_MS, after, used
 from tests.unit.replay import replayed
+from tests.unit.states import from_snapshot
 
 
 def digest_of(state: ClusterState) -> dict[str, bytes]:
@@ -33,9 +33,7 @@ def digest_of(state: ClusterState) -> dict[str, bytes]:
 def test_a_state_from_a_snapshot_has_the_digest_of_the_state_from_the_log(tmp_path: Path) -> None:
     running = Digester()
     for state in islice(replayed(Path(__file__).parents[2] / "samples/log-3a514f4.tar.xz", tmp_path), 0, 300, 30):
-        reader = SnapshotReader()
-        reader.feed(b"".join(encode_snapshot(state, (b"", 1, 1), (b"", 2, 1))))
-        assert digest_of(reader.finish()[0]) == at_once(running.digest_in_steps(state))
+        assert digest_of(from_snapshot(state)) == at_once(running.digest_in_steps(state))
 
 
 def test_a_difference_changes_the_hash_of_its_field() -> None:

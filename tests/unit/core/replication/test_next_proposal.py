@@ -6,6 +6,7 @@ from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.replication.next_proposal import next_proposal
 from gale.core.state.cluster_state import ClusterState, NodeInfo
 from gale.core.state.commands import Announce, Command, LiftBans, Missed, Passed, Report, SetAlive
+from tests.unit.states import applied
 from tests.unit.strategies import put
 
 A, B = "10.0.0.1:9090", "10.0.0.2:9090"
@@ -15,10 +16,7 @@ PEER = replace(ME, load_balancer=B)
 
 
 def state_after(*commands: Command) -> ClusterState:
-    state = ClusterState()
-    for command in commands:
-        state, _ = put(state, command)
-    return state
+    return applied(ClusterState(), *commands)
 
 
 def proposal(state: ClusterState, *, leads: bool, connected: frozenset[str] = frozenset({A, B})) -> Command | None:

@@ -3,18 +3,16 @@
 e2e/test_secrets.py searches the outputs of a running cluster.
 """
 
-from pathlib import Path
-
 import pytest
 
-from gale.config import load_lb, load_node
+from gale.config import load_node
 from gale.core.config.check import Check
 from gale.core.config.service import Member, Service
 from gale.core.config.shared_config import SharedConfig
 from gale.core.state.cluster_state import Transition
 from gale.core.status.events import redact_event
 from gale.core.text.redaction import redact_record
-from gale.errors import ConfigError
+from tests.unit.config.files import refusal
 
 LB = '[public_interface]\nnet_interface_public = "eth0"\nclients_port = 80\n'
 NODE = '[load_balancer]\naddresses = [{ ip = "10.0.0.2" }]\n'
@@ -59,14 +57,8 @@ WRONG_NODE = [
 ]
 
 
-def test_a_refused_value_is_shown_without_its_secrets(tmp_path: Path) -> None:
-    file, messages = tmp_path / "wrong.toml", []
-    for load, texts in ((load_lb, WRONG_LB), (load_node, WRONG_NODE)):
-        for text in texts:
-            file.write_text(text)
-            with pytest.raises(ConfigError) as refusal:
-                load(file)
-            messages.append(str(refusal.value))
+def test_a_refused_value_is_shown_without_its_secrets() -> None:
+    messages = [*map(refusal, WRONG_LB), *(refusal(text, load_node) for text in WRONG_NODE)]
     assert [message for message in messages if "Sesame" in message] == []
 
 

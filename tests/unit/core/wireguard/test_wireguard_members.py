@@ -4,27 +4,16 @@ from dataclasses import replace
 
 from gale.core.admin.admin_commands import why_command_unsupported
 from gale.core.state.cluster_state import ClusterState, MeshNode, Node, NodeInfo, Phase
-from gale.core.state.commands import Admit, Announce, Command, Expel, Passed, Rekey, Report
-from gale.core.state.outcome import Applied, Outcome, Rejected
+from gale.core.state.commands import Admit, Announce, Expel, Passed, Rekey, Report
+from gale.core.state.outcome import Applied
 from gale.core.wireguard.nodes import free_address, in_use, node_peers, unreachable_nodes
 from gale.core.wireguard.peers import PeerState, WireGuardPeer, address6, own_addresses
 from gale.net.wireguard_keys import new_private_key, public_key
+from tests.unit.states import applied, refusal, rejection
 from tests.unit.strategies import LOAD_BALANCERS, PLAIN, put
 
 A, B, C = (public_key(new_private_key()) for _ in range(3))
 HOME, OTHER = "10.99.0.4", "10.99.0.5"
-
-
-def after(state: ClusterState, *commands: Command) -> tuple[ClusterState, Outcome]:
-    outcome: Outcome = Applied()
-    for command in commands:
-        state, outcome = put(state, command)
-    return state, outcome
-
-
-def reason(outcome: Outcome) -> str:
-    assert isinstance(outcome, Rejected)
-    return outcome.reason
 
 
 def announced(version: str = "0.3.0") -> ClusterState:
@@ -33,51 +22,45 @@ def announced(version: str = "0.3.0") -> ClusterState:
         Announce(0, address, "10.0.0.1:5555", version, PLAIN, False, address == LOAD_BALANCERS[0], LOAD_BALANCERS)
         for address in LOAD_BALANCERS
     )
-    return after(ClusterState(), *commands)[0]
+    return applied(ClusterState(), *commands)
 
 
-INVITED, _ = after(ClusterState(), Admit(0, "web", A, HOME))
+INVITED = applied(ClusterState(), Admit(0, "web", A, HOME))
 
 
 def test_a_node_is_invited_changes_its_key_and_is_expelled() -> None:
     assert INVITED.mesh == {"web": MeshNode(A, HOME)}
-    offered, _ = after(INVITED, Rekey(0, "web", B))
+    offered = applied(INVITED, Rekey(0, "web", B))
     assert offered.mesh == {"web": MeshNode(A, HOME, B)}
-    changed, _ = after(offered, Rekey(0, "web", B, done=True))
+    changed = applied(offered, Rekey(0, "web", B, done=True))
     assert changed.mesh == {"web": MeshNode(B, HOME)}
-    assert after(changed, Rekey(0, "web", B, done=True))[1] == Applied()
-    expelled, _ = after(changed, Expel(0, "web"), Expel(0, "web"))
+    assert put(changed, Rekey(0, "web", B, done=True))[1] == Applied()
+    expelled = applied(changed, Expel(0, "web"), Expel(0, "web"))
     assert expelled.mesh == {"web": MeshNode("", HOME)}
     assert not list(node_peers(expelled.mesh, {}))
 
 
 def test_conflicting_keys_and_addresses_are_refused() -> None:
-    assert "the address of node web" in reason(after(INVITED, Admit(0, "mail", B, HOME))[1])
-    assert "the key belongs to node web" in reason(after(INVITED, Admit(0, "mail", A, OTHER))[1])
-    assert "not a WireGuard key" in reason(after(INVITED, Admit(0, "mail", "AAAA", OTHER))[1])
-    assert "has no key" in reason(after(INVITED, Rekey(0, "mail", B))[1])
-    assert "has no key" in reason(after(INVITED, Expel(0, "web"), Rekey(0, "web", B))[1])
-    assert "another key since" in reason(after(INVITED, Rekey(0, "web", B), Rekey(0, "web", C, done=True))[1])
+    assert "the address of node web" in rejection(put(INVITED, Admit(0, "mail", B, HOME))[1])
+    assert "the key belongs to node web" in rejection(put(INVITED, Admit(0, "mail", A, OTHER))[1])
+    assert "not a WireGuard key" in rejection(put(INVITED, Admit(0, "mail", "AAAA", OTHER))[1])
+    assert "has no key" in rejection(put(INVITED, Rekey(0, "mail", B))[1])
+    assert "has no key" in rejection(put(applied(INVITED, Expel(0, "web")), Rekey(0, "web", B))[1])
+    offered = applied(INVITED, Rekey(0, "web", B))
+    assert "another key since" in rejection(put(offered, Rekey(0, "web", C, done=True))[1])
 
 
 def test_a_check_counts_for_the_node_that_has_its_address() -> None:
-    state, _ = after(announced(), Admit(0, "web", A, HOME))
-
-    def refused(state: ClusterState, name: str, address: str, six: str = "") -> str:
-        report = Report(0, LOAD_BALANCERS[0], (Passed(NodeInfo(name, address, address6=six), 1),))
-        outcome = put(state, report)[1]
-        assert isinstance(outcome, Applied)
-        return outcome.refusals[0].reason if outcome.refusals else ""
-
-    assert not refused(state, "web", HOME)
-    assert not refused(state, "web", HOME, address6(HOME))
-    assert "and not fd00::9" in refused(state, "web", HOME, "fd00::9")
-    assert "was invited as 10.99.0.4" in refused(state, "web", OTHER)
-    assert "was given to node web" in refused(state, "mail", HOME)
-    assert not refused(state, "mail", OTHER)
-    state, _ = after(state, Report(0, LOAD_BALANCERS[0], (Passed(NodeInfo("web", HOME), 1),)), Expel(0, "web"))
+    state = applied(announced(), Admit(0, "web", A, HOME))
+    assert not refusal(state, NodeInfo("web", HOME))
+    assert not refusal(state, NodeInfo("web", HOME, address6=address6(HOME)))
+    assert "and not fd00::9" in refusal(state, NodeInfo("web", HOME, address6="fd00::9"))
+    assert "was invited as 10.99.0.4" in refusal(state, NodeInfo("web", OTHER))
+    assert "was given to node web" in refusal(state, NodeInfo("mail", HOME))
+    assert not refusal(state, NodeInfo("mail", OTHER))
+    state = applied(state, Report(0, LOAD_BALANCERS[0], (Passed(NodeInfo("web", HOME), 1),)), Expel(0, "web"))
     assert state.nodes["web"].phase is Phase.LEFT
-    assert "expelled" in refused(state, "web", HOME)
+    assert "expelled" in refusal(state, NodeInfo("web", HOME))
 
 
 def test_the_address_follows_the_key_in_use() -> None:
@@ -108,7 +91,7 @@ def test_older_load_balancers_keep_these_commands_out_of_the_log() -> None:
 
 
 def test_only_healthy_nodes_count_as_unreachable() -> None:
-    state, _ = after(INVITED, Admit(0, "db", B, OTHER))
+    state = applied(INVITED, Admit(0, "db", B, OTHER))
     nodes = {
         name: Node(NodeInfo(name, address), number, phase)
         for number, (name, address, phase) in enumerate(
