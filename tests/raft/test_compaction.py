@@ -1,8 +1,8 @@
 """Tests on one replica that a crash during a compaction loses nothing, and that entries are applied in steps."""
 
-from collections.abc import Awaitable, Callable
 from itertools import pairwise
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,7 +10,6 @@ from gale.codec.log import LogCodec
 from gale.core.cluster.handshake import Hello
 from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import Command, Proposal, ProposalId
-from gale.raft.connection import Stream
 from gale.raft.disk import Disk
 from gale.raft.replica import Replica
 from gale.runtime.log import Refusals
@@ -19,23 +18,6 @@ from tests.raft.trio import SHARED, announce, passed
 
 ME = "10.0.0.1:9090"
 MORE = 4
-
-
-class NoStreams:
-    """NoStreams is the network of a load balancer without peers."""
-
-    unheard_strangers: frozenset[str] = frozenset()
-
-    async def serve(
-        self, accepted: Callable[[Stream], Awaitable[None]], on_datagram: Callable[[str, bytes], None]
-    ) -> None: ...
-
-    async def dial(self, address: str) -> Stream:
-        raise OSError(address)
-
-    def send(self, address: str, datagram: bytes) -> None: ...
-
-    def close(self) -> None: ...
 
 
 class SynchronousReplica(Replica):
@@ -48,8 +30,8 @@ class SynchronousReplica(Replica):
 
 
 def started(directory: Path) -> Replica:
-    hello = Hello(ME, (ME,), SHARED)
-    replica = SynchronousReplica(hello, Disk(directory), LogCodec(), NoStreams(), Refusals("refused"), lambda: None)
+    hello, no_peers = Hello(ME, (ME,), SHARED), Mock(unheard_strangers=frozenset())
+    replica = SynchronousReplica(hello, Disk(directory), LogCodec(), no_peers, Refusals("refused"), lambda: None)
     for _ in range(1_000):
         replica.tick()
         if replica.leads and replica.isReady():

@@ -29,13 +29,10 @@ def test_a_torn_tail_is_removed_and_logged_once(tmp_path: Path) -> None:
     assert Journal(Disk(tmp_path))[:] == [*expected, (b"next", 7, 3)]
 
 
-def test_an_empty_directory_and_an_empty_journal_without_meta_are_fresh(tmp_path: Path) -> None:
+def test_an_empty_journal_is_fresh_and_needs_no_meta_before_the_first_vote(tmp_path: Path) -> None:
     (tmp_path / "journal").touch()
-    assert len(Journal(Disk(tmp_path))) == 0
-
-
-def test_a_journal_without_meta_is_valid_before_the_first_vote(tmp_path: Path) -> None:
     journal = Journal(Disk(tmp_path))
+    assert len(journal) == 0
     journal.add(b"\1", 1, 0)
     close_as_if_killed(journal)
     assert Journal(Disk(tmp_path))[:] == [(b"\1", 1, 0)]

@@ -121,7 +121,7 @@ async def test_a_new_cluster_starts_with_any_two_of_three(tmp_path: Path) -> Non
             await cluster.stop(address)
 
 
-async def test_where_one_configuration_is_enforced_another_one_is_ignored_on_both_sides(cluster: Trio) -> None:
+async def test_another_configuration_is_ignored_on_both_sides_only_where_one_is_enforced(cluster: Trio) -> None:
     different = replace(SHARED, health=HealthPolicy(2))
     first = await cluster.fill()
     apart, _ = cluster.others(first)
@@ -140,13 +140,8 @@ async def test_where_one_configuration_is_enforced_another_one_is_ignored_on_bot
     await cluster.start(apart)
     await cluster.all_know("later")
     await eventually(lambda: not cluster.running[first].status().ignored)
-
-
-async def test_where_none_is_enforced_another_configuration_is_no_fault(cluster: Trio) -> None:
-    first = await cluster.fill()
-    apart, _ = cluster.others(first)
     await cluster.stop(apart)
-    odd = await cluster.start(apart, shared=replace(SHARED, health=HealthPolicy(2)))
+    odd = await cluster.start(apart, shared=different)
     await eventually(lambda: apart in cluster.running[first].status().connected and odd.status().quorum)
     assert not any(peer.status().differs or peer.status().ignored for peer in cluster.running.values())
 

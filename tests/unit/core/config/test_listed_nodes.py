@@ -34,9 +34,9 @@ protocols = ["udp"]
 """
 
 
-def test_an_address_is_enough() -> None:
-    two = '[[node]]\naddress = "10.0.0.5"\n[[node]]\naddress = "10.0.0.6"\n'
-    assert loaded(FILE + two).nodes == tuple(ListedNode(a, a) for a in ("10.0.0.5", "10.0.0.6"))
+def test_an_address_is_enough_and_a_node_with_gale_node_needs_only_a_name_and_a_check() -> None:
+    text = '[[node]]\naddress = "10.0.0.5"\n[[node]]\nname = "web-1"\ncheck = { tcp = 80 }\n'
+    assert loaded(FILE + text).nodes == (ListedNode("10.0.0.5", "10.0.0.5"), ListedNode("web-1", check=Check(tcp=80)))
 
 
 @pytest.mark.parametrize(
@@ -82,11 +82,6 @@ def test_kinds_of_checks(check: str, probe: Check) -> None:
 )
 def test_an_invalid_node_is_refused_in_one_line(text: str, words: str) -> None:
     assert words in refusal(f"{FILE}[[node]]\n{text}\n")
-
-
-def test_a_node_with_gale_node_needs_only_a_name_and_a_check() -> None:
-    text = '[[node]]\nname = "web-1"\ncheck = { tcp = 80 }\n'
-    assert loaded(FILE + text).nodes == (ListedNode("web-1", "", check=Check(tcp=80)),)
 
 
 # These tests run while the lists differ.

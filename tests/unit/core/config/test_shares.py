@@ -7,8 +7,9 @@ from gale.core.admin.admin_commands import without_unsupported_fields
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.replication.next_proposal import next_proposal
 from gale.core.state.cluster_state import ClusterState, NodeInfo, Phase
-from gale.core.state.commands import Announce, Drain, Goodbye, NotServing, Passed, Report, SlowStart
-from tests.unit.strategies import LOAD_BALANCERS, put
+from gale.core.state.commands import Announce, Command, Drain, Goodbye, NotServing, Passed, Report, SlowStart
+from tests.unit.states import applied
+from tests.unit.strategies import LOAD_BALANCERS
 
 ME = LOAD_BALANCERS[0]
 WEB, DNS = Service("web", 80, 80), Service("dns", 53, 53)
@@ -23,9 +24,8 @@ class Cluster:
         shared = SharedConfig(HealthPolicy(checks_before_routing=1), services)
         self.put(Announce(self.now_ms, ME, "", "0.3.0", shared, False, True, (ME,)))
 
-    def put(self, command: object) -> None:
-        self.state, outcome = put(self.state, command)  # type: ignore[arg-type]
-        assert "Rejected" not in type(outcome).__name__, outcome
+    def put(self, command: Command) -> None:
+        self.state = applied(self.state, command)
 
     def route(self, *nodes: NodeInfo) -> None:
         self.put(Report(self.now_ms, ME, tuple(Passed(node, 1) for node in nodes)))
@@ -52,6 +52,10 @@ def test_backups_get_flows_only_while_no_other_node_routes() -> None:
     cluster.route(A, B)
     assert cluster.slots() == {"a": 8192, "b": 8192}
     assert all(known.phase is Phase.ROUTING for known in cluster.state.nodes.values())
+    cluster.route(replace(B, backup=True))
+    assert cluster.slots() == {"a": 16384}
+    cluster.route(B)
+    assert cluster.slots() == {"a": 8192, "b": 8192}
     cluster.put(Report(0, ME, (NotServing("a"),)))
     assert cluster.slots() == {"b": 16384}
     cluster.put(Drain(0, "b", True))
@@ -66,15 +70,6 @@ def test_a_backup_is_decided_for_each_service_separately() -> None:
     cluster = Cluster(WEB, DNS)
     cluster.route(node("a", services=("web",)), X)
     assert (cluster.slots(), cluster.slots("dns")) == ({"a": 16384}, {"x": 16384})
-
-
-def test_a_node_that_becomes_a_backup() -> None:
-    cluster = Cluster(WEB)
-    cluster.route(A, B)
-    cluster.route(replace(B, backup=True))
-    assert cluster.slots() == {"a": 16384}
-    cluster.route(B)
-    assert cluster.slots() == {"a": 8192, "b": 8192}
 
 
 def test_a_backup_counts_as_an_ordinary_node_while_version_0_2_runs() -> None:

@@ -45,13 +45,10 @@ def test_a_lease_counts_from_the_request_and_the_majority() -> None:
     assert not HeldLeases().take(grant, now_ms=end_ms)  # The grant is read too late.
 
 
-def test_the_leader_grants_a_lease_to_the_holder() -> None:
+def test_the_leader_grants_a_lease_only_to_a_holder_that_receives_its_grants() -> None:
     leader = lender()
     assert ask(leader, B, 10_100) == LeaseGrant(TERM, 10_100, 77, 40, (5,))
     assert ask(leader, A, 10_100).assignments == ()
-
-
-def test_a_holder_that_receives_no_grants_gets_no_lease() -> None:
     leader = lender()
     assert ask(leader, B, 10_600, leader_ms=0).assignments == ()
     assert ask(leader, B, 10_700, leader_ms=10_700 - LEASE_MS - 1).assignments == ()

@@ -1,5 +1,8 @@
 """Tests that each proposal takes effect once, however often and however late it arrives."""
 
+from dataclasses import replace
+
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -55,18 +58,12 @@ def test_duplicates_and_late_arrivals_change_nothing(pair: tuple[list[Proposal],
     assert run(strewn, started()) == run(clean, started())
 
 
-def test_a_repeat_changes_nothing_not_even_the_clock() -> None:
-    state, _ = apply(started(), proposed(Barrier(5), 2))
-    again, outcome = apply(state, proposed(Barrier(99), 2))
-    assert (again, outcome) == (state, Repeated())
-    older, outcome = apply(state, proposed(Barrier(99), 1))
-    assert (older, outcome) == (state, Repeated())
-
-
-def test_a_rejected_proposal_is_not_run_again() -> None:
-    state, outcome = apply(started(), proposed(Drain(0, "nobody", True), 2))
-    assert isinstance(outcome, Rejected)
-    assert apply(state, proposed(Drain(0, "nobody", True), 2)) == (state, Repeated())
+@pytest.mark.parametrize(("command", "first"), [(Barrier(5), Applied), (Drain(5, "nobody", True), Rejected)])
+def test_a_repeat_is_not_run_again_and_does_not_even_change_the_clock(command: Command, first: type) -> None:
+    state, outcome = apply(started(), proposed(command, 2))
+    assert isinstance(outcome, first)
+    for sequence in (2, 1):
+        assert apply(state, proposed(replace(command, time_ms=99), sequence)) == (state, Repeated())
 
 
 def test_a_new_epoch_ends_the_one_before() -> None:
