@@ -58,7 +58,7 @@ class Drain:
 
     def settle(self) -> None:
         for _ in range(2):
-            at_once(self.reports._ask())
+            at_once(self.reports._update_queries())
 
     def answer(self, count: int, query=None) -> None:
         query = query or self.reports.query(SENDER)

@@ -75,20 +75,20 @@ class SocketReports(Feature):
         self._programmed = programmed
         self._table = table
         self._agents: dict[Sender, _Agent] = {}
-        self._asked_for: object = None  # The queries are right for this result of `_inputs`.
+        self._query_inputs: object = None  # The queries are right for this result of `_inputs`.
         self._answered = set[Sender]()  # The learning periods do not follow these nodes' answers yet.
-        self._asking = self.add_job(lambda: run_steps(self._ask()) if self._agents else None, REVIEW_MS)
+        self._updating = self.add_job(lambda: run_steps(self._update_queries()) if self._agents else None, REVIEW_MS)
 
     def step(self, state: ClusterState) -> None:
-        if self._agents and (self._answered or self._asked_for != self._inputs()):
-            self._asking.request()
+        if self._agents and (self._answered or self._query_inputs != self._inputs()):
+            self._updating.request()
 
     @contextmanager
     def stream(self, sender: Sender) -> Iterator[asyncio.Event]:
         """Register an agent's stream. The event is set whenever `query` has a new result."""
         changed = asyncio.Event()
         self._agents[sender] = agent = _Agent(changed)
-        self._asking.request()
+        self._updating.request()
         self._scheduler.hurry()
         try:
             yield changed
@@ -127,7 +127,7 @@ class SocketReports(Feature):
             if agent.counts or not query.services:  # If its scan has failed, the older entries are all that is known.
                 table.sessions[agent.number] = query.session
         if self._answered or table.lacks_flags:
-            self._asking.request()
+            self._updating.request()
             self._scheduler.wake()
 
     def _inputs(self) -> object:
@@ -135,11 +135,11 @@ class SocketReports(Feature):
         table, nodes = self._table(), self._programmed.written.nodes
         return table, table.maps.slots.writes, table.maps.directory, table.failed, self._programmed.attached, nodes
 
-    def _ask(self) -> Steps[None]:
+    def _update_queries(self) -> Steps[None]:
         """Flag the reported slots, end the learning periods that are no longer needed, and then renew the queries."""
         table = self._table()
         yield from table.flag()
-        if self._asked_for == self._inputs():  # Otherwise the next run knows whose answers still count.
+        if self._query_inputs == self._inputs():  # Otherwise the next run knows whose answers still count.
             answered, self._answered = self._answered, set()
             if not table.maps.slots.has_moved and all(agent.is_steady for agent in self._agents.values()):
                 return
@@ -160,7 +160,7 @@ class SocketReports(Feature):
                 if not is_listed:
                     del self._agents[name, address]
             yield
-        self._asked_for = inputs
+        self._query_inputs = inputs
 
     def _end_learning(self, table: ReportedSockets, answered: Collection[Sender]) -> Steps[None]:
         """End the learning period of the slots that these nodes have lost, because all their connections are known.
@@ -213,7 +213,7 @@ class SocketReports(Feature):
         agent = self._agents.get((node.info.id, node.info.address))
         if agent is None or (not agent.changed and self._clock.monotonic_ms() - agent.ended_ms >= RECONNECT_MS):
             return {}
-        return agent.counts if self._asked_for == self._inputs() else None
+        return agent.counts if self._query_inputs == self._inputs() else None
 
     def missing_reports(self, state: ClusterState) -> str:
         """Return what this machine should wait for before it gets l2 and l3 clients, or an empty string.
@@ -226,7 +226,7 @@ class SocketReports(Feature):
         if self._programmed.attached and is_behind:
             return "its slots may be outdated"
         detector, now_ms = self._health.detector, self._clock.monotonic_ms()
-        is_current = self._asked_for == self._inputs() and not table.lacks_flags
+        is_current = self._query_inputs == self._inputs() and not table.lacks_flags
 
         def is_known(node: Node) -> bool:
             agent = self._agents.get((node.info.id, node.info.address))

@@ -83,8 +83,8 @@ class HostnameLookups(Feature):
             self._forget_all()
             return
         if state.shared is not self._shared:
-            self._follow(state)
-        self._hasten(state)
+            self._track_names(state)
+        self._advance_lookups(state)
         due = [name for name, tracker in self._trackers.items() if tracker.due_ms <= now_ms]
         waiting = sorted(set(due) - self._running.keys(), key=lambda name: self._trackers[name].due_ms)
         for name in waiting[: min(STARTS_MAX, RUNNING_MAX - len(self._running))]:
@@ -97,7 +97,7 @@ class HostnameLookups(Feature):
             return 0
         return min((tracker.due_ms - now_ms for tracker in self._trackers.values()), default=math.inf)
 
-    def _hasten(self, state: ClusterState) -> None:
+    def _advance_lookups(self, state: ClusterState) -> None:
         """Bring lookups forward after a reload, and for names whose servers fail, because those may have moved."""
         if has_lookup_request(state, self._event_seen):
             self._outdated.update(self._trackers)
@@ -111,7 +111,7 @@ class HostnameLookups(Feature):
                     for name in state.shared.hostnames_by_address.get(address, ()):
                         self._trackers[name].hasten(FAILING_PAUSE_MS)
 
-    def _follow(self, state: ClusterState) -> None:
+    def _track_names(self, state: ClusterState) -> None:
         """Track the names of a new configuration. It may also have changed which addresses are usable."""
         self._shared, names = state.shared, state.shared.written.hostnames
         for name in self._trackers.keys() - names.keys():

@@ -99,7 +99,7 @@ class StateBackups:
             if dry_run:
                 return Restored(before.revision, lines)
             try:
-                kept = await self._keep(before) if in_use(before) else ""
+                kept = await self._save_to_file(before) if in_use(before) else ""
             except OSError as error:
                 return Rejected(f"the present state cannot be saved in {self._directory} first: {error.strerror}")
             audit = AuditInfo(audit.who[:WHO_MAX], audit.why[:WHY_MAX])
@@ -142,7 +142,7 @@ class StateBackups:
                     raise ValueError(f"the ban of {network[:64]!r} is not in the form that gale stores")
             yield
 
-    async def _keep(self, state: ClusterState) -> str:
+    async def _save_to_file(self, state: ClusterState) -> str:
         """Save the state that a restore is about to replace, and return the file's path. Raises OSError."""
         origin, content = await self.save(state)
         path = self._directory / dated_name("before-restore", origin.time_ms)

@@ -23,7 +23,7 @@ RECORD = "removed"
 """This file in the state directory has the identifier of the revoked key, and means nothing for any other key."""
 FORMAT = 1  # The file is one line with this number and the identifier. Version 0.5 wrote only the identifier.
 POLL_MS = 500
-ASK_S = 2.0
+QUERY_TIMEOUT_S = 2.0
 
 
 class RemovalMonitor(Feature):
@@ -54,10 +54,10 @@ class RemovalMonitor(Feature):
             return None
         if self._credentials.who.key in self._state.revoked:
             return self._record_removal()
-        return None if self._lb.consensus.status().quorum else self._ask_others()
+        return None if self._lb.consensus.status().quorum else self._query_peers()
 
-    async def _ask_others(self) -> None:
-        if await _refused(self._lb, self._credentials, self._api_port):
+    async def _query_peers(self) -> None:
+        if await _is_refused_as_revoked(self._lb, self._credentials, self._api_port):
             await self._record_removal()
 
     def _report_removal(self) -> None:
@@ -87,7 +87,7 @@ def _record_of(key: str) -> bytes:
     return f"{FORMAT} {key}\n".encode()
 
 
-async def _refused(lb: LocalLoadBalancer, credentials: Credentials, api_port: int) -> bool:
+async def _is_refused_as_revoked(lb: LocalLoadBalancer, credentials: Credentials, api_port: int) -> bool:
     """Return whether another load balancer says that this one's certificate is revoked."""
     status, state = lb.consensus.status(), lb.state
 
@@ -95,7 +95,7 @@ async def _refused(lb: LocalLoadBalancer, credentials: Credentials, api_port: in
         known = state.load_balancers.get(address)
         api = known.api if known else f"{host_of(address)}:{api_port}"
         try:
-            await fetch_local_status(Server(api, credentials), ASK_S)
+            await fetch_local_status(Server(api, credentials), QUERY_TIMEOUT_S)
         except RemoteError as error:
             return error.kind is ErrorKind.REVOKED
         return False

@@ -45,18 +45,18 @@ class ReplicaMonitor(Feature):
         self._consensus = consensus
         self._directory = directory
         self._replacements = 0
-        self._looking = self.add_job(self._look_for_saved_states, POLL_MS)
+        self._scanning = self.add_job(self._scan_saved_states, POLL_MS)
 
     def step(self, state: ClusterState) -> None:
         """Replan the maps after the state was replaced."""
         replacements = self._consensus.status().replacements
         if replacements != self._replacements:
             self._replacements = replacements
-            self._looking.request()
+            self._scanning.request()
             # The new state may have the same generation as the old one, so the reconciler would not notice it.
             self._reconciler.plan_again()
 
-    async def _look_for_saved_states(self) -> None:
+    async def _scan_saved_states(self) -> None:
         if kept := await on_disk(lambda: max(self._directory.glob("replaced-*.backup"), default=None)):
             message = (
                 f"its state differed from the cluster's and was replaced. {kept} has the former state: compare them"

@@ -39,7 +39,7 @@ START_GAP_MS = 20  # Starting a process blocks the event loop, which must get it
 
 
 @dataclass(slots=True)
-class _Followed:
+class _Tracked:
     address: FloatingAddress
     possession: Possession
     calls: AddressCalls = field(default_factory=AddressCalls)
@@ -80,65 +80,63 @@ class AddressCommands(Feature):
         self._monitor = monitor
         self._config = config
         self._directory = directory
-        self._followed: dict[str, _Followed] = {}
+        self._tracked: dict[str, _Tracked] = {}
         self._tasks = set[asyncio.Task[None]]()
         self._next_start_ms = 0
         self._is_leaving = False
-        self.add_job(self._follow, 0, early=True)  # A start without a quorum has to report its lost addresses too.
+        self.add_job(self._update, 0, early=True)  # A start without a quorum has to report its lost addresses too.
 
-    def _follow(self) -> None:
+    def _update(self) -> None:
         command, now_ms = self._config(), self._clock.monotonic_ms()
         is_configured = command != AddressCommand()
-        if not (is_configured or self._followed):
+        if not (is_configured or self._tracked):
             return
         addresses = self._lb.me.shared.floating if self._programmed.floating is None else self._programmed.floating
         present = {address.name: address for address in addresses if is_configured}
         for name, address in present.items():
-            if name not in self._followed:
-                self._followed[name] = _Followed(address, Possession(now_ms))
-            self._followed[name].address = address
+            if name not in self._tracked:
+                self._tracked[name] = _Tracked(address, Possession(now_ms))
+            self._tracked[name].address = address
         held = self._floating.leases()
-        for name, followed in list(self._followed.items()):
-            if event := self._event(followed, name in held, now_ms) if name in present else LOST:
+        for name, tracked in list(self._tracked.items()):
+            if event := self._event(tracked, name in held, now_ms) if name in present else LOST:
                 words = command.gained if event == GAINED else command.lost
-                followed.calls.want(Call(event, words, variables_of(event, followed.address), command.repeat), now_ms)
-            if name not in present and followed.calls.is_settled:
-                del self._followed[name]
-        self._exchange_stamps(present, now_ms)
+                tracked.calls.want(Call(event, words, variables_of(event, tracked.address), command.repeat), now_ms)
+            if name not in present and tracked.calls.is_settled:
+                del self._tracked[name]
+        self._exchange_timestamps(present, now_ms)
         self._start_next(now_ms)
-        self._monitor.suspend_probes([name for name, followed in self._followed.items() if followed.calls.is_arriving])
+        self._monitor.suspend_probes([name for name, tracked in self._tracked.items() if tracked.calls.is_arriving])
         problems = [
             ADDRESS_COMMAND.because(
                 f"the command for the {call.event} address {name} has not succeeded", why, subject=name
             )
-            for name, followed in self._followed.items()
-            if (call := followed.calls.wanted) and (why := followed.calls.problem(now_ms))
+            for name, tracked in self._tracked.items()
+            if (call := tracked.calls.wanted) and (why := tracked.calls.problem(now_ms))
         ]
         self._conditions.report_all(ADDRESS_COMMAND, problems)
 
-    def _event(self, followed: _Followed, answers: bool, now_ms: int) -> str:
+    def _event(self, tracked: _Tracked, answers: bool, now_ms: int) -> str:
         """Return whether an address counts as gained or lost, or an empty string while that is not known."""
         consensus = self._lb.consensus
-        if self._is_leaving and not (answers and self._floating.leaves_to_kernel(followed.address)):
+        if self._is_leaving and not (answers and self._floating.leaves_to_kernel(tracked.address)):
             return LOST
-        assigned = consensus.state.floating.get(followed.address.name, Floating())
+        assigned = consensus.state.floating.get(tracked.address.name, Floating())
         is_elsewhere = consensus.ready and assigned.holder not in ("", self._lb.address)
-        followed.possession.update(now_ms, answers, assigned.index, is_elsewhere, consensus.status().quorum)
-        return followed.possession.event
+        tracked.possession.update(now_ms, answers, assigned.index, is_elsewhere, consensus.status().quorum)
+        return tracked.possession.event
 
-    def _exchange_stamps(self, present: Mapping[str, FloatingAddress], now_ms: int) -> None:
+    def _exchange_timestamps(self, present: Mapping[str, FloatingAddress], now_ms: int) -> None:
         me, quorum = self._lb.address, self._lb.consensus.status().quorum
         peers = {peer: reach.calls for peer, reach in self._floating.reaches.by_name.items() if peer != me}
         for number, name in enumerate(present):
             stamps = {peer: calls[number] for peer, calls in peers.items() if number < len(calls)}
-            self._followed[name].calls.follow_peers(stamps, quorum, now_ms)
-        self._monitor.publish(calls=tuple(self._followed[name].calls.stamp for name in present))
+            self._tracked[name].calls.follow_peers(stamps, quorum, now_ms)
+        self._monitor.publish(calls=tuple(self._tracked[name].calls.stamp for name in present))
 
     def _start_next(self, now_ms: int) -> None:
         """Start one call that is due. Clients wait for gained addresses, so those go first, and retries go last."""
-        due = [
-            (name, followed.calls) for name, followed in self._followed.items() if followed.calls.wait_ms(now_ms) == 0
-        ]
+        due = [(name, tracked.calls) for name, tracked in self._tracked.items() if tracked.calls.wait_ms(now_ms) == 0]
         if due and now_ms >= self._next_start_ms and len(self._tasks) < RUNNING_MAX:
             name, calls = min(due, key=lambda entry: (not entry[1].is_arriving, bool(entry[1].failure)))
             self._next_start_ms = now_ms + START_GAP_MS
@@ -161,24 +159,24 @@ class AddressCommands(Feature):
             self._scheduler.wake()
 
     def idle_ms(self, now_ms: int) -> float:
-        waits_ms = (followed.calls.wait_ms(now_ms) for followed in self._followed.values())
+        waits_ms = (tracked.calls.wait_ms(now_ms) for tracked in self._tracked.values())
         return min((wait_ms for wait_ms in waits_ms if wait_ms is not None), default=math.inf)
 
     async def leave(self) -> None:
         """Report as lost the addresses that the kernel will not keep serving, and wait briefly for those calls."""
         self._is_leaving = True
-        if not self._followed:
+        if not self._tracked:
             return
         self._scheduler.wake()
         with suppress(TimeoutError):
             async with asyncio.timeout(STOP_S):
                 await self._scheduler.stepped()
                 while any(
-                    f.calls.running or not (f.calls.is_settled or f.calls.failure) for f in self._followed.values()
+                    f.calls.running or not (f.calls.is_settled or f.calls.failure) for f in self._tracked.values()
                 ):
                     await self._scheduler.stepped()
-                self._follow()  # This sends the last stamps.
-        if unfinished := [name for name, followed in self._followed.items() if not followed.calls.is_settled]:
+                self._update()  # This sends the last stamps.
+        if unfinished := [name for name, tracked in self._tracked.items() if not tracked.calls.is_settled]:
             log.warning("stopping although the address command has not succeeded", addresses=", ".join(unfinished))
 
     def close(self) -> None:

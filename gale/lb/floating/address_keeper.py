@@ -56,14 +56,14 @@ class AddressKeeper:
         self._addresses = addresses
         self._reaches = reaches
         self._start_flush = start_flush
-        self._probed_ms = self._alone_ms = NEVER
+        self._probed_ms = self._without_quorum_ms = NEVER
         self.is_searching = False  # It probes for other holders although there is a quorum.
 
     def step(self, here: Situation, ineligible: str) -> None:
         """Take one step for each address. Raises DataplaneError."""
         if not here.quorum:
-            self._alone_ms = here.now_ms
-        elif here.now_ms - self._alone_ms < AWAIT_MS and any(map(self._awaits_holder, self._addresses.all)):
+            self._without_quorum_ms = here.now_ms
+        elif here.now_ms - self._without_quorum_ms < AWAIT_MS and any(map(self._awaits_holder, self._addresses.all)):
             here = here._replace(quorum=False)
         answered = self._search(here)
         for local in self._addresses.all:
@@ -169,10 +169,10 @@ class AddressKeeper:
             self._probed_ms = NEVER
             # There are two reasons to search despite a quorum. A pair that is losing contact needs the result as soon
             # as the quorum is gone. And a holder that is cut off must hold back its announcements, as a search does.
-            is_apart = here.is_cut_off and here.misses_peer and bool(self._addresses.names(Role.LEASED))
-            self.is_searching = here.quorum and (is_apart or here.partner is not Partner.PRESENT)
+            is_partitioned = here.is_cut_off and here.misses_peer and bool(self._addresses.names(Role.LEASED))
+            self.is_searching = here.quorum and (is_partitioned or here.partner is not Partner.PRESENT)
             if self.is_searching:
-                self._dataplane.find_holders(is_apart)
+                self._dataplane.find_holders(is_partitioned)
         elif here.now_ms - self._probed_ms >= ASK_MS or here.partner is Partner.GONE:
             self._probed_ms = here.now_ms
             return self._dataplane.find_holders(here.is_cut_off)
@@ -180,10 +180,10 @@ class AddressKeeper:
 
     def _probe(self, local: LocalAddress, here: Situation, is_answered: bool, ineligible: str) -> Probe:
         state, reaches = self._consensus.state, self._reaches
-        has_it = local.state.role in (Role.STANDING_IN, Role.CLAIMING) or local.state.was_just_leased(here.now_ms)
+        is_holder = local.state.role in (Role.STANDING_IN, Role.CLAIMING) or local.state.was_just_leased(here.now_ms)
         if local.address.routed:  # It is probed only on the private link, where nobody answers if that has failed.
             needs_server = here.server_ms != NEVER
         else:
-            needs_server = not has_it and reaches.needs_server_contact(state)
-        must_yield = reaches.should_yield(state, local.address, ineligible, has_it)
+            needs_server = not is_holder and reaches.needs_server_contact(state)
+        must_yield = reaches.should_yield(state, local.address, ineligible, is_holder)
         return Probe(is_answered, must_yield, reaches.is_left_to_me(state, local.address, ineligible), needs_server)

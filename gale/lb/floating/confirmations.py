@@ -13,7 +13,7 @@ from gale.lb.loop.scheduler import StepScheduler
 from gale.runtime.conditions import ConditionTracker
 from gale.types import Replication
 
-ASK_MS, ASK_OVERDUE_MS = 100, 500  # A target is asked this often, at first and once it is overdue.
+POLL_MS, POLL_OVERDUE_MS = 100, 500  # A target is asked this often, at first and once it is overdue.
 FORGET_MS = 1_000  # A move is given up when the leader's decisions have not mentioned it for this long.
 MOVE_WAITS = Condition(
     "move waits",
@@ -27,17 +27,17 @@ REMEDY = "check the API port between the load balancers, or stop gale-lb on the 
 
 @dataclass(slots=True)
 class _Target:
-    """A _Target has the last question to one load balancer, and its last answer."""
+    """A _Target has the last request to one load balancer, and its last answer."""
 
-    asked_ms: int = 0
-    question: asyncio.Task[None] | None = None
+    requested_ms: int = 0
+    request: asyncio.Task[None] | None = None
     by_holder: Mapping[str, ReceivedFlows] = field(default_factory=dict)
     error: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class _Wanted:
-    """A _Wanted says when the leader has first and last wanted a move, and whose confirmation it is waiting for."""
+class _PendingMove:
+    """A _PendingMove says when the leader has first and last wanted a move, and whose confirmation is missing."""
 
     first_ms: int
     last_ms: int
@@ -64,7 +64,7 @@ class FlowConfirmations:
         self._own = own
         self._source = source
         self._targets: dict[str, _Target] = {}
-        self._moves: dict[Move, _Wanted] = {}
+        self._moves: dict[Move, _PendingMove] = {}
         self.conditions = ConditionTracker()
 
     @property
@@ -78,7 +78,7 @@ class FlowConfirmations:
         if not (unconfirmed := self._unconfirmed(move, wanted_ms)):
             self._moves.pop(move, None)
             return Confirmation.GIVEN
-        self._moves[move] = _Wanted(wanted_ms, now_ms, unconfirmed[0])
+        self._moves[move] = _PendingMove(wanted_ms, now_ms, unconfirmed[0])
         return Confirmation.OVERDUE if now_ms - wanted_ms >= OVERDUE_MS else Confirmation.AWAITED
 
     async def wait(self, address: str, target: str) -> None:
@@ -90,7 +90,7 @@ class FlowConfirmations:
             holder = self._lb.state.load_balancers.get(move.holder)
             if not holder or not holder.alive or move.holder == target or not self._unconfirmed(move, wanted_ms):
                 return
-            await asyncio.sleep(ASK_MS / 4_000)
+            await asyncio.sleep(POLL_MS / 4_000)
 
     def step(self) -> None:
         """Forget the moves that the leader no longer wants, and warn about those that are overdue."""
@@ -101,8 +101,8 @@ class FlowConfirmations:
 
     def close(self) -> None:
         for target in self._targets.values():
-            if target.question:
-                target.question.cancel()
+            if target.request:
+                target.request.cancel()
 
     def _warning(self, move: Move) -> Condition:
         name = self._moves[move].awaited
@@ -120,14 +120,14 @@ class FlowConfirmations:
         target = self._targets.setdefault(name, _Target())
         if (received := target.by_holder.get(holder)) and received.confirms(wanted_ms, now_ms):
             return True
-        pause_ms = ASK_MS if now_ms - wanted_ms < OVERDUE_MS else ASK_OVERDUE_MS
-        if target.question is None or (target.question.done() and now_ms - target.asked_ms >= pause_ms):
-            target.asked_ms = now_ms
-            target.question = asyncio.create_task(self._ask(name, state.load_balancers[name].api))
+        pause_ms = POLL_MS if now_ms - wanted_ms < OVERDUE_MS else POLL_OVERDUE_MS
+        if target.request is None or (target.request.done() and now_ms - target.requested_ms >= pause_ms):
+            target.requested_ms = now_ms
+            target.request = asyncio.create_task(self._fetch_replication(name, state.load_balancers[name].api))
         return False
 
-    async def _ask(self, name: str, api: str) -> None:
-        """Record a target's answer. Its ages count from the question, so that a slow answer cannot claim too much."""
+    async def _fetch_replication(self, name: str, api: str) -> None:
+        """Record a target's answer. Its ages count from the request, so that a slow answer cannot claim too much."""
         assert self._source
         target = self._targets[name]
         try:
@@ -137,7 +137,7 @@ class FlowConfirmations:
             return
         target.error = ""
         target.by_holder = {
-            holder: ReceivedFlows(target.asked_ms - copies.delay_ms, target.asked_ms - copies.lag_ms)
+            holder: ReceivedFlows(target.requested_ms - copies.delay_ms, target.requested_ms - copies.lag_ms)
             for holder, copies in answer.items()
         }
         self._scheduler.wake()

@@ -67,8 +67,8 @@ class Controller:
         self._health, self._conditions, self._reconciler = health, conditions, reconciler
         self.features: list[Feature] = []
         """These are stepped in order. They are added afterwards, because some of them need `local_status`."""
-        self._waits = BackupWaits(health)
-        self._proposer = Proposer(lb.in_force, self._decided)
+        self._backup_waits = BackupWaits(health)
+        self._proposer = Proposer(lb.in_force, self._on_outcome)
         self._event_log = EventLog()
         self._check_lines = LogRateLimiter("more checks of nodes changed than this")
         self._refusal_lines = LogRateLimiter("more checks were refused than this")
@@ -233,7 +233,7 @@ class Controller:
             self._clock_offset_ms = offset_ms = wall_ms - self._clock.monotonic_ms()
             if set_clock := correction(state, wall_ms, 0 if offset_before_ms is None else offset_ms - offset_before_ms):
                 return set_clock
-        if (stop_waiting := self._waits.due(state, wall_ms, now_ms)) and self._lb.decides:
+        if (stop_waiting := self._backup_waits.due(state, wall_ms, now_ms)) and self._lb.decides:
             return stop_waiting
         if not (status.can_commit and self._consensus.ready):
             return timed_proposal(state, wall_ms) or self._health.node_report(state, wall_ms, now_ms)
@@ -255,7 +255,7 @@ class Controller:
             return None
         return self._health.node_report(state, wall_ms, now_ms)
 
-    def _decided(self, command: Command, outcome: Outcome) -> None:
+    def _on_outcome(self, command: Command, outcome: Outcome) -> None:
         if isinstance(outcome, Rejected):
             log.warning("proposal rejected", command=type(command).__name__, reason=outcome.reason)
         elif isinstance(outcome, Applied) and isinstance(command, Report):

@@ -105,12 +105,12 @@ class Reconciler:
         self.repairs = 0
         self.draining = DrainCounter(lambda: dataplane.inspection.flows, clock, me, reported_sockets)
         self._silent = SilentMembers(me, health)
-        self._of_state = View()  # the state's own view, from which the wanted one is derived
-        self._wanted = View()
+        self._state_view = View()  # the state's own view, from which the desired one is derived
+        self._desired = View()
         self._writes = deque[Write]()  # the rest of the current plan
-        self._planned: object = None  # the inputs from which the wanted view was computed
+        self._planned: object = None  # the inputs from which the desired view was computed
         self._private_base: ClusterState | None = None
-        self._rules = FlowRules()  # They follow from the wanted view and the newest state that has this view.
+        self._rules = FlowRules()  # They follow from the desired view and the newest state that has this view.
         self._complete_since_ms: int | None = None  # when the maps first held a committed view
         # After a failure every step tries again, so no step without a refresh can end the problem.
         self._neighbours = Job(self._refresh_neighbours, every_ms=NEIGHBOURS_MS, retry_s=0, clock=self._now_s)
@@ -243,17 +243,17 @@ class Reconciler:
         if not self._writes and (view := self._next_view(state, is_new=inputs != self._planned)):
             view = replace(view, services=services, floating=shared.floating)
             view = with_weights(state, view_during_replacement(state, view), self._dataplane.view)
-            self._wanted = view = with_maxima(state, with_sticky_members(state, view))
+            self._desired = view = with_maxima(state, with_sticky_members(state, view))
             self._writes = deque(plan(self._dataplane.view, view))
             self._planned = inputs
             if self.programmed.floating is None and not any(isinstance(write, SetServices) for write in self._writes):
                 # The programs were loaded with the services of the file, which may differ from those of the log.
                 self._writes.append(SetServices(view.services, view.floating))
-        if inputs == self._planned and (self._rules.state is not state or self._rules.view is not self._wanted):
-            self._rules = FlowRules(state, self._wanted, is_private=self._private_base is not None)
+        if inputs == self._planned and (self._rules.state is not state or self._rules.view is not self._desired):
+            self._rules = FlowRules(state, self._desired, is_private=self._private_base is not None)
         run_slice(self._perform_writes(), SLICE_S, self._now_s)
         if not self._writes:
-            self.programmed.generation, self.programmed.written = self._wanted.generation, self._rules.state
+            self.programmed.generation, self.programmed.written = self._desired.generation, self._rules.state
         if self._writes or inputs != self._planned:
             self._wake()
         return not self._writes
@@ -261,16 +261,16 @@ class Reconciler:
     def _next_view(self, state: ClusterState, is_new: bool) -> View | None:
         """Return the state's view with the silent members that keep their flows, or None if nothing has changed."""
         if is_new:
-            self._of_state = state.view()
+            self._state_view = state.view()
         before, slots_before = self._silent.awaited, self._silent.slots
-        self._silent.update(state, self._of_state, self._clock.monotonic_ms())
+        self._silent.update(state, self._state_view, self._clock.monotonic_ms())
         awaited = self._silent.awaited
         if not is_new and (awaited, self._silent.slots) == (before, slots_before):
             return None
         if added := sorted(awaited.keys() - before.keys()):
             text = "keeping the connections of silent nodes, because no other member answers"
             log.info(text, nodes=join_some(added, 3), at_most_s=WAIT_MS // 1_000)
-        return self._silent.view(state) if awaited else self._of_state
+        return self._silent.view(state) if awaited else self._state_view
 
     def _now_s(self) -> float:
         return self._clock.monotonic_ms() / 1_000

@@ -101,10 +101,10 @@ class StateInForce(Feature):
         self._had_clients = False  # It has served a real client by the private state.
         self._sent = list[Command]()  # what the log has got while RETURNING, without the times
         self._answered_ms = -inf  # when it last answered for a floating address
-        self._waits_until_ms = -inf  # See REPORT_MS.
-        self._waits = set[asyncio.Timeout]()  # one for each proposal that is on its way to the log
+        self._hold_down_until_ms = -inf  # See REPORT_MS.
+        self._proposal_timeouts = set[asyncio.Timeout]()  # one for each proposal that is on its way to the log
         self._served: Collection[str] = ()  # the floating addresses that need no further event
-        self.add_job(self._look_for_clients, 0)
+        self.add_job(self._sample_clients, 0)
         self.add_job(self._follow_quorum, 0)
         self.add_job(self._hand_over_if_due, 0)
         self._saving = self.add_job(self._save, None, kind=NOT_STORED, retry_s=2.0)
@@ -124,7 +124,7 @@ class StateInForce(Feature):
     @property
     def may_be_outdated(self) -> bool:
         """Return whether stored verdicts may be newer. Those of others matter if clients may stay on a backup."""
-        is_early = not self.private and self._clock.monotonic_ms() < self._waits_until_ms
+        is_early = not self.private and self._clock.monotonic_ms() < self._hold_down_until_ms
         return self.is_due or (is_early and any(choice.member for choice in self.state.choices.values()))
 
     @property
@@ -136,7 +136,7 @@ class StateInForce(Feature):
         """Return whether automatic decisions should be proposed now."""
         if self.private:
             return True
-        return self._clock.monotonic_ms() >= self._waits_until_ms and self._consensus.status().quorum
+        return self._clock.monotonic_ms() >= self._hold_down_until_ms and self._consensus.status().quorum
 
     def load(self) -> None:
         """Read the file. Call it after the stored log has been applied, and before anything newer arrives."""
@@ -144,18 +144,18 @@ class StateInForce(Feature):
         self._stored = stored if stored and stored.load_balancer == self._me else None
         self._before = self._consensus.state
         if len(self._consensus.state.members) > 1:
-            self._waits_until_ms = inf
+            self._hold_down_until_ms = inf
 
     async def propose(self, command: Command) -> Outcome:
         """Apply an automatic decision to the private state if there is one. Everything else goes to the log."""
         outcome = await self._apply(command) if isinstance(command, Automatic) else None
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as wait:
-                self._waits.add(wait)
+                self._proposal_timeouts.add(wait)
                 try:
                     return outcome or await self._consensus.propose(command)
                 finally:
-                    self._waits.discard(wait)
+                    self._proposal_timeouts.discard(wait)
                     del wait  # It refers to this task, whose error is reported only when the task is freed.
         raise ConsensusError("the log is waiting for a slow disk")
 
@@ -183,7 +183,7 @@ class StateInForce(Feature):
             report = await run_steps(verdict_report(private, base, base, self._me)) if private else None
             await self._file.write(report, base)
 
-    def _look_for_clients(self) -> None:
+    def _sample_clients(self) -> None:
         now_ms = self._clock.monotonic_ms()
         if now_ms - self.clients.sampled_ms >= (REST_MAX_MS if self._consensus.status().quorum else ASK_MS):
             self.clients.record(self._dataplane.inspection.verdicts(), now_ms)
@@ -195,11 +195,11 @@ class StateInForce(Feature):
         status = self._consensus.status()
         if status.quorum or status.stalled:
             self._quorum_ms = self._clock.monotonic_ms()
-            self._waits_until_ms = min(self._waits_until_ms, self._quorum_ms + REPORT_MS)
+            self._hold_down_until_ms = min(self._hold_down_until_ms, self._quorum_ms + REPORT_MS)
         elif self._stage is Stage.RETURNING:
             self._stage = Stage.STALLED
-        while self._waits and self.private and status.stalled:  # Later verdicts must not wait behind these.
-            self._waits.pop().reschedule(0)
+        while self._proposal_timeouts and self.private and status.stalled:  # Later verdicts must not wait behind these.
+            self._proposal_timeouts.pop().reschedule(0)
         if self.private and self._served_addresses():
             self._answered_ms = self._clock.monotonic_ms()
         return self._follow() if self.private else self._begin() if self.is_due else None
@@ -310,6 +310,6 @@ class StateInForce(Feature):
                 if unsent or (is_older and is_early and report.nodes):
                     return unsent
             self.was_reported = decision is Handover.REPORT
-            self._waits_until_ms = now_ms + (0 if self.was_reported else REPORT_MS)
+            self._hold_down_until_ms = now_ms + (0 if self.was_reported else REPORT_MS)
             self._set(None, committed)
             return []

@@ -62,16 +62,16 @@ class Bypasses(Feature):
             self._is_new_cluster = self._is_first_start and not state.nodes
         new = {service.name for service in self._new}
         serving = [old for old in self._services if not old.bypass and self._programmed.attached]
-        if not_taken := self._not_taken(state, shared, {service.name for service in serving}):
+        if never_served := self._never_served(state, shared, {service.name for service in serving}):
             host = self._host()
-            found = rivalled(not_taken, shared, state, host)
-            new |= found - at_ports_of(not_taken if found else [], serving, host)
+            found = rivalled(never_served, shared, state, host)
+            new |= found - at_ports_of(never_served if found else [], serving, host)
         self._new = [service for service in shared.services if service.name in new and service.mode == "l4"]
         self._shared, self._polled = shared, "due"
         self._update(state)
         return self._services
 
-    def _not_taken(self, state: ClusterState, shared: SharedConfig, serving: set[str]) -> list[Service]:
+    def _never_served(self, state: ClusterState, shared: SharedConfig, serving: set[str]) -> list[Service]:
         """Return the services whose ports gale has not served on this machine so far."""
         if self._programmed.attached:
             return [service for service in shared.services if service.name not in serving]
@@ -90,13 +90,13 @@ class Bypasses(Feature):
     def _update(self, state: ClusterState) -> None:
         """Find out which services must still wait, and report all that are bypassed."""
         shared, awaits_check = self._shared, self._health.awaits_check
-        asked = [service for service in shared.services if service.bypass]
+        requested = [service for service in shared.services if service.bypass]
         unready = [service for service in self._new if not is_ready(state, service, awaits_check)]
-        host = self._host() if asked or unready else self._last_host
+        host = self._host() if requested or unready else self._last_host
         if (host, unready) == self._polled:
             return
-        self._polled = (host, unready) if asked or unready else None
-        listened = rivalled([*asked, *self._new], shared, state, host) if self._polled else set()
+        self._polled = (host, unready) if requested or unready else None
+        listened = rivalled([*requested, *self._new], shared, state, host) if self._polled else set()
         waiting = at_ports_of(self._new, unready, host) & listened
         kept = waiting | {service.name for service in unready}  # The other program may only be restarting.
         self._new = [service for service in self._new if service.name in kept]
@@ -104,7 +104,7 @@ class Bypasses(Feature):
             self._services = services
             self._scheduler.wake()
         bypassed = {service.name for service in services if service.bypass}
-        by_key = bypassed & {service.name for service in asked}
+        by_key = bypassed & {service.name for service in requested}
         for kind, names, text in (
             (BYPASSED, bypassed - by_key, "leaves its port to another program here until a member is healthy"),
             (BYPASSED, by_key & listened, "has bypass = true, so another program on this machine gets its clients"),

@@ -23,7 +23,7 @@ from gale.linux.netlink.events import Freshness
 POLL_MS = 1_000
 PUBLISHED_PORTS_MS = 3_000
 FORMER_SERVERS_MAX = 4_096
-NODES_ASKED = 32
+NODES_SAMPLED = 32
 _SCOPE_HOST = 254  # linux/rtnetlink.h
 
 WRONG_PRIVATE_INTERFACE = Condition("machine", blocks_readiness=True)
@@ -47,9 +47,9 @@ class MachineMonitor(Feature):
         super().__init__(lb.clock)
         self._lb = lb
         self._dataplane = dataplane
-        self._returned_before = self._returned()
+        self._replies_at_start = self._forwarded_replies()
         self._started_ms = lb.clock.monotonic_ms()
-        self.add_job(self._examine, POLL_MS)
+        self.add_job(self._inspect_host, POLL_MS)
         self._published_ports = PublishedPorts()
         self.add_job(self._probe_published_ports, PUBLISHED_PORTS_MS)
         self._freshness = Freshness(only_interfaces=True)
@@ -73,7 +73,7 @@ class MachineMonitor(Feature):
         super().close()
         self._freshness.close()
 
-    def _examine(self) -> None:
+    def _inspect_host(self) -> None:
         """Read the machine's addresses and sockets again, and look for a wrong private interface."""
         if self._freshness.has_expired:
             with self._freshness.renewing():
@@ -169,7 +169,7 @@ class MachineMonitor(Feature):
     def _report_lines(self, kind: Condition, lines: Iterable[str]) -> None:
         self._conditions.report_all(kind, (kind.because(line, subject=line) for line in lines))
 
-    def _returned(self) -> int:
+    def _forwarded_replies(self) -> int:
         """Return how many replies of nodes have been forwarded to clients."""
         return self._dataplane.inspection.verdicts()["returned"]
 
@@ -179,14 +179,17 @@ class MachineMonitor(Feature):
         That can happen when only one interface is configured. The message is empty once any reply has been forwarded.
         """
         settings = self._settings
-        if settings.private_interface != settings.public_interface or self._returned() != self._returned_before:
+        if (
+            settings.private_interface != settings.public_interface
+            or self._forwarded_replies() != self._replies_at_start
+        ):
             return ""
         shared = state.in_force(self._lb.me.shared)
         if any(service.mode != "l4" for service in shared.services):
             return ""
         routing = (node.info.address for node in state.nodes.values() if node.phase is Phase.ROUTING)
-        passed = list(islice(routing, NODES_ASKED))
-        listed = [node.address for node in shared.nodes[:NODES_ASKED] if node.address]
+        passed = list(islice(routing, NODES_SAMPLED))
+        listed = [node.address for node in shared.nodes[:NODES_SAMPLED] if node.address]
         next_hops = list(routes_to(passed or listed, settings).values())
         local = self._dataplane.inspection.hairpin.local
         if not next_hops or any(

@@ -153,7 +153,7 @@ async def test_the_reason_for_being_ineligible_is_declared_to_the_leader() -> No
     for reason in ("it starts", "", "eth1 has no carrier"):
         await box.turn(reason)
         assert box.leases.ineligible_reason == reason
-    assert box.floating.to_hand_over
+    assert box.floating.can_hand_over
     box.floating.stopping = True
     await box.turn()
     assert box.leases.ineligible_reason == "it stops"
@@ -171,7 +171,7 @@ async def test_without_floating_addresses_nothing_happens() -> None:
     box = Box()
     box.start(SharedConfig())
     await box.turn()
-    assert (box.consensus.log, box.dataplane.served, box.floating.to_hand_over) == ([], {}, False)
+    assert (box.consensus.log, box.dataplane.served, box.floating.can_hand_over) == ([], {}, False)
 
 
 async def alone_for(box: Box, ms: int) -> None:
