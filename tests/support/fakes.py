@@ -232,7 +232,6 @@ class MemoryDataplane:
         self.served: dict[int, int] = {}
         self.others: set[int] = set()
         self.announced = set[str]()
-        self.awaits_flows = 0
         self.awaited: set[str] = set()
         self.flows = MemoryFlows()
         self.sharing: MemorySharing | None = None
@@ -311,7 +310,7 @@ class MemoryDataplane:
         return ()
 
     def expect_flow_updates(self) -> None:
-        self.awaits_flows += 1
+        pass
 
     def conflicts(self) -> dict[str, str]:
         return {}
@@ -338,11 +337,7 @@ class MemoryLeases:
         return []
 
     def set_eligibility(self, ineligible_reason: str, supports_leader: bool, flows_lag_ms: int = 0) -> None:
-        self.ineligible_reason, self.supports_leader, self.flows_lag_ms = (
-            ineligible_reason,
-            supports_leader,
-            flows_lag_ms,
-        )
+        self.ineligible_reason, self.supports_leader = ineligible_reason, supports_leader
 
     def report_link(self, peers: object, has_contact: bool, reach: bytes) -> None:
         pass

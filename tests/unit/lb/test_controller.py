@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 
 from gale.core.balancing.round_robin import round_of, with_weights
 from gale.core.config.shared_config import Service
-from gale.core.forwarding.plan import SetSlots, Write
+from gale.core.forwarding.plan import SetSlots
 from gale.core.forwarding.view import View
 from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.core.state.commands import Announce, Drain, Goodbye, Passed, Report
@@ -67,15 +67,11 @@ async def test_a_load_balancer_logs_whom_it_waits_for() -> None:
     assert awaited == [f"{others[0]}, {others[1]} yet", f"{others[1]} yet"]
 
 
-async def test_a_stable_cluster_appends_nothing_to_the_log() -> None:
+async def test_a_stable_cluster_appends_nothing_and_only_a_silent_node_leaves_the_maps() -> None:
     box = await Box().routing(WEB, DB)
     commands = len(box.consensus.log)
     await box.steps(40, (WEB, DB))
     assert len(box.consensus.log) == commands
-
-
-async def test_a_silent_node_leaves_the_maps_and_the_others_stay() -> None:
-    box = await Box().routing(WEB, DB)
     await box.steps(70, (DB,))
     assert box.phase() is Phase.BANNED
     assert box.addresses() == {DB.address}
@@ -85,16 +81,10 @@ async def test_a_silent_node_leaves_the_maps_and_the_others_stay() -> None:
 
 async def test_a_write_that_the_kernel_refuses_is_retried_and_leaves_the_maps_safe() -> None:
     box = await Box().routing(WEB)
-    refusals = 3
-
-    def refuse(write: Write) -> bool:
-        nonlocal refusals
-        refusals -= isinstance(write, SetSlots)
-        return isinstance(write, SetSlots) and refusals >= 0
-
-    box.dataplane.refuse = refuse
+    refusals = [True] * 3
+    box.dataplane.refuse = lambda write: isinstance(write, SetSlots) and bool(refusals) and refusals.pop()
     await box.steps(12, (WEB, DB))
-    assert refusals < 0
+    assert not refusals
     assert box.level()
     assert len(box.dataplane.view.owners("default")) == 2
 
@@ -192,21 +182,15 @@ async def test_the_maps_are_not_touched_until_the_replica_has_caught_up() -> Non
     assert not box.consensus.log
 
 
-async def test_a_refused_node_gets_the_reason_and_stays_out_of_the_log() -> None:
+async def test_an_impostor_is_refused_and_neither_keeps_a_dead_node_nor_removes_a_live_one() -> None:
     box = await Box().routing(WEB)
-    commands = len(box.consensus.log)
-    identity_conflict = NodeInfo("web", "10.1.0.9")
-    await box.steps(4, (identity_conflict,))
-    assert "name is taken" in box.gate.check(identity_conflict, serving=True).refusal
-    assert len(box.consensus.log) == commands
-
-
-async def test_an_impostor_neither_keeps_a_dead_node_nor_removes_a_live_one() -> None:
-    box = await Box().routing(WEB)
-    twin = NodeInfo("web", "10.1.0.9")
+    commands, twin = len(box.consensus.log), NodeInfo("web", "10.1.0.9")
+    await box.steps(4, (twin,))
+    assert "name is taken" in box.gate.check(twin, serving=True).refusal
     box.gate.check(twin, serving=False)
+    assert (await box.gate.goodbye(twin)).phase == "unknown"
     await box.steps(4, (WEB,))
-    assert box.phase() is Phase.ROUTING
+    assert (box.phase(), len(box.consensus.log)) == (Phase.ROUTING, commands)
     await box.steps(70, (twin,))
     assert box.phase() is Phase.BANNED
     assert box.gate.check(WEB, serving=True).phase == "banned"
@@ -230,15 +214,6 @@ async def test_goodbye_returns_when_it_is_committed() -> None:
     assert standing.phase == "left"
     await box.steps(1)
     assert not box.dataplane.view.owners("default")
-
-
-async def test_a_goodbye_from_an_unknown_peer_removes_no_node() -> None:
-    box = await Box().routing(WEB)
-    assert (await box.gate.goodbye(NodeInfo("web", "10.1.0.9"))).phase == "unknown"
-    await box.steps(4, (WEB,))
-    observations = [o for p in box.consensus.log if isinstance(p.command, Report) for o in p.command.observations]
-    assert not [observation for observation in observations if isinstance(observation, Goodbye)]
-    assert box.consensus.state.nodes["web"].phase is Phase.ROUTING
 
 
 async def test_flows_of_a_removed_node_end_after_the_map_writes_but_those_of_a_draining_node_stay() -> None:
@@ -287,7 +262,7 @@ async def test_the_kernel_is_verified_at_the_start_and_every_minute_with_a_warni
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     box = Box()
-    box.dataplane.differences = ("node 1: gone", "slots of default: 3 differ")
+    box.dataplane.differences = first = ("node 1: gone", "slots of default: 3 differ")
     await box.steps(2, (WEB,))
     assert not box.dataplane.differences
     box.dataplane.differences = ("node 1: gone",)
@@ -296,11 +271,7 @@ async def test_the_kernel_is_verified_at_the_start_and_every_minute_with_a_warni
     await box.steps(5, (WEB,))
     assert not box.dataplane.differences
     repair_lines = [line for line in capsys.readouterr().out.splitlines() if "data plane repaired" in line]
-    assert [line.partition("difference=")[2].strip("'") for line in repair_lines] == [
-        "node 1: gone",
-        "slots of default: 3 differ",
-        "node 1: gone",
-    ]
+    assert [line.partition("difference=")[2].strip("'") for line in repair_lines] == [*first, "node 1: gone"]
 
 
 @pytest.mark.thorough("minutes of simulated time")
@@ -309,18 +280,11 @@ async def test_a_failed_verification_is_logged_once_and_blocks_nothing_else(
     capsys: pytest.CaptureFixture[str], failure: Exception
 ) -> None:
     box = Box()
-    failing = [True]
-
-    def verify() -> tuple[str, ...]:
-        if failing:
-            raise failure
-        return ()
-
-    box.dataplane.verify = verify  # type: ignore[method-assign]
+    box.dataplane.verify = Mock(side_effect=failure)
     await box.routing(WEB)
     assert box.level()
     await box.steps(1_300, (WEB,))
-    failing.clear()
+    del box.dataplane.verify
     await box.steps(1_300, (WEB,))
     problem_lines = [line for line in capsys.readouterr().out.splitlines() if "part=verification" in line]
     assert len(problem_lines) == 2
@@ -408,21 +372,17 @@ async def test_flows_of_a_failed_member_end_and_its_traffic_counts_for_its_node(
 
 async def test_a_fault_of_periodic_work_is_solved_only_when_that_work_succeeds(capsys) -> None:
     class Polling(Feature):
-        name, is_broken = "polling", True
+        name = "polling"
 
-        def poll(self) -> None:
-            if self.is_broken:
-                raise OSError("too many open files")
-
-    box = Box()
+    box, poll = Box(), Mock(side_effect=OSError("too many open files"), return_value=None)
     feature = Polling(box.clock)
-    feature.add_job(feature.poll, 7_000)
+    feature.add_job(poll, 7_000)
     feature.add_job(lambda: None, 100)  # The success of other work proves nothing.
     box.controller.features.append(feature)
     await box.steps(200)
     assert box.controller.local_status().problems["polling"] == "too many open files"
     assert capsys.readouterr().out.count("part=polling") == 1
-    feature.is_broken = False
+    poll.side_effect = None
     await box.steps(7_000 // 50)
     assert "polling" not in box.controller.local_status().problems
 

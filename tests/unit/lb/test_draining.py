@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
@@ -13,36 +14,34 @@ from gale.types import Flow, FlowChoice, FlowCounts
 from tests.support.fakes import ManualClock, MemoryFlows
 from tests.unit.states import DB, WEB, applied, node, routing
 
+WEB_DRAINS = applied(routing(WEB, DB), Drain(1, "web", True))
+
 
 class Table(MemoryFlows):
-    """In this Table, a count takes until `go` is set. `asked` records what was counted."""
+    """A Table has one flow of web and two of db, and a DrainCounter. A count takes until `go` is set."""
 
-    def __init__(self, state: ClusterState) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.all = [
-            Flow(
-                "198.51.100.7",
-                40_000 + n,
-                "tcp",
-                "default",
-                "192.0.2.1",
-                8080,
-                node(state, info).number,
-                1,
-                "established",
-                0,
-            )
-            for n, info in enumerate((WEB, DB, DB))
-        ]
-        self.asked: list[FlowChoice] = []
-        self.failure = ""
+        flow = Flow("198.51.100.7", 40_000, "tcp", "default", "192.0.2.1", 8080, 0, 1, "established", 0)
+        self.all = [replace(flow, node=node(WEB_DRAINS, info).number) for info in (WEB, DB, DB)]
+        self.asked: list[FlowChoice] = []  # what was counted
         self.go = asyncio.Event()
+        self.go.set()
+        self.clock = ManualClock()
+        self.counter = DrainCounter(lambda: self, self.clock, "here")
+
+    def left(self, name: str = "web", state: ClusterState = WEB_DRAINS) -> int | None:
+        return self.counter.left(state, name, state.generation)
+
+    async def recount(self, state: ClusterState = WEB_DRAINS) -> int | None:
+        """Ask for the flows of web, and then let the count run that this may have started."""
+        at_once = self.left("web", state)
+        await counted()
+        return at_once
 
     async def count(self, choice: FlowChoice) -> FlowCounts:
         self.asked.append(choice)
         await self.go.wait()
-        if self.failure:
-            raise DataplaneError(self.failure)
         return await super().count(choice)
 
 
@@ -52,111 +51,73 @@ async def counted() -> None:
 
 
 async def test_one_count_serves_all_callers_and_a_pause_follows_it() -> None:
-    state = applied(routing(WEB, DB), Drain(0, "web", True), Drain(0, "db", True))
-    table, clock = Table(state), ManualClock()
-    draining = DrainCounter(lambda: table, clock)
+    table, state = Table(), applied(WEB_DRAINS, Drain(1, "db", True))
+    table.go.clear()
     for _ in range(3):
-        assert [draining.left(state, name, state.generation) for name in ("web", "db")] == [None, None]
+        assert [table.left(name, state) for name in ("web", "db")] == [None, None]
         await counted()
-    clock.now_ms += 500
+    table.clock.now_ms += 500
     table.go.set()
     await counted()
-    assert [draining.left(state, name, state.generation) for name in ("web", "db")] == [1, 2]
+    assert [table.left(name, state) for name in ("web", "db")] == [1, 2]
     assert table.asked == [FlowChoice()]
-    clock.now_ms += 499
-    draining.left(state, "web", state.generation)
-    await counted()
-    assert len(table.asked) == 1
-    clock.now_ms += 1
-    draining.left(state, "web", state.generation)
-    await counted()
-    assert len(table.asked) == 2
+    for after_ms, counts in ((499, 1), (1, 2)):
+        table.clock.now_ms += after_ms
+        await table.recount(state)
+        assert len(table.asked) == counts
 
 
 async def test_a_count_covers_neither_later_drains_nor_unsettled_nodes() -> None:
-    state = applied(routing(WEB, DB), Drain(1, "web", True))
-    table, clock = Table(state), ManualClock()
-    table.go.set()
-    draining = DrainCounter(lambda: table, clock)
-    assert draining.left(state, "db", state.generation) is None  # it routes
-    assert draining.left(state, "web", state.generation - 1) is None  # the kernel may give it new ones
+    table = Table()
+    assert table.left("db") is None  # it routes
+    assert table.counter.left(WEB_DRAINS, "web", WEB_DRAINS.generation - 1) is None  # the kernel may give it new ones
     assert table.asked == []
-    draining.left(state, "web", state.generation)
-    await counted()
-    assert draining.left(state, "web", state.generation) == 1
-    again = applied(state, Drain(5_000, "web", False), Drain(9_000, "web", True), Drain(9_000, "db", True))
-    assert [draining.left(again, name, again.generation) for name in ("web", "db")] == [None, None]
-    clock.now_ms += PAUSE_MIN_MS
+    await table.recount()
+    assert table.left() == 1
+    again = applied(WEB_DRAINS, Drain(5_000, "web", False), Drain(9_000, "web", True), Drain(9_000, "db", True))
+    assert [table.left(name, again) for name in ("web", "db")] == [None, None]
+    table.clock.now_ms += PAUSE_MIN_MS
     table.unsettled = {node(again, DB).number}
-    draining.left(again, "web", again.generation)
-    await counted()
-    assert [draining.left(again, name, again.generation) for name in ("web", "db")] == [1, None]
-    assert draining.left(again, "nobody", again.generation) == 0
+    await table.recount(again)
+    assert [table.left(name, again) for name in ("web", "db", "nobody")] == [1, None, 0]
 
 
 async def test_a_count_is_valid_for_one_drain_only() -> None:
     """Two drains can begin at the same time, because the cluster's clock stands still while real time catches up."""
-    state = applied(routing(WEB, DB), Drain(1, "web", True))
-    table, clock = Table(state), ManualClock()
-    table.go.set()
-    draining = DrainCounter(lambda: table, clock)
-    draining.left(state, "web", state.generation)
-    await counted()
-    draining.forget_ended_drains(state)
-    assert draining.left(state, "web", state.generation) == 1
-    draining.forget_ended_drains(applied(state, Drain(1, "web", False)))
-    again = applied(state, Drain(1, "web", False), Drain(1, "web", True))
-    draining.forget_ended_drains(again)
-    assert node(again, WEB).since_ms == node(state, WEB).since_ms
-    assert draining.left(again, "web", again.generation) is None
+    table = Table()
+    await table.recount()
+    table.counter.forget_ended_drains(WEB_DRAINS)
+    assert table.left() == 1
+    table.counter.forget_ended_drains(applied(WEB_DRAINS, Drain(1, "web", False)))
+    again = applied(WEB_DRAINS, Drain(1, "web", False), Drain(1, "web", True))
+    table.counter.forget_ended_drains(again)
+    assert node(again, WEB).since_ms == node(WEB_DRAINS, WEB).since_ms
+    assert table.left("web", again) is None
 
 
 @pytest.mark.parametrize("method", ["settled", "count"])
-async def test_every_failure_of_a_count_is_raised(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
-    state = applied(routing(WEB, DB), Drain(0, "web", True))
-    table = Table(state)
-
-    def refuse(_: object) -> bool:
-        raise DataplaneError("the kernel does not tell its time")
-
-    monkeypatch.setattr(table, method, refuse)
-    draining = DrainCounter(lambda: table, ManualClock())
-    assert draining.left(state, "web", state.generation) is None
-    await counted()
-    with pytest.raises(DataplaneError, match="does not tell its time"):
-        draining.left(state, "web", state.generation)
-
-
-async def test_flows_that_cannot_be_counted_are_an_error_until_they_can() -> None:
-    state = applied(routing(WEB, DB), Drain(0, "web", True))
-    table, clock = Table(state), ManualClock()
-    table.go.set()
+async def test_flows_that_cannot_be_counted_are_an_error_until_they_can(method: str) -> None:
+    table = Table()
     table.all = [replace(flow, state="ended") for flow in table.all]
-    table.failure = "the table is gone"
-    draining = DrainCounter(lambda: table, clock)
-    draining.left(state, "web", state.generation)
-    await counted()
-    clock.now_ms += PAUSE_MIN_MS
-    table.failure = ""
+    with patch.object(table, method, side_effect=DataplaneError("the table is gone")):
+        assert await table.recount() is None
     with pytest.raises(DataplaneError, match="the table is gone"):
-        draining.left(state, "web", state.generation)
+        table.left()
+    table.clock.now_ms += PAUSE_MIN_MS
+    with pytest.raises(DataplaneError, match="the table is gone"):  # This starts the next count.
+        table.left()
     await counted()
-    assert draining.left(state, "web", state.generation) == 0
+    assert table.left() == 0
 
 
 async def test_a_count_from_before_a_floating_address_came_here_is_not_used() -> None:
     """That count left out the flows of the address, and the previous holder no longer counts them."""
-    state = applied(routing(WEB), Drain(0, "web", True))
-    table, clock = Table(applied(routing(WEB, DB))), ManualClock()
-    table.go.set()
-    draining = DrainCounter(lambda: table, clock, "here")
+    table = Table()
 
     async def answers(holder: Floating) -> list[int | None]:
-        clock.now_ms += PAUSE_MIN_MS
-        now = replace(state, floating={"192.0.2.1": holder})
-        at_once = draining.left(now, "web", now.generation)
-        await counted()
-        return [at_once, draining.left(now, "web", now.generation)]
+        table.clock.now_ms += PAUSE_MIN_MS
+        now = replace(WEB_DRAINS, floating={"192.0.2.1": holder})
+        return [await table.recount(now), table.left("web", now)]
 
     assert await answers(Floating("there", 1)) == [None, 1]
     assert await answers(Floating("there", 1, to="here")) == [None, None]
@@ -165,15 +126,13 @@ async def test_a_count_from_before_a_floating_address_came_here_is_not_used() ->
 
 
 async def test_a_flow_that_follows_its_client_during_a_count_keeps_the_drain_open() -> None:
-    state = applied(routing(WEB, DB), Drain(0, "web", True))
-    table, clock = Table(state), ManualClock()
+    table = Table()
     table.all = []
-    draining = DrainCounter(lambda: table, clock)
-    draining.left(state, "web", state.generation)
-    await counted()
-    table.followed["default", node(state, WEB).number] += 1
+    table.go.clear()
+    await table.recount()
+    table.followed["default", node(WEB_DRAINS, WEB).number] += 1
     table.go.set()
     for left in (1, 0):
         await counted()
-        clock.now_ms += PAUSE_MIN_MS
-        assert draining.left(state, "web", state.generation) == left
+        table.clock.now_ms += PAUSE_MIN_MS
+        assert table.left() == left

@@ -20,12 +20,8 @@ from gale.rpc.to_dict import to_dict
 from gale.types import Counters
 from gale.web.metrics import MetricsInput, collect_metrics
 from gale.web.page_data import NodeFilter, PageData, Snapshot
-from tests.unit.check_rig import BOTH, PASSING, REFUSED, SILENT, WEB, A, B, Rig
+from tests.unit.check_rig import BOTH, PASSING, REFUSED, SILENT, WEB, A, B, Rig, web
 from tests.unit.check_rig import rig_fixture as rig_fixture
-
-
-def web(keys: str) -> str:
-    return WEB.replace("80", f"80, {keys}")
 
 
 def printed(*tables: Any) -> str:

@@ -2,7 +2,7 @@
 
 import asyncio
 from dataclasses import replace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -72,15 +72,10 @@ class Box:
         return self.consensus.log[-1].command
 
 
-async def test_a_start_first_commits_a_barrier() -> None:
+async def test_a_start_first_commits_a_barrier_and_then_serves_an_address_until_its_lease_ends() -> None:
     """The barrier cancels a release from a previous run that may still be on its way."""
     box = await Box().begin()
-    assert box.last() == Barrier(box.last().time_ms)  # type: ignore[attr-defined]
-    assert box.dataplane.served == {}
-
-
-async def test_an_address_is_served_until_its_lease_ends() -> None:
-    box = await Box().begin()
+    assert (type(box.last()), box.dataplane.served) == (Barrier, {})
     await box.turn()
     assert box.dataplane.served == {0: 0}  # A previous run may have served it.
     box.leases.ends_ms = {box.index(TWO): box.clock.now_ms + 234, box.index(ONE): box.clock.now_ms + 399}
@@ -105,15 +100,9 @@ async def test_an_address_is_no_longer_served_when_it_is_released() -> None:
     await box.turn()
     was = box.index(TWO)
     await box.consensus.propose(MoveAddress(0, TWO.name, OTHER))
-
-    def refuse(number: int, until_ms: int) -> None:
-        raise DataplaneError("refused on request")
-
-    box.dataplane.serve_address, serve = refuse, box.dataplane.serve_address  # type: ignore[method-assign]
-    with pytest.raises(DataplaneError):
+    with patch.object(box.dataplane, "serve_address", side_effect=DataplaneError("no")), pytest.raises(DataplaneError):
         await box.turn()
     assert isinstance(box.last(), MoveAddress)
-    box.dataplane.serve_address = serve  # type: ignore[method-assign]
     await box.turn()
     assert answers(box) == set()
     released = box.last()

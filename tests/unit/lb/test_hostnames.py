@@ -10,8 +10,7 @@ import pytest
 from gale.core.dns.tracking import GONE_MS, RETRY_MAX_MS, NameTracker, Reply
 from gale.core.forwarding.view import ipv6_table
 from gale.core.state.cluster_state import Answer
-from gale.core.state.commands import Announce, Ban, Command, Resolve
-from gale.core.state.outcome import Outcome
+from gale.core.state.commands import Announce, Ban, Resolve
 from gale.lb.changes.hostnames import HostnameLookups
 from gale.lb.status.missing_members import MissingMembers
 from gale.types import Counters
@@ -31,18 +30,11 @@ both_forms = pytest.mark.parametrize("file", [BY_NODE, BY_MEMBER], ids=["node", 
 
 
 class Dns:
-    """Dns starts the rig with a file, and answers its lookups. `writes` counts the answers that enter the log."""
+    """Dns starts the rig with a file, and answers its lookups."""
 
     def __init__(self, rig: Rig, file: str, *addresses: str, ttl_s: int = 5) -> None:
-        self.rig, self.lookups, self.writes, self.ttl_s = rig, 0, 0, ttl_s
+        self.rig, self.lookups, self.ttl_s = rig, 0, ttl_s
         self.set(*addresses)
-        propose = rig.consensus.propose
-
-        async def counting(command: Command) -> Outcome:
-            self.writes += isinstance(command, Resolve)
-            return await propose(command)
-
-        rig.consensus.propose = counting
         rig.load(file, wait_s=0)
         self.feature = HostnameLookups(rig.lb.local, rig.lb.scheduler, rig.lb.health, self._look_up)
         rig.lb.features.append(self.feature)
@@ -56,6 +48,10 @@ class Dns:
         self.versions = versions
         self.lookups += 1
         return self.reply()
+
+    @property
+    def writes(self) -> int:
+        return sum(isinstance(proposal.command, Resolve) for proposal in self.rig.consensus.log)
 
     @property
     def problem(self) -> str:

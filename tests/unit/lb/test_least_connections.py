@@ -34,10 +34,10 @@ class FakeCounter:
 
 
 class Rig:
-    def __init__(self, steps: int = 0) -> None:
+    def __init__(self, tables: Mapping[int, bytes] = WEB, steps: int = 0) -> None:
         self.clock = ManualClock()
         self.counter = FakeCounter(self.clock, steps)
-        self.tables: Mapping[int, bytes] = {}
+        self.tables = tables
         self.feature = ConnectionRecount(lambda: self.counter, lambda: self.tables, self.clock)
 
     def step(self, after_ms: int = 50) -> None:
@@ -46,14 +46,13 @@ class Rig:
 
 
 def test_nothing_is_counted_without_such_a_service() -> None:
-    rig = Rig()
+    rig = Rig({})
     rig.step(after_ms=10_000)
     assert rig.counter.started == []
 
 
 def test_flows_are_counted_once_a_second_and_at_once_after_a_change() -> None:
     rig = Rig()
-    rig.tables = WEB
     rig.step(after_ms=1_000)
     rig.step(after_ms=990)
     assert rig.counter.started == [WEB]
@@ -66,7 +65,6 @@ def test_flows_are_counted_once_a_second_and_at_once_after_a_change() -> None:
 
 def test_the_counts_are_removed_once_when_the_last_such_service_goes() -> None:
     rig = Rig()
-    rig.tables = WEB
     rig.step()
     rig.tables = {}
     for _ in range(3):
@@ -76,7 +74,6 @@ def test_the_counts_are_removed_once_when_the_last_such_service_goes() -> None:
 
 def test_a_long_recount_takes_a_few_milliseconds_of_each_step_and_is_not_interrupted() -> None:
     rig = Rig(steps=100)
-    rig.tables = WEB
     while not rig.counter.finished:
         before_ms = rig.clock.now_ms
         rig.step(after_ms=0)
@@ -89,7 +86,6 @@ def test_a_long_recount_takes_a_few_milliseconds_of_each_step_and_is_not_interru
 
 def test_new_programs_are_counted_at_once_and_the_old_ones_no_longer() -> None:
     rig = Rig(steps=100)
-    rig.tables = WEB
     rig.step()
     old, rig.counter = rig.counter, FakeCounter(rig.clock)
     rig.step()
@@ -98,20 +94,18 @@ def test_new_programs_are_counted_at_once_and_the_old_ones_no_longer() -> None:
 
 def test_a_failed_recount_is_repeated_a_second_later() -> None:
     rig = Rig()
-    rig.tables, rig.counter.error = WEB, DataplaneError("the map is gone")
+    rig.counter.error = DataplaneError("the map is gone")
     rig.step()
     rig.counter.error = None
     rig.step()
-    assert (rig.counter.finished, problems_by_code(rig.feature.failures)) == (
-        0,
-        {"least_connections": "the map is gone"},
-    )
+    assert not rig.counter.finished
+    assert problems_by_code(rig.feature.failures) == {"least_connections": "the map is gone"}
     rig.step(after_ms=1_000)
     assert (rig.counter.finished, problems_by_code(rig.feature.failures)) == (1, {})
 
 
 def test_members_without_capacity_in_the_map_are_reported_while_there_are_any() -> None:
-    rig = Rig()
+    rig = Rig({})
     rig.counter.left_out = 3
     rig.step()
     (condition,) = rig.feature.conditions()

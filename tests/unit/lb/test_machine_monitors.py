@@ -1,8 +1,9 @@
 """Tests the features that report what is wrong on a load balancer's machine, with a fake data plane."""
 
 import asyncio
-from collections.abc import Iterable
-from types import MappingProxyType, SimpleNamespace
+from functools import partial
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from structlog.testing import capture_logs
@@ -27,63 +28,56 @@ NO_HAIRPIN = (
 )
 
 
-def sources(take):
-    def read():
+class Monitored:
+    """Monitored runs an UnansweredFlowsMonitor for services with these names, which all get the same handshakes."""
+
+    def __init__(self, *names: str) -> None:
+        services = tuple(Service(name, 80 + number, 80) for number, name in enumerate(names))
+        self._state = ClusterState(reference=Reference(SharedConfig(services=services), enforced=False))
+        self._clock, self._counts = ManualClock(), dict[str, dict[str, int]]()
+        handshakes = SimpleNamespace(take=lambda service: self._counts, take_members=dict)
+        sources = SimpleNamespace(handshakes=handshakes, followed=SimpleNamespace(read=self._read, keep=Mock()))
+        self.feature = UnansweredFlowsMonitor(lambda: sources, self._clock)
+
+    def _read(self):
         yield
         return {}
 
-    followed = SimpleNamespace(read=read, keep=lambda *_: None)
-    return lambda: SimpleNamespace(handshakes=SimpleNamespace(take=take, take_members=dict), followed=followed)
+    def run_for(self, seconds: int, kind: str = "UDP over IPv4", **counts: int) -> dict[str, str]:
+        """Count these handshakes in each second, and return the problems."""
+        self._counts = {kind: counts} if counts else {}
+        for _ in range(seconds):
+            self._clock.now_ms += 1_000
+            self.feature.advance(self._state)
+        return problems_by_code(self.feature.conditions())
 
 
 def test_a_service_without_replies_is_a_problem_until_a_flow_is_answered() -> None:
-    services = tuple(Service(f"web-{number}", 80 + number, 80) for number in range(5))
-    state = ClusterState(reference=Reference(SharedConfig(services=services), enforced=False))
-    clock, counts = ManualClock(), {"dropped": 1, "no_node": 1}
-    feature = UnansweredFlowsMonitor(sources(lambda service: {"TCP over IPv4": counts}), clock)
-
-    def run_for(seconds: int) -> dict[str, str]:
-        for _ in range(seconds):
-            clock.now_ms += 1_000
-            feature.advance(state)
-        return problems_by_code(feature.conditions())
-
+    monitored = Monitored(*(f"web-{number}" for number in range(5)))
+    feature, run_for = monitored.feature, partial(monitored.run_for, kind="TCP over IPv4", dropped=1, no_node=1)
     assert run_for(2) == {}
     problem = run_for(KEPT_S)["answers"]
     assert problem.startswith("new flows of web-0 (TCP over IPv4) get no answer: ")
     assert problem.endswith("; and 2 more services")
     assert not not_ready_reasons(feature.conditions())
-    counts.update(begun=1, answered=1)
-    assert run_for(1) == {}
+    assert run_for(1, begun=1, answered=1) == {}
 
 
 def test_a_single_reused_port_is_a_warning_for_some_minutes() -> None:
-    state = ClusterState(reference=Reference(SharedConfig(services=(Service("vpn", 80, 80),)), enforced=False))
-    clock, seconds = ManualClock(), [{"UDP over IPv4": {"begun": 900, "answered": 900, "reused": 1}}]
-    feature, warnings = UnansweredFlowsMonitor(sources(lambda service: seconds.pop() if seconds else {}), clock), []
-    for _ in range(REMEMBERED_S + 5):
-        clock.now_ms += 1_000
-        feature.advance(state)
+    monitored, warnings = Monitored("vpn"), []
+    feature = monitored.feature
+    for counts in [{"begun": 900, "answered": 900, "reused": 1}, *[{}] * (REMEMBERED_S + 4)]:
+        monitored.run_for(1, **counts)
         warnings += warning_texts(feature.conditions())
     assert len(warnings) == REMEMBERED_S
     assert warnings[0].startswith("vpn reuses source ports of unexpired UDP flows, so datagrams can reach the wrong")
-    assert feature.status(LocalStatus(ME, "", "", 0, ConsensusStatus(ME, 1, True, 1, frozenset()), {}, {})).reused == {
-        "vpn": 1
-    }
+    status = feature.status(LocalStatus(ME, "", "", 0, ConsensusStatus(ME, 1, True, 1, frozenset()), {}, {}))
+    assert status.reused == {"vpn": 1}
 
 
 def test_a_filling_table_is_a_warning_and_then_one_problem_that_is_logged_once() -> None:
-    state = ClusterState(reference=Reference(SharedConfig(services=(Service("web", 80, 80),)), enforced=False))
-    clock, counts = ManualClock(), dict[str, dict[str, int]]()
-    feature = UnansweredFlowsMonitor(sources(lambda service: counts), clock)
-
-    def run_for(seconds: int, **second: int) -> dict[str, str]:
-        counts["UDP over IPv4"] = second
-        for _ in range(seconds):
-            clock.now_ms += 1_000
-            feature.advance(state)
-        return problems_by_code(feature.conditions())
-
+    monitored = Monitored("web")
+    feature, run_for = monitored.feature, monitored.run_for
     remedy = "full: raise forwarding.flows, and restart gale-lb"
     assert not run_for(5, begun=900, entries_probed=4_000, entries_taken=1_200)
     assert warning_texts(feature.conditions()) == (f"the flow table is nearly {remedy}",)
@@ -98,29 +92,13 @@ def test_a_filling_table_is_a_warning_and_then_one_problem_that_is_logged_once()
     assert not list(feature.conditions())
 
 
-class FakeHairpin:
-    """A FakeHairpin has failed, and ignores the servers that it is given."""
-
-    error = "no veth"
-    shared = ()
-    local = LocalNetworks()
-    unserved = MappingProxyType({})
-    alias_error = ""
-
-    def stored_servers(self) -> list[object]:
-        return []
-
-    def set_servers(self, *servers_and_addresses: Iterable[object]) -> None:
-        pass
-
-
 @pytest.mark.parametrize("more_public", [(), ("eth2",)])
 async def test_a_missing_hairpin_blocks_readiness_only_if_traffic_needs_it(
     monkeypatch: pytest.MonkeyPatch, more_public: tuple[str, ...]
 ) -> None:
     monkeypatch.setattr(monitor.dumps, "addresses", list)
     monkeypatch.setattr(monitor, "cautions", lambda settings, servers: ["a port is in use"])
-    hairpin = FakeHairpin()
+    hairpin = Mock(error="no veth", alias_error="", shared=(), local=LocalNetworks(), unserved={}, stored_servers=list)
     dataplane = SimpleNamespace(
         settings=DataplaneSettings("eth0", "eth1", "10.0.0.1", None, (), 256, more_public=more_public),
         inspection=SimpleNamespace(hairpin=hairpin, transit_error="", verdicts=lambda: {"returned": 0}),

@@ -134,10 +134,8 @@ async def test_timed_bans_end_and_other_bans_and_drains_stay():
     assert not len(lb.dataplane.view.bans)
     lb.consensus.quorum = True
     assert await lb.elapse(500) == {"bd"}
-    assert ([lb.phase(name).value for name in "abc"], len(lb.consensus.state.bans)) == (
-        ["banned", "routing", "draining"],
-        0,
-    )
+    assert [lb.phase(name).value for name in "abc"] == ["banned", "routing", "draining"]
+    assert not len(lb.consensus.state.bans)
 
 
 async def test_the_quorum_brings_back_no_outdated_verdict_and_changes_no_number():

@@ -82,6 +82,11 @@ class Rig:
         await self.may_answer.wait()
         return self.result
 
+    def suspect(self, result: Result) -> None:
+        """Let the kernel suspect the member, whose probes get this result."""
+        self.dataplane.suspects[MEMBER], self.result = LISTENER, result
+        self.step()
+
     def step(self) -> None:
         self.clock.now_ms += POLL_MS
         self.feature.advance(self.state)
@@ -97,9 +102,7 @@ async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
 
 
 async def test_a_refusing_member_stays_ejected_until_it_accepts_a_connection(rig: Rig) -> None:
-    rig.dataplane.suspects[MEMBER] = LISTENER
-    rig.result = REFUSED
-    rig.step()
+    rig.suspect(REFUSED)
     await eventually(lambda: rig.dataplane.ejected)
     assert rig.probed == {CheckTarget(WEB.address, tcp_check(80), OWN_ADDRESS)}
     assert rig.outliers.reasons() == (((1, 80), f"{WEB.address} port 80: Connection refused"),)
@@ -114,9 +117,7 @@ async def test_a_refusing_member_stays_ejected_until_it_accepts_a_connection(rig
 
 @pytest.mark.parametrize("result", [Result(), Result("no source port", error_number=errno.EADDRINUSE)])
 async def test_a_suspect_is_cleared_if_the_probe_passes_or_fails_on_this_machine(rig: Rig, result: Result) -> None:
-    rig.dataplane.suspects[MEMBER] = LISTENER
-    rig.result = result
-    rig.step()
+    rig.suspect(result)
     await eventually(lambda: not rig.dataplane.suspects)
     assert rig.probed
     assert not rig.dataplane.ever_ejected
@@ -131,27 +132,22 @@ async def test_the_ports_of_a_silent_node_are_probed_before_any_client_is_refuse
 
 async def test_a_late_answer_ejects_the_member_in_advance(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gale.core.health.checks.outliers.LATE_S", 0.01)
-    rig.dataplane.suspects[MEMBER] = LISTENER
     rig.may_answer.clear()
-    rig.step()
+    rig.suspect(Result())
     await eventually(lambda: rig.dataplane.ejected)
     rig.may_answer.set()
     await eventually(lambda: not rig.dataplane.ejected)
 
 
 async def test_a_suspect_whose_number_belongs_to_another_node_by_now_is_cleared_without_a_probe(rig: Rig) -> None:
-    rig.dataplane.suspects[MEMBER] = LISTENER
     rig.dataplane.generation = 1
-    rig.result = REFUSED
-    rig.step()
+    rig.suspect(REFUSED)
     await eventually(lambda: not rig.dataplane.suspects)
     assert not rig.probed
 
 
 async def test_an_ejection_continues_in_the_maps_of_new_programs(rig: Rig) -> None:
-    rig.dataplane.suspects[MEMBER] = LISTENER
-    rig.result = REFUSED
-    rig.step()
+    rig.suspect(REFUSED)
     await eventually(lambda: rig.dataplane.ejected)
     rig.dataplane = FakeDataplane(rig.state)
     await eventually(lambda: rig.dataplane.ejected == {MEMBER})

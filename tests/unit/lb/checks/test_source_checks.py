@@ -174,11 +174,8 @@ def test_a_healthy_member_costs_few_attempts_and_no_steps(rig: Rig) -> None:
 @LONG
 @pytest.mark.parametrize("share", [0.1, 0.3, 0.5, "every second request"])
 def test_a_server_that_fails_for_everybody_now_and_then_is_not_reported(rig: Rig, share: float | str) -> None:
-    site, chance, turns = (
-        Site(rig, '{ http = "/", interval = "5s", fall = 50 }'),
-        random.Random(1),
-        cycle((True, False)),
-    )
+    site = Site(rig, '{ http = "/", interval = "5s", fall = 50 }')
+    chance, turns = random.Random(1), cycle((True, False))
     rig.wait(5)
 
     def answer() -> Result:
