@@ -10,17 +10,14 @@ profile. The release check runs many more, and all mutants.
 """
 
 import asyncio
-import math
 import os
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-import pysyncobj.syncobj
 from pysyncobj.node import Node
 
 import gale.codec.snapshot
@@ -40,7 +37,7 @@ from tests.sim.health import EPISODE_S, Servers
 from tests.sim.holders import Holders
 from tests.sim.invariants import InvariantChecker
 from tests.sim.linearizability import linearizable
-from tests.sim.loop import VirtualLoop, World, monotonic_s
+from tests.sim.loop import VirtualLoop, World, in_virtual_time
 from tests.sim.machine import Machine
 from tests.sim.membership import MembershipChanges
 from tests.sim.nemesis import BY_SEED, LISTS, PROFILES, Nemesis, Weights
@@ -221,10 +218,16 @@ class Cluster:
 
     def run(self) -> None:
         """Run the simulation. Raises Violation if an invariant does not hold."""
+        with self.running():
+            self._run()
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Let machines run in this block, and kill them at its end."""
         self.trace.install()
         with self._patched(), in_small_steps() if self.editors or self.servers else nullcontext():
             try:
-                self._run()
+                yield
             except Violation as late:
                 raise Violation(self.trace.violation or str(late)) from None
             finally:
@@ -436,7 +439,7 @@ class Cluster:
 
     @contextmanager
     def _patched(self) -> Iterator[None]:
-        """Replace the library's clock, poller and pipe and the source of entropy, and connect the checker.
+        """Replace the clock and the source of entropy, and connect the checker.
 
         Slot tables are made small too, to save time.
         """
@@ -477,12 +480,9 @@ class Cluster:
             return outcome
 
         with (
-            mock.patch.object(pysyncobj.syncobj, "monotonicTime", monotonic_s),
-            mock.patch.object(pysyncobj.syncobj, "PIPE_NOTIFIER_ENABLED", False),
-            mock.patch.object(pysyncobj.syncobj, "createPoller", return_value=SimpleNamespace(poll=_nothing)),
+            in_virtual_time(),
             mock.patch.object(os, "urandom", self._entropy.randbytes),
             mock.patch.object(gale.core.apply, "SLOTS", SLOTS),
-            mock.patch("gale.runtime.runner.SLICE_S", math.inf),  # The real clock must not decide anything.
             # An entry must fit into a batch, which some settings make far smaller than the real one.
             mock.patch("gale.codec.verdicts.REPORT_BYTES_MAX", (self.setting.append_bytes or 12_000) - 100),
             mock.patch.object(gale.raft.snapshots, "PART_BYTES", self.setting.piece_bytes),
@@ -493,10 +493,6 @@ class Cluster:
             mock.patch.object(RaftConsensus, "propose", proposed),
         ):
             yield
-
-
-def _nothing(timeout_s: float) -> None:
-    """Do nothing, because the simulation has no sockets to poll."""
 
 
 def _machine() -> Machine:

@@ -5,10 +5,12 @@ import heapq
 import itertools
 import traceback
 from asyncio import events
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 TURN_S = 0.000_02  # The cost of a turn. It keeps two machines from waking each other forever at one instant.
 
@@ -166,3 +168,15 @@ class World:
 def monotonic_s() -> float:
     """Return the time of the machine that is running now."""
     return asyncio.get_running_loop().time()
+
+
+@contextmanager
+def in_virtual_time() -> Iterator[None]:
+    """Give the Raft library the virtual clock, and no sockets to poll."""
+    with (
+        mock.patch("pysyncobj.syncobj.monotonicTime", monotonic_s),
+        mock.patch("pysyncobj.syncobj.PIPE_NOTIFIER_ENABLED", False),
+        mock.patch("pysyncobj.syncobj.createPoller", return_value=SimpleNamespace(poll=lambda timeout_s: None)),
+        mock.patch("gale.runtime.runner.SLICE_S", float("inf")),  # The real clock must not decide anything.
+    ):
+        yield

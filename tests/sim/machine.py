@@ -212,16 +212,8 @@ class Machine:
     async def _run_process(self, process: Process) -> None:
         """Build the parts of gale-lb, and run its controller."""
         hello = Hello(self.address, self.members, self.shared, self.enforces, managed=bool(self.key))
-        me = Announce(
-            time_ms=0,
-            load_balancer=self.address,
-            api=f"{self.ip}:5555",
-            version=gale.__version__,
-            shared=self.shared,
-            enforces=self.enforces,
-            leads=False,
-            members=self.members,
-        )
+        api = f"{self.ip}:5555"
+        me = Announce(0, self.address, api, gale.__version__, self.shared, self.enforces, False, self.members)
         try:
             consensus = RaftConsensus(
                 hello, process.disk, LogCodec(), process.host, self.clock, Refusals("refused"), self.founds

@@ -63,17 +63,45 @@ class Mutant:
     The patches affect only the process that runs the simulation.
     """
 
-    what: str
     patches: Callable[[], Patches]
     setting: Setting
     runs: int
 
 
+MUTANTS: dict[str, Mutant] = {}
+
+
+def mutant(setting: Setting, runs: int) -> Callable[[Callable[[], Patches]], None]:
+    """Enter a function that yields patches into MUTANTS, under its name with hyphens."""
+
+    def enter(patches: Callable[[], Patches]) -> None:
+        MUTANTS[patches.__name__.replace("_", "-")] = Mutant(patches, setting, runs)
+
+    return enter
+
+
+NETWORK = PROFILES["network"]
+LEADERS = {"isolate": 4, "cut": 2, "kill": 1}
+BUSY = Setting(
+    LEADERS, seconds=5.0, faults_a_second=3.0, append_bytes=300, flood=60, latency_max_s=0.02, bytes_a_second=5e4
+)
+RECOVERED_THEN_ROLLED_BACK = replace(disasters(3, False, give_up=1, roll_back=1), disasters=2)
+MISSED_JOIN = replace(ROSTERS, weights={"missed_join": 1, "join": 0}, seconds=5.0)
+SERVICES = Setting({"stop": 1, "kill": 1}, seconds=2.0, clients_pause_s=3.0, services=True)
+
+
+def lent(**weights: float) -> Setting:
+    """Return a setting with floating addresses and only these faults."""
+    return replace(FLOATING, weights=weights, seconds=5.0, faults_a_second=3.0, latency_max_s=0.01)
+
+
+@mutant(ROSTERS, runs=3)
 def applied_roster_only() -> Patches:
     """Ignore the rosters that are in the log, but not applied yet."""
     yield mock.patch.object(Replica, "rosters", lambda replica: [replica.state.roster])
 
 
+@mutant(ROSTERS, runs=3)
 def votes_of_non_voters() -> Patches:
     """Count the vote of a load balancer that is joining or leaving."""
 
@@ -83,16 +111,19 @@ def votes_of_non_voters() -> Patches:
     yield mock.patch.object(Replica, "decide_without_me", decide_without_me)
 
 
+@mutant(MISSED_JOIN, runs=5)
 def hellos_without_lists() -> Patches:
     """Ignore the list of load balancers in a peer's hello, so that only the log names new peers."""
     yield mock.patch.object(Contacts, "take_hello")
 
 
+@mutant(Setting({"late_answers": 1}, size=5, seconds=3.0), runs=10)
 def late_answers() -> Patches:
     """Break rule 1, so that a reply to an append of a previous leadership counts."""
     yield mock.patch.object(gale.raft.transport, "accepts_reply", lambda message, progress, log: log.leads)
 
 
+@mutant(replace(BUSY, weights={"isolate": 2, "flap": 2}, bytes_a_second=3e4), runs=40)
 def back_and_forth() -> Patches:
     """Break rule 2, so that an outdated back-off, or a success, moves the next index backwards."""
 
@@ -108,6 +139,7 @@ def back_and_forth() -> Patches:
     yield mock.patch.object(Replica, "on_append_reply", on_append_reply)
 
 
+@mutant(replace(BUSY, weights={"tail": 2, "squeeze": 1}), runs=30)
 def cutting_what_matches() -> Patches:
     """Break rule 3, so that the library truncates entries that match, and backs off by one entry at a time."""
 
@@ -135,16 +167,19 @@ def _raising_the_commit_index(kind: str) -> Patches:
     yield mock.patch.object(gale.raft.transport, "incoming_append", incoming_append)
 
 
+@mutant(replace(BUSY, weights={"tail": 1}, entries_before_snapshot=20), runs=20)
 def commit_by_snapshot() -> Patches:
     """Break rule 4, so that a part of a snapshot raises the commit index over entries that were not compared."""
     return _raising_the_commit_index("snapshot")
 
 
+@mutant(replace(BUSY, weights={"tail": 1}), runs=20)
 def commit_by_heartbeat() -> Patches:
     """Break rule 4, so that an empty append raises the commit index over entries that were not compared."""
     return _raising_the_commit_index("heartbeat")
 
 
+@mutant(Setting({"power": 1, "power_all": 1}, faults_a_second=3.0), runs=10)
 def forgotten_vote() -> Patches:
     """Send replies before the term and the vote are synced."""
 
@@ -158,11 +193,13 @@ def forgotten_vote() -> Patches:
     yield mock.patch.object(SimDisk, "replace", replace)
 
 
+@mutant(Setting({"power_all": 1}), runs=10)
 def hasty_acknowledgement() -> Patches:
     """Acknowledge entries before they are on the disk."""
     yield mock.patch.object(Journal, "barrier", Journal._store_vote_if_changed)
 
 
+@mutant(Setting(NETWORK, seconds=2.0), runs=3)
 def applied_twice() -> Patches:
     """Let the callback of a proposal raise an error that nothing catches."""
 
@@ -176,6 +213,7 @@ def applied_twice() -> Patches:
     yield mock.patch.object(gale.raft.replica, "_guarded", guarded)
 
 
+@mutant(Setting({"power": 1}, size=5, seconds=5.0, latency_max_s=0.1, clients_pause_s=2.0), runs=15)
 def vote_counted_twice() -> Patches:
     """Count each vote twice, so that two of five replicas are enough."""
     yield mock.patch.object(gale.raft.voting, "decides", lambda yes, in_force, configured: len(yes) > 1)
@@ -189,6 +227,7 @@ def vote_counted_twice() -> Patches:
     yield mock.patch.object(PeerTransport, "_deliver", deliver)
 
 
+@mutant(Setting({"apart": 1}, size=4, faults_a_second=3.0, latency_max_s=0.01, clients_pause_s=2.0), runs=10)
 def one_list() -> Patches:
     """Count only the configured list of load balancers, although another one is in force."""
 
@@ -199,11 +238,13 @@ def one_list() -> Patches:
     yield mock.patch.object(gale.raft.voting, "majority_index", lambda held, members: max(held.values()))
 
 
+@mutant(Setting({"grow": 1}, size=1, spares=2, faults_a_second=3.0), runs=20)
 def beginning_beside_a_log() -> Patches:
     """Let two new load balancers start a log of their own, although a third one has a log."""
     yield mock.patch.object(Bootstrap, "allows", return_value=True)
 
 
+@mutant(Setting({"jump_clock": 1}, seconds=2.0), runs=3)
 def clock_in_apply() -> Patches:
     """Make the effect of an entry depend on the wall clock of the machine that applies it."""
     original = gale.core.apply.apply_in_steps
@@ -215,6 +256,7 @@ def clock_in_apply() -> Patches:
     yield mock.patch.object(gale.raft.replica, "apply_in_steps", apply)
 
 
+@mutant(Setting(NETWORK, seconds=2.0), runs=3)
 def slots_in_set_order() -> Patches:
     """Distribute slots differently on different machines, as iterating over a set would."""
 
@@ -230,22 +272,26 @@ def slots_in_set_order() -> Patches:
     yield mock.patch.object(gale.core.apply, "rebalance", in_set_order)
 
 
+@mutant(Setting(NETWORK, seconds=1.0, another_configuration=True), runs=3)
 def configuration_unchecked() -> Patches:
     """Exchange messages with a load balancer that has another configuration, although a single one is enforced."""
     yield mock.patch.object(gale.raft.transport, "compare_hellos", return_value=HandshakeResult())
 
 
+@mutant(Setting({"forget": 1}), runs=5)
 def voting_without_a_log() -> Patches:
     """Let a replica that has lost its log vote at once."""
     yield mock.patch.object(Replica, "learner", property(lambda replica: False))
     yield mock.patch.object(Journal, "learner", property(lambda journal: False))
 
 
+@mutant(Setting({"isolate": 1, "isolate_one_way": 1}), runs=5)
 def leading_alone() -> Patches:
     """Let a leader that gets no replies go on leading."""
     yield mock.patch.object(Replica, "_step_down_without_majority")
 
 
+@mutant(SERVICES, runs=10)
 def leaders_file() -> Patches:
     """Let a new leader put its own file in force."""
 
@@ -256,6 +302,7 @@ def leaders_file() -> Patches:
     yield mock.patch.object(gale.lb.changes.file_sync, "replaces_all", return_value=True)
 
 
+@mutant(SERVICES, runs=10)
 def whole_file() -> Patches:
     """Let an edited file replace all entries of lb.toml, even those that were changed elsewhere."""
     original = gale.core.changes.file_edits.merge_in_steps
@@ -266,30 +313,32 @@ def whole_file() -> Patches:
     yield mock.patch.object(gale.core.changes.file_edits, "merge_in_steps", merge_in_steps)
 
 
+@mutant(SERVICES, runs=20)
 def outdated_merge() -> Patches:
     """Let the log accept an edit that was merged with a previous revision."""
     yield mock.patch.object(gale.core.changes.owners, "_outdated", return_value="")
 
 
+@mutant(SERVICES, runs=10)
 def any_owner() -> Patches:
     """Let an owner take the name of another owner's service."""
     yield mock.patch.object(gale.core.changes.owners, "require")
     yield mock.patch.object(gale.core.changes.owners, "validate_config", return_value=())
 
 
+@mutant(SERVICES, runs=10)
 def last_part() -> Patches:
     """Apply only the last part of a change that has several."""
     yield mock.patch.object(gale.core.changes.owners, "joined", lambda parts: parts[-1])
 
 
-SERVICES = Setting({"stop": 1, "kill": 1}, seconds=2.0, clients_pause_s=3.0, services=True)
-
-
+@mutant(Setting(LEADERS, faults_a_second=3.0), runs=10)
 def repeated_commands() -> Patches:
     """Let a proposal that is submitted again take effect again."""
     yield mock.patch.object(gale.core.apply, "stale", return_value=None)
 
 
+@mutant(lent(wakes_alone=1), runs=10)
 def lease_from_arrival() -> Patches:
     """Count a lease from the arrival of its grant, instead of from the request."""
     original = HeldLeases.take
@@ -300,6 +349,7 @@ def lease_from_arrival() -> Patches:
     yield mock.patch.object(HeldLeases, "take", take)
 
 
+@mutant(FLOATING, runs=10)
 def lease_without_index() -> Patches:
     """Apply a grant to all assignments in the receiver's log, however old they are."""
     original = HeldLeases.take
@@ -311,6 +361,7 @@ def lease_without_index() -> Patches:
     yield mock.patch.object(HeldLeases, "until_ms", lambda leases, assignment: leases._until_ms.get(0, 0))
 
 
+@mutant(replace(lent(isolate=1), seconds=8.0, faults_a_second=0.7), runs=20)
 def lease_of_any_age() -> Patches:
     """Let a leader that has lost its majority go on granting full leases."""
     original = LeaseGranter.grant
@@ -323,21 +374,25 @@ def lease_of_any_age() -> Patches:
     yield mock.patch.object(LeaseGranter, "grant", grant)
 
 
+@mutant(lent(inherit=1), runs=20)
 def lease_before_own_entry() -> Patches:
     """Let a new leader grant leases before it has applied an entry of its own term."""
     yield mock.patch.object(Replica, "settled", True)
 
 
+@mutant(lent(slow_commit=1), runs=20)
 def lease_while_taken_away() -> Patches:
     """Let a leader grant leases on an address that it is taking away."""
     yield mock.patch.object(LeaseGranter, "withhold")
 
 
+@mutant(lent(wakes_alone=1, isolate=1), runs=20)
 def hasty_assignment() -> Patches:
     """Take an address away before its lease ends."""
     yield mock.patch.object(gale.core.floating.lease, "EXPIRY_WAIT_MS", 240)
 
 
+@mutant(replace(lent(isolate_holder=1), faults_a_second=0.7, latency_max_s=0.001), runs=20)
 def unshortened_lease() -> Patches:
     """Let a holder use a lease of the full length, although the leader waits only for a short one."""
     original = LeaseGranter.grant
@@ -348,6 +403,7 @@ def unshortened_lease() -> Patches:
     yield mock.patch.object(LeaseGranter, "grant", grant)
 
 
+@mutant(FLOATING, runs=40)
 def hasty_leader() -> Patches:
     """Let a new leader take addresses without waiting for the leases that its predecessor granted."""
     original = LeaseGranter.update
@@ -364,6 +420,7 @@ def hasty_leader() -> Patches:
     yield mock.patch.object(LeaseGranter, "update", update)
 
 
+@mutant(lent(leader_goes=1), runs=20)
 def late_assignment() -> Patches:
     """Let an assignment take effect in any term. A leader that is cut off proposes it, as those before 0.7.0 do."""
     yield mock.patch("gale.raft.leases.LEASE_MS", float("inf"))
@@ -374,16 +431,19 @@ def late_assignment() -> Patches:
     yield mock.patch.object(gale.core.apply, "assign", assign)
 
 
+@mutant(FLOATING, runs=10)
 def release_while_answering() -> Patches:
     """Let a holder release an address, but answer for it until its lease ends."""
     yield mock.patch.object(AddressState, "silenced", lambda state, now_ms: state)
 
 
+@mutant(FLOATING, runs=10)
 def no_assignment() -> Patches:
     """Leave an address with a holder that is gone."""
     yield mock.patch.object(gale.core.floating.assignment, "_replace_holder", return_value=None)
 
 
+@mutant(Setting(LEADERS, faults_a_second=3.0, clients_pause_s=0.1), runs=10)
 def local_reads() -> Patches:
     """Serve a strong read without going through the log."""
     original = RaftConsensus.propose
@@ -394,16 +454,19 @@ def local_reads() -> Patches:
     yield mock.patch.object(RaftConsensus, "propose", propose)
 
 
+@mutant(HEALTH, runs=1)
 def silence_ignored() -> Patches:
     """Make the failure detector find no silent node."""
     yield mock.patch.object(FailureDetector, "_silent", return_value={})
 
 
+@mutant(HEALTH, runs=2)
 def one_failure_counts() -> Patches:
     """Take a machine out after a single lost probe."""
     yield mock.patch.object(HealthTracker, "_has_fallen", return_value=True)
 
 
+@mutant(HEALTH, runs=1)
 def second_check_ignored() -> Patches:
     """Count the heartbeats of a node whether or not its second check passes."""
     original = HealthTracker.heartbeat
@@ -415,6 +478,7 @@ def second_check_ignored() -> Patches:
     yield mock.patch.object(HealthTracker, "heartbeat", heartbeat)
 
 
+@mutant(HEALTH, runs=1)
 def members_never_down() -> Patches:
     """Never vote that a member is down."""
     original = HealthTracker._vote_on_member
@@ -426,31 +490,37 @@ def members_never_down() -> Patches:
     yield mock.patch.object(HealthTracker, "_vote_on_member", vote)
 
 
+@mutant(HEALTH, runs=1)
 def data_paths_ignored() -> Patches:
     """Ignore the failed probes of data paths."""
     yield mock.patch.object(BlockedPaths, "record")
 
 
+@mutant(HEALTH, runs=1)
 def fail_open_keeps_nobody() -> Patches:
     """Let failed checks win over fail-open."""
     yield mock.patch.object(gale.core.health.checks.fail_open, "_may_accept_connections", return_value=False)
 
 
+@mutant(HEALTH, runs=1)
 def fail_open_keeps_the_dead() -> Patches:
     """Let fail-open keep members that accept no connections."""
     yield mock.patch.object(gale.core.health.checks.fail_open, "_may_accept_connections", return_value=True)
 
 
+@mutant(HEALTH, runs=1)
 def own_link_never_suspected() -> Patches:
     """Let a load balancer without a quorum remove nodes although it reaches none of them."""
     yield mock.patch("gale.core.health.checks.self_doubt.SelfDoubt.hears_no_server", False)
 
 
+@mutant(HEALTH, runs=2)
 def closed_ports_unreported() -> Patches:
     """Report a failure without the ports that merely refuse connections."""
     yield mock.patch.object(ClosedPorts, "add_refused")
 
 
+@mutant(RECOVERED_THEN_ROLLED_BACK, runs=20)
 def old_disk_unnoticed() -> Patches:
     """Let a load balancer that is alone in its log ignore that a peer is further ahead."""
 
@@ -460,31 +530,37 @@ def old_disk_unnoticed() -> Patches:
     yield mock.patch.object(gale.raft.replica, "why_obsolete", why_obsolete)
 
 
+@mutant(disasters(3, True, roll_back=1), runs=10)
 def strangers_unheard() -> Patches:
     """Exchange no hellos with load balancers that are not on the list."""
     yield mock.patch.object(PeerTransport, "_greet_stranger")
 
 
+@mutant(disasters(2, True, roll_back=1), runs=40)
 def hasty_start() -> Patches:
     """Hold an election right after the start, without waiting for the hellos of others."""
     yield mock.patch.object(gale.raft.voting, "LISTEN_S", 0.0)
 
 
+@mutant(disasters(3, False, give_up=1), runs=10)
 def recovery_unnoticed() -> Patches:
     """Let a load balancer keep a log that a recovery has made obsolete."""
     yield mock.patch.object(gale.core.cluster.handshake, "_was_given_up", return_value=False)
 
 
+@mutant(disasters(5, False, give_up_with_unequal_logs=1), runs=10)
 def recovery_of_any_log() -> Patches:
     """Recover although a load balancer that answers has a newer log."""
     yield mock.patch.object(LogStatus, "is_newer_than", return_value=False)
 
 
+@mutant(disasters(3, False, give_up=1), runs=1)
 def recovery_with_quorum() -> Patches:
     """Recover a cluster that has a quorum."""
     yield mock.patch.object(gale.raft.consensus, "why_not_recoverable", return_value="")
 
 
+@mutant(disasters(3, False, give_up=1), runs=40)
 def recovery_without_tail() -> Patches:
     """Recover only the entries that the survivor knows to be committed."""
 
@@ -495,6 +571,7 @@ def recovery_without_tail() -> Patches:
     yield mock.patch.object(Replica, "state_after_log", state_after_log)
 
 
+@mutant(disasters(3, False, give_up=1), runs=20)
 def recovery_without_addresses() -> Patches:
     """Leave the floating addresses with their lost holders in a recovery, so that the survivor has to wait for them."""
     original = StateBuilder.assign_floating
@@ -506,142 +583,25 @@ def recovery_without_addresses() -> Patches:
     yield mock.patch.object(StateBuilder, "assign_floating", assign_floating)
 
 
+@mutant(disasters(2, True, roll_back=1), runs=10)
 def pair_without_vote() -> Patches:
     """Let no learner vote, not even in a pair after a rollback."""
     yield mock.patch.object(Replica, "votes", property(lambda replica: not replica.learner))
 
 
+@mutant(disasters(5, True, roll_back_two=1), runs=10)
 def leading_with_old_list() -> Patches:
     """Let load balancers go on leading although they have heard of a newer list."""
     yield mock.patch.object(Replica, "lacks_roster", False)
 
 
+@mutant(disasters(2, True, split=1), runs=1)
 def second_leader_unnoticed() -> Patches:
     """Report no second leader."""
     yield mock.patch.object(Comparison, "take_leader")
 
 
+@mutant(disasters(3, False, give_up=1), runs=10)
 def time_never_set_back() -> Patches:
     """Keep the time of a clock that was ahead."""
     yield mock.patch.object(controller, "correction", return_value=None)
-
-
-NETWORK = PROFILES["network"]
-LEADERS = {"isolate": 4, "cut": 2, "kill": 1}
-BUSY = Setting(
-    LEADERS, seconds=5.0, faults_a_second=3.0, append_bytes=300, flood=60, latency_max_s=0.02, bytes_a_second=5e4
-)
-RECOVERED_THEN_ROLLED_BACK = replace(disasters(3, False, give_up=1, roll_back=1), disasters=2)
-MISSED_JOIN = replace(ROSTERS, weights={"missed_join": 1, "join": 0}, seconds=5.0)
-
-
-def lent(**weights: float) -> Setting:
-    """Return a setting with floating addresses and only these faults."""
-    return replace(FLOATING, weights=weights, seconds=5.0, faults_a_second=3.0, latency_max_s=0.01)
-
-
-MUTANTS: dict[str, Mutant] = {
-    mutant.patches.__name__.replace("_", "-"): mutant
-    for mutant in (
-        Mutant("rule 1 off", late_answers, Setting({"late_answers": 1}, size=5, seconds=3.0), 10),
-        Mutant("rule 2 off", back_and_forth, replace(BUSY, weights={"isolate": 2, "flap": 2}, bytes_a_second=3e4), 40),
-        Mutant("rule 3 off", cutting_what_matches, replace(BUSY, weights={"tail": 2, "squeeze": 1}), 30),
-        Mutant("rule 4 off for heartbeats", commit_by_heartbeat, replace(BUSY, weights={"tail": 1}), 20),
-        Mutant(
-            "snapshots raise the commit index",
-            commit_by_snapshot,
-            replace(BUSY, weights={"tail": 1}, entries_before_snapshot=20),
-            20,
-        ),
-        Mutant(
-            "the vote is not synced", forgotten_vote, Setting({"power": 1, "power_all": 1}, faults_a_second=3.0), 10
-        ),
-        Mutant("acknowledged before written", hasty_acknowledgement, Setting({"power_all": 1}), 10),
-        Mutant("applied twice", applied_twice, Setting(NETWORK, seconds=2.0), 3),
-        Mutant(
-            "a vote counts twice",
-            vote_counted_twice,
-            Setting({"power": 1}, size=5, seconds=5.0, latency_max_s=0.1, clients_pause_s=2.0),
-            15,
-        ),
-        Mutant(
-            "one of two lists counts",
-            one_list,
-            Setting({"apart": 1}, size=4, faults_a_second=3.0, latency_max_s=0.01, clients_pause_s=2.0),
-            10,
-        ),
-        Mutant(
-            "two begin beside one that has a log",
-            beginning_beside_a_log,
-            Setting({"grow": 1}, size=1, spares=2, faults_a_second=3.0),
-            20,
-        ),
-        Mutant("a roster counts only once it is applied", applied_roster_only, ROSTERS, 3),
-        Mutant("votes of non-voters count", votes_of_non_voters, ROSTERS, 3),
-        Mutant("lists in hellos are ignored", hellos_without_lists, MISSED_JOIN, 5),
-        Mutant("time read in apply", clock_in_apply, Setting({"jump_clock": 1}, seconds=2.0), 3),
-        Mutant("slot tables in the order of a set", slots_in_set_order, Setting(NETWORK, seconds=2.0), 3),
-        Mutant(
-            "the configuration is not checked",
-            configuration_unchecked,
-            Setting(NETWORK, seconds=1.0, another_configuration=True),
-            3,
-        ),
-        Mutant(
-            "votes without a log",
-            voting_without_a_log,
-            Setting({"forget": 1}),
-            5,
-        ),
-        Mutant("the leader's file rules", leaders_file, SERVICES, 10),
-        Mutant("an edit puts the whole file into force", whole_file, SERVICES, 10),
-        Mutant("two edits at once are both accepted", outdated_merge, SERVICES, 20),
-        Mutant("owners are not checked", any_owner, SERVICES, 10),
-        Mutant("parts of a change are lost", last_part, SERVICES, 10),
-        Mutant("leads alone", leading_alone, Setting({"isolate": 1, "isolate_one_way": 1}), 5),
-        Mutant("commands take effect twice", repeated_commands, Setting(LEADERS, faults_a_second=3.0), 10),
-        Mutant("a lease counts from the grant's arrival", lease_from_arrival, lent(wakes_alone=1), 10),
-        Mutant("a lease is for no certain assignment", lease_without_index, FLOATING, 10),
-        Mutant(
-            "a lease ignores the age of the majority",
-            lease_of_any_age,
-            replace(lent(isolate=1), seconds=8.0, faults_a_second=0.7),
-            20,
-        ),
-        Mutant("a leader lends before it knows all assignments", lease_before_own_entry, lent(inherit=1), 20),
-        Mutant("a leader lends what it takes away", lease_while_taken_away, lent(slow_commit=1), 20),
-        Mutant("an address is taken away too early", hasty_assignment, lent(wakes_alone=1, isolate=1), 20),
-        Mutant(
-            "a lease is not shortened",
-            unshortened_lease,
-            replace(lent(isolate_holder=1), faults_a_second=0.7, latency_max_s=0.001),
-            20,
-        ),
-        Mutant("a new leader takes addresses away at once", hasty_leader, FLOATING, 40),
-        Mutant("assignments have an effect in later terms", late_assignment, lent(leader_goes=1), 20),
-        Mutant("an address is released and still answered for", release_while_answering, FLOATING, 10),
-        Mutant("addresses of the dead are not given away", no_assignment, FLOATING, 10),
-        Mutant("strong reads are local", local_reads, Setting(LEADERS, faults_a_second=3.0, clients_pause_s=0.1), 10),
-        Mutant("silent nodes stay in use", silence_ignored, HEALTH, 1),
-        Mutant("one lost probe removes a node", one_failure_counts, HEALTH, 2),
-        Mutant("second checks do not count", second_check_ignored, HEALTH, 1),
-        Mutant("failed members stay in use", members_never_down, HEALTH, 1),
-        Mutant("blocked data paths do not count", data_paths_ignored, HEALTH, 1),
-        Mutant("fail-open keeps no member", fail_open_keeps_nobody, HEALTH, 1),
-        Mutant("fail-open keeps dead members", fail_open_keeps_the_dead, HEALTH, 1),
-        Mutant("a broken link removes all nodes", own_link_never_suspected, HEALTH, 1),
-        Mutant("a graceful stop resets connections", closed_ports_unreported, HEALTH, 2),
-        Mutant("an old disk leads alone", old_disk_unnoticed, RECOVERED_THEN_ROLLED_BACK, 20),
-        Mutant("strangers are not heard", strangers_unheard, disasters(3, True, roll_back=1), 10),
-        Mutant("nobody is waited for at the start", hasty_start, disasters(2, True, roll_back=1), 40),
-        Mutant("an obsolete log is kept", recovery_unnoticed, disasters(3, False, give_up=1), 10),
-        Mutant("an older log is recovered", recovery_of_any_log, disasters(5, False, give_up_with_unequal_logs=1), 10),
-        Mutant("a working cluster is recovered", recovery_with_quorum, disasters(3, False, give_up=1), 1),
-        Mutant("the end of the log is not recovered", recovery_without_tail, disasters(3, False, give_up=1), 40),
-        Mutant("a recovery drops the addresses", recovery_without_addresses, disasters(3, False, give_up=1), 20),
-        Mutant("a rolled-back pair has no quorum", pair_without_vote, disasters(2, True, roll_back=1), 10),
-        Mutant("two old disks form a cluster", leading_with_old_list, disasters(5, True, roll_back_two=1), 10),
-        Mutant("two leaders say nothing", second_leader_unnoticed, disasters(2, True, split=1), 1),
-        Mutant("the time stays ahead", time_never_set_back, disasters(3, False, give_up=1), 10),
-    )
-}

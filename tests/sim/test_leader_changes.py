@@ -7,6 +7,7 @@ import pytest
 
 from tests.sim.cluster import Cluster, Setting
 from tests.sim.machine import Machine
+from tests.sim.nemesis import links_between
 from tests.support.sampling import first_of
 
 QUIET = Setting(weights={"flap": 1}, faults_a_second=1e-9, seconds=6.0)
@@ -34,7 +35,7 @@ def test_a_leader_that_is_cut_off_steps_down_and_catches_up_soon(seed: int) -> N
     cluster = Cluster(seed, QUIET)
 
     async def scene(leader: Machine, others: list[Machine]) -> None:
-        links = [link for other in others for link in ((leader.ip, other.ip), (other.ip, leader.ip))]
+        links = links_between(leader, others)
         cluster.network.block(*links)
         await asyncio.sleep(0.7)
         assert not leader.status().quorum

@@ -44,14 +44,9 @@ BAD = {
 }
 
 
-@pytest.mark.parametrize("name", GOOD)
-def test_good_histories(name: str) -> None:
-    assert linearizable(GOOD[name], 0)
-
-
-@pytest.mark.parametrize("name", BAD)
-def test_bad_histories(name: str) -> None:
-    assert not linearizable(BAD[name], 0)
+@pytest.mark.parametrize("name", GOOD | BAD)
+def test_histories_with_known_answers(name: str) -> None:
+    assert linearizable((GOOD | BAD)[name], 0) == (name in GOOD)
 
 
 def by_trying_all(history: list[Operation]) -> bool:

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from collections.abc import Iterator
 
 import pytest
 
@@ -11,7 +12,14 @@ from tests.sim.loop import VirtualLoop, World
 from tests.sim.network import Host, Network
 
 
-def times(world: World, loop: VirtualLoop, every_s: float, count: int) -> list[float]:
+@pytest.fixture
+def world() -> Iterator[World]:
+    yield (world := World())
+    for loop in world.loops:
+        loop.kill()
+
+
+def times(loop: VirtualLoop, every_s: float, count: int) -> list[float]:
     """Start a repeating timer, and return the list in which it records when it fired."""
     fired: list[float] = []
 
@@ -24,20 +32,9 @@ def times(world: World, loop: VirtualLoop, every_s: float, count: int) -> list[f
     return fired
 
 
-def test_virtual_time_passes_instantly() -> None:
-    world = World()
-    loop = world.make_loop("a")
-    rang = times(world, loop, 100.0, 3)
-    world.run_until(250.0)
-    assert rang == pytest.approx([100.0, 200.0], abs=0.001)
-    assert world.now_s == 250.0
-    loop.kill()
-
-
-def test_a_paused_machine_finds_its_timers_overdue() -> None:
-    world = World()
+def test_a_paused_machine_finds_its_timers_overdue(world: World) -> None:
     loop, other = world.make_loop("a"), world.make_loop("b")
-    rang, elsewhere = times(world, loop, 0.02, 100), times(world, other, 0.02, 100)
+    rang, elsewhere = times(loop, 0.02, 100), times(other, 0.02, 100)
     world.run_until(0.1)
     loop.pause(1.0)
     world.run_until(1.5)
@@ -45,12 +42,10 @@ def test_a_paused_machine_finds_its_timers_overdue() -> None:
     assert len([s for s in elsewhere if 0.1 < s < 1.0]) > 40
     assert other.ran_s == pytest.approx(1.5, abs=0.05)
     assert loop.ran_s == pytest.approx(0.6, abs=0.1)
-    loop.kill()
-    other.kill()
+    assert world.now_s == 1.5
 
 
-def test_a_slow_call_delays_only_its_own_machine() -> None:
-    world = World()
+def test_a_slow_call_delays_only_its_own_machine(world: World) -> None:
     loop, other = world.make_loop("a"), world.make_loop("b")
     seen: list[float] = []
     loop.call_at(1.0, loop.spend, 0.5)
@@ -58,12 +53,9 @@ def test_a_slow_call_delays_only_its_own_machine() -> None:
     other.call_at(1.2, lambda: seen.append(other.time()))
     world.run_until(2.0)
     assert seen == pytest.approx([1.2, 1.5], abs=0.001)
-    loop.kill()
-    other.kill()
 
 
-def test_a_killed_machine_does_nothing_more() -> None:
-    world = World()
+def test_a_killed_machine_does_nothing_more(world: World) -> None:
     loop = world.make_loop("a")
     done: list[str] = []
 
@@ -127,8 +119,8 @@ def test_a_full_disk_refuses_and_a_broken_sync_is_not_forgotten() -> None:
 class Pair:
     """A Pair is two machines with a connection. `got` records what the second one received."""
 
-    def __init__(self) -> None:
-        self.world = World()
+    def __init__(self, world: World) -> None:
+        self.world = world
         self.network = Network(self.world, random.Random(1), latency_max_s=0.001, bytes_a_second=1e9)
         self.a, self.b = (self.network.attach(f"10.0.0.{n}:1", self.world.make_loop(str(n))) for n in (1, 2))
         self.b.listed = (self.a.address,)
@@ -154,13 +146,9 @@ class Pair:
         self.a.loop.call_soon(self.stream.write, what)
         self.world.run_until(self.world.now_s + 0.3)
 
-    def end(self) -> None:
-        for host in (self.a, self.b):
-            host.loop.kill()
 
-
-def test_a_blocked_link_delays_data_and_loses_none() -> None:
-    pair = Pair()
+def test_a_blocked_link_delays_data_and_loses_none(world: World) -> None:
+    pair = Pair(world)
     pair.say(b"one.")
     pair.network.block(("10.0.0.1", "10.0.0.2"))
     pair.say(b"two.")
@@ -170,13 +158,12 @@ def test_a_blocked_link_delays_data_and_loses_none() -> None:
     pair.network.unblock(("10.0.0.1", "10.0.0.2"))
     pair.say(b"ten.")
     assert pair.got == [b"one.", b"two.", b"six.", b"ten."]
-    pair.end()
 
 
 @pytest.mark.parametrize("silently", [False, True])
-def test_how_peers_notice_a_kill_and_a_power_cut(silently: bool) -> None:
+def test_how_peers_notice_a_kill_and_a_power_cut(world: World, silently: bool) -> None:
     """A killed process resets its connections. A machine without power is silent until it is back."""
-    pair = Pair()
+    pair = Pair(world)
     pair.say(b"one.")
     pair.network.detach(pair.a, silently)
     pair.world.run_until(1.0)
@@ -184,11 +171,10 @@ def test_how_peers_notice_a_kill_and_a_power_cut(silently: bool) -> None:
     pair.network.attach("10.0.0.1:1", pair.world.make_loop("again"))
     pair.world.run_until(2.0)
     assert pair.got == [b"one.", ConnectionResetError]
-    pair.end()
 
 
-def test_dialling_times_out_behind_a_block_and_is_refused_without_a_listener() -> None:
-    pair = Pair()
+def test_dialling_times_out_behind_a_block_and_is_refused_without_a_listener(world: World) -> None:
+    pair = Pair(world)
     errors: list[object] = []
 
     async def dial(host: Host, address: str) -> None:
@@ -204,4 +190,3 @@ def test_dialling_times_out_behind_a_block_and_is_refused_without_a_listener() -
     pair.b.loop.create_task(dial(pair.b, "10.0.0.1:1"))
     pair.world.run_until(2.0)
     assert errors == [(TimeoutError, 0.6), (ConnectionRefusedError, 1.0)]
-    pair.end()

@@ -26,7 +26,7 @@ def test_a_mutant_is_caught(name: str) -> None:
         caught = next((result for result in runs if result.violation), None)
     finally:
         runs.close()
-    assert caught, f"{mutant.what}, and nothing was noticed in {mutant.runs} runs"
+    assert caught, f"nothing was noticed in {mutant.runs} runs of this mutant: {mutant.patches.__doc__}"
 
 
 @pytest.mark.release("it needs many runs")

@@ -88,17 +88,11 @@ def floating() -> int:
 @pytest.fixture
 def scene(size: int, floating: int) -> Iterator[Scene]:
     cluster = Cluster(1, Setting({"flap": 1}, size=size, floating=floating))
-    cluster.trace.install()
-    with cluster._patched():
-        try:
-            made = Scene(cluster)
-            made.run_until_all_rest()
-            assert made.phase("web") is Phase.ROUTING
-            yield made
-        finally:
-            for machine in cluster.machines.values():
-                machine.kill()
-            cluster.world.kill(cluster.outside)
+    with cluster.running():
+        made = Scene(cluster)
+        made.run_until_all_rest()
+        assert made.phase("web") is Phase.ROUTING
+        yield made
 
 
 @pytest.mark.parametrize("size", [1])
@@ -144,8 +138,7 @@ def test_a_suspension_during_a_rest_fails_no_node(scene: Scene, suspended_s: flo
 
 @pytest.mark.parametrize("size", [3])
 def test_a_resting_leader_records_the_loss_of_a_follower_at_once(scene: Scene) -> None:
-    (leader,) = (machine for machine in scene.machines if machine.status().leader == machine.address)
-    follower = next(machine for machine in scene.machines if machine is not leader)
+    leader, follower = scene.with_role(True), scene.with_role(False)
     scene.run(1.2 - scene.world.now_s % 1)  # The loss then shows long before the step of the next whole second.
     follower.kill()
     scene.run(1.15)  # It counts as connected for a second after its last reply.

@@ -31,7 +31,7 @@ from gale.lb.floating.reach_monitor import ReachMonitor
 from gale.net.probe import Result
 from gale.raft.consensus import RaftConsensus
 from gale.runtime.log import Refusals
-from gale.types import Counters
+from gale.types import ConsensusStatus, Counters
 from tests.sim.disk import Drive, SimDisk
 from tests.sim.machine import SimClock
 from tests.sim.outages.faults import FIRST_SERVER, LOCAL_CLIENT, ROUTER, Kind
@@ -226,8 +226,11 @@ class LoadBalancer:
         others = (other for other in self.site.lbs.values() if other is not self)
         return [other for other in others if self.site.paths.public_peers(self.role, other.role)]
 
+    def status(self) -> ConsensusStatus:
+        return self.loop.ask(self.consensus.status)
+
     def has_quorum(self) -> bool:
-        return self.is_running and self.loop.ask(self.consensus.status).quorum
+        return self.is_running and self.status().quorum
 
     def servers_in_use(self, service: str = "web") -> set[str]:
         view = self.kernel.forwarding_view

@@ -76,7 +76,7 @@ class Referee:
         """Let time pass after a fault."""
         site, paths, began_s = self._site, self._site.paths, self._site.world.now_s
         possible = set().union(*map(paths.usable_servers, site.lbs))
-        protected = possible if paths.usable_servers(site.holders[-1][1]) == possible else set()
+        protected = possible if paths.usable_servers(site.holders[-1]) == possible else set()
         has_program = [role for role in site.lbs if paths.has_program(role) and paths.usable_servers(role)]
         if self._usable is not None:
             protected = protected & self._usable
@@ -92,8 +92,8 @@ class Referee:
                 self._break("recovery", "clients are not served")
             if after_s > RECOVERY_S and self._usable and has_program and site.forwarder().role not in has_program:
                 self._break("program", "clients reach a dead program")
-            if possible and site.holders[-1][0] > began_s + RECOVERY_S:
-                self._break("stable", f"the address goes to the {site.holders[-1][1]}")
+            if possible and site.moved_s > began_s + RECOVERY_S:
+                self._break("stable", f"the address goes to the {site.holders[-1]}")
             if self._usable:
                 self._check_removal(after_s)
 
@@ -114,7 +114,7 @@ class Referee:
         for role, text in texts.items():
             site.trace.add(f"STATUS of the {role}: {text}", site.world.now_s)
         unaware = {role for role, verdict in verdicts.items() if verdict.impact is Impact.NONE}
-        if site.world.now_s - max(self._changed_s, site.holders[-1][0] if self._usable else 0) < NOTICED_S:
+        if site.world.now_s - max(self._changed_s, site.moved_s if self._usable else 0) < NOTICED_S:
             self._break("stable", "the address or the outage has just changed")
         elif self._usable:
             if verdicts[site.forwarder().role].impact is Impact.NOT_SERVED:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from itertools import permutations
-from types import SimpleNamespace
+from typing import Self
 from unittest import mock
 
 from gale.core.config.check import PROBE_REASON_PREFIX
@@ -25,7 +25,7 @@ from gale.core.status.verdict import Verdict
 from gale.errors import RemoteError
 from gale.rpc.management.cluster_verdict import cluster_verdict
 from gale.rpc.management.status import local_status
-from tests.sim.loop import VirtualLoop, World, monotonic_s
+from tests.sim.loop import VirtualLoop, World, in_virtual_time
 from tests.sim.network import Network
 from tests.sim.outages.faults import HOLDER, LOCAL_CLIENT, ROLES, ROUTER, SERVERS, Case, Fault, Kind, Paths
 from tests.sim.outages.ideal_log import NOTICED_S, TICK_S, IdealLog
@@ -62,7 +62,8 @@ class Site:
         self.has_new_clients, self.has_local_client = True, False
         self.splices = random.Random(f"{seed} {case} splices").random() < 0.5  # gale then answers handshakes itself.
         self.neighbour_entries: dict[str, LoadBalancer] = {}  # where the router and the servers send floating addresses
-        self.holders: list[tuple[float, str]] = []  # when the address arrived where
+        self.holders: list[str] = []  # the roles that have had the address, in order
+        self.moved_s = 0.0  # when it arrived at the last one
         self.members = tuple(f"10.0.0.{number + 1}:9090" for number in range(case.size))
         addresses = rng.sample(self.members, case.size)
         floating = FloatingAddress((ADDRESS,), (ADDRESS if self.setup.one_network else SOURCE,))
@@ -81,7 +82,7 @@ class Site:
         self.lbs = {role: LoadBalancer(self, role, address) for role, address in zip(ROLES, addresses, strict=False)}
 
     @contextmanager
-    def running(self) -> Iterator[None]:
+    def running(self) -> Iterator[Self]:
         """Start the cluster, and let it settle."""
 
         async def probe(check, timeout_s, address, source, proxy_version):
@@ -92,18 +93,14 @@ class Site:
             return asyncio.get_running_loop().lb.probe_program()
 
         patches = {
-            "pysyncobj.syncobj.monotonicTime": monotonic_s,
-            "pysyncobj.syncobj.PIPE_NOTIFIER_ENABLED": False,
-            "pysyncobj.syncobj.createPoller": lambda kind: SimpleNamespace(poll=lambda timeout_s: None),
             "gale.core.apply.SLOTS": 7,
-            "gale.runtime.runner.SLICE_S": math.inf,  # The real clock must not decide anything.
             "gale.lb.checks.prober.probe": probe,
             "gale.net.prober.probe": probe_program,
             **({"gale.lb.loop.scheduler.STEP_S": 2 * TICK_S, "tests.sim.loop.TURN_S": 0.0005} if self.log else {}),
         }
         random.seed(self.rng.random())
         self.trace.install()
-        with ExitStack() as stack:
+        with in_virtual_time(), ExitStack() as stack:
             for name, value in patches.items():
                 stack.enter_context(mock.patch(name, value))
             stack.callback(lambda: [self.world.kill(loop) for loop in self.world.loops[:]])
@@ -120,14 +117,14 @@ class Site:
             regular = set(web_servers) - {*self.setup.off, *self.setup.backups}
             assert self.usable_servers() == regular, "the servers do not join"
             assert self.single or not self.warnings(), "a healthy site has warnings"
-            yield
+            yield self
 
     def _name_roles(self) -> None:
         """Give the role "holder" to the load balancer that the cluster has chosen."""
         self.lbs = dict(zip(ROLES, sorted(self.lbs.values(), key=lambda lb: lb is not self.forwarder()), strict=False))
         for role, lb in self.lbs.items():
             lb.role = lb.loop.name = role
-        self.holders = [(self.holders[-1][0], HOLDER)]
+        self.holders = [HOLDER]
         self.trace.last.clear()
         self._note(", ".join(f"the {role} is {lb.address}" for role, lb in self.lbs.items()))
 
@@ -293,8 +290,9 @@ class Site:
         self.outside.call_later(BUSY_S if self.case.busy else RARE_S, self._connect_client)
 
     def note_holder(self, lb: LoadBalancer) -> None:
-        if not self.holders or self.holders[-1][1] != lb.role:
-            self.holders.append((self.world.now_s, lb.role))
+        if not self.holders or self.holders[-1] != lb.role:
+            self.holders.append(lb.role)
+            self.moved_s = self.world.now_s
 
     def forwarder(self, neighbour: str = ROUTER) -> LoadBalancer | None:
         """Return the load balancer that would open the flow of a client now."""
@@ -310,6 +308,13 @@ class Site:
         in_use = lb.servers_in_use(service) - self.servers.off if lb else ()
         return {s for s in in_use if self.paths.server(lb.role, s, True) and self.neighbour_entries.get(s) is lb}
 
+    def problem_codes(self) -> set[str]:
+        return {problem.code for verdict in self.verdicts().values() for problem in verdict.problems}
+
+    def story(self) -> str:
+        """Return the last lines of the trace, for the message of a failed assertion."""
+        return "\n".join(line[:190] for line in self.trace.last)
+
     def warnings(self) -> list[str]:
         running = (lb for lb in self.lbs.values() if lb.is_running)
         return [warning for lb in running for warning in lb.loop.ask(lb.controller.local_status).warnings]
@@ -323,6 +328,15 @@ class Site:
             others |= {peer.address: local_status(statuses[peer]) for peer in self._private_peers(lb) if peer is not lb}
             verdicts[lb.role] = cluster_verdict(lb.controller.state, own, others)
         return verdicts
+
+
+@contextmanager
+def busy_site(size: int, seed: int = 0, settle_s: float = 0) -> Iterator[Site]:
+    """Run a site with listed servers, many clients and the real Raft."""
+    with Site(Case(size, agents=False, busy=True, faults=()), real_raft=True, seed=seed).running() as site:
+        if settle_s:
+            site.wait(settle_s)
+        yield site
 
 
 def _raise_failures(loop: VirtualLoop) -> None:

@@ -19,8 +19,7 @@ CHECK = {"tcp": 80, "interval": "2s", "rise": 2}
 @pytest.mark.parametrize("agents", [False, pytest.param(True, marks=release)])
 @pytest.mark.parametrize("keys", [{"check": CHECK | {"rise": 1_000}}, pytest.param({}, marks=release)])
 def test_only_the_primary_gets_clients_after_the_first_start(size, agents, keys):
-    site = Database(size, agents, **keys)
-    with site.running():
+    with Database(size, agents, **keys).running() as site:
         assert site.writers == [site.primary]
 
 
@@ -51,8 +50,7 @@ def test_a_backup_waits_for_a_listed_node_that_the_service_does_not_name():
 @release
 @pytest.mark.parametrize("size", SIZES)
 def test_only_the_primary_gets_clients_after_a_wrong_check_was_corrected(size):
-    site = Database(size, check={"http": "/primary", "port": 8008})
-    with site.running():
+    with Database(size, check={"http": "/primary", "port": 8008}).running() as site:
         site.configure(check=CHECK | {"rise": 3})
         site.wait(0.8)
         assert f"waits for the checks of {site.primary}" in site.verdicts()[HOLDER].problems[0].text
@@ -64,8 +62,7 @@ def test_only_the_primary_gets_clients_after_a_wrong_check_was_corrected(size):
 @pytest.mark.parametrize("agents", [False, True])
 @pytest.mark.parametrize("has_quorum", [False, True])
 def test_only_the_primary_gets_clients_after_everything_was_off(agents, has_quorum):
-    site = Database(2, agents, check=CHECK)
-    with site.running():
+    with Database(2, agents, check=CHECK).running() as site:
         for server in (site.backup, site.primary):
             site.kill_server(server)
             site.wait(15)
@@ -79,8 +76,7 @@ def test_only_the_primary_gets_clients_after_everything_was_off(agents, has_quor
 
 @release
 def test_a_failed_primary_needs_its_rise_even_after_a_restart():
-    site = Database(2, check=CHECK | {"rise": 1_000})
-    with site.running():
+    with Database(2, check=CHECK | {"rise": 1_000}).running() as site:
         site.fail_over()
         site.restart_all()
         site.assert_stayed()
@@ -90,8 +86,7 @@ def test_a_failed_primary_needs_its_rise_even_after_a_restart():
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("agents", [False, True])
 def test_clients_stay_through_elections_restarts_and_a_new_check_until_a_drain(size, agents):
-    site = Database(size, agents, on_recovery="stay")
-    with site.running():
+    with Database(size, agents, on_recovery="stay").running() as site:
         site.fail_over()
         for role in site.lbs:
             site.cut_power(role)
@@ -114,8 +109,7 @@ def test_clients_stay_through_elections_restarts_and_a_new_check_until_a_drain(s
 @pytest.mark.parametrize("lost", [HOLDER, STANDBY])
 @pytest.mark.parametrize("restarts", ["nobody", "the survivor", "both"])
 def test_a_choice_that_was_made_without_a_quorum_lasts(lost, restarts, seed):
-    site = Database(2, seed=seed, on_recovery="stay")
-    with site.running():
+    with Database(2, seed=seed, on_recovery="stay").running() as site:
         site.cut_power(lost)
         site.wait(15)
         site.fail_over()

@@ -1,26 +1,18 @@
 """Tests that an address stays with the machine that has served it when the quorum returns. This is the real Raft."""
 
-from contextlib import contextmanager
 from unittest import mock
 
 import pytest
 
 from gale.core.floating.assignment import CLAIMED
-from tests.sim.outages.faults import HOLDER, STANDBY, THIRD, Case, Fault, Kind
+from tests.sim.outages.faults import HOLDER, STANDBY, THIRD, Fault, Kind
 from tests.sim.outages.load_balancer import ADDRESS
-from tests.sim.outages.site import Site
+from tests.sim.outages.site import busy_site
 
 TURN_S = 0.02
 BOTH_LINKS = Kind.PUBLIC_LINK, Kind.PRIVATE_LINK
 pytestmark = [pytest.mark.release("simulated sites"), pytest.mark.parametrize("seed", range(3))]
 sizes = pytest.mark.parametrize("size", [2, 3])
-
-
-@contextmanager
-def site_of(size, seed):
-    site = Site(Case(size, agents=False, busy=True, faults=()), real_raft=True, seed=seed)
-    with site.running():
-        yield site
 
 
 def leave_standby_alone(site, *kinds):
@@ -35,7 +27,7 @@ def require_that_it_stays(site, role):
     lb = site.lbs[role]
     site.repair()
     for _ in range(round(4 / TURN_S)):
-        assert site.forwarder() is lb, "\n".join(site.trace.last)
+        assert site.forwarder() is lb, site.story()
         site.wait(TURN_S)
     assert [other.role for other in site.lbs.values() if other.kernel.answers] == [role]
     events = lb.consensus.state.transitions
@@ -48,7 +40,7 @@ def require_that_it_stays(site, role):
 @sizes
 @pytest.mark.parametrize("kinds", [BOTH_LINKS, [Kind.POWER], [Kind.FROZEN]], ids=["cut off", "rebooted", "frozen"])
 def test_the_survivor_keeps_the_address(seed, size, kinds):
-    with site_of(size, seed) as site:
+    with busy_site(size, seed) as site:
         leave_standby_alone(site, *kinds)
         require_that_it_stays(site, STANDBY)
 
@@ -56,7 +48,7 @@ def test_the_survivor_keeps_the_address(seed, size, kinds):
 @sizes
 @pytest.mark.parametrize("kind", [Kind.POWER, Kind.STOPPED], ids=["reboot", "restart"])
 def test_the_survivor_keeps_the_address_after_its_own_start(seed, size, kind):
-    with site_of(size, seed) as site:
+    with busy_site(size, seed) as site:
         leave_standby_alone(site, Kind.POWER)
         site.inject(Fault(kind, STANDBY))
         site.repair(Fault(kind, STANDBY))
@@ -65,7 +57,7 @@ def test_the_survivor_keeps_the_address_after_its_own_start(seed, size, kind):
 
 
 def test_a_quorum_that_forms_without_the_survivor_waits_for_its_claim(seed):
-    with site_of(3, seed) as site:
+    with busy_site(3, seed) as site:
         leave_standby_alone(site, *BOTH_LINKS)
         faults = site.paths.faults
         site.inject(Fault(Kind.NO_PRIVATE_PEERS, STANDBY))
@@ -80,7 +72,7 @@ def test_a_quorum_that_forms_without_the_survivor_waits_for_its_claim(seed):
 def test_a_standby_that_was_cut_off_takes_nothing_from_the_holder(seed, size):
     """It answers meanwhile, as it does for an address that is its own source."""
     never_yields = mock.patch("gale.core.floating.own_standing.KnownReaches.should_yield", return_value=False)
-    with site_of(size, seed) as site, never_yields:
+    with busy_site(size, seed) as site, never_yields:
         for kind in BOTH_LINKS:
             site.inject(Fault(kind, STANDBY))
         site.wait(5)
@@ -90,7 +82,7 @@ def test_a_standby_that_was_cut_off_takes_nothing_from_the_holder(seed, size):
 
 def test_a_holder_that_could_not_see_its_successor_does_not_take_the_address_back(seed):
     """At a provider that routes the public network, it still hears the router after its private link has failed."""
-    with site_of(3, seed) as site:
+    with busy_site(3, seed) as site:
         site.inject(Fault(Kind.ISOLATED_PORTS))
         site.wait(5)
         site.inject(Fault(Kind.PRIVATE_LINK, HOLDER))

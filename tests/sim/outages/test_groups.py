@@ -50,7 +50,7 @@ def undisturbed(site, role, service, *servers):
     yield
     look()
     site.kernel_changed = note_writers
-    assert seen.keys() == {(role, *sorted(servers))}, "\n".join([*site.trace.last, str(seen)])
+    assert seen.keys() == {(role, *sorted(servers))}, f"{site.story()}\n{seen}"
     assert [other.role for other in site.lbs.values() if other.kernel.answers] == [role]
     assert lb.consensus.state.floating.copy().popitem()[1].holder == lb.address
     assert all(other.servers_in_use(service) == set(servers) for other in site.lbs.values())

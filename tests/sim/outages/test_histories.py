@@ -45,8 +45,7 @@ def test_a_trace_depends_neither_on_the_hash_seed_nor_on_earlier_histories(monke
 
 @contextmanager
 def pair_that_breaks(*rules):
-    site = Site(Setup(database="patroni"))
-    with site.running():
+    with Site(Setup(database="patroni")).running() as site:
         referee = HistoryReferee(site)
         yield site
         assert referee.broken_rules().keys() == set(rules)

@@ -1,5 +1,6 @@
 """Tests that no single fault and no pair of faults makes gale cause an outage of its own (rules.py)."""
 
+from contextlib import contextmanager
 from unittest import mock
 
 import pytest
@@ -38,6 +39,14 @@ REPORTED = (
     "3-listed-busy:holder.source_filtered+programs_dead",
 )
 thorough = pytest.mark.thorough("more simulated sites")
+
+
+@contextmanager
+def broken_site(name, **options):
+    """Run the site of a case, and inject its faults."""
+    with Site(CASES[name], **options).running() as site:
+        site.inject(*site.case.faults)
+        yield site
 
 
 def test_a_standby_that_reaches_no_server_does_not_disturb_a_pair():
@@ -88,9 +97,7 @@ def test_the_rules_notice_a_missing_mechanism(target, mutant, name, rule):
     "case", [case for case in SINGLE[::3] if all(map(Paths(case.faults).runs, (HOLDER, STANDBY)))], ids=str
 )
 def test_all_is_well_again_after_the_repair(case):
-    site = Site(case)
-    with site.running():
-        site.inject(*case.faults)
+    with broken_site(str(case)) as site:
         site.wait(RECOVERY_S)
         usable = site.usable_servers()
         site.repair()
@@ -98,20 +105,14 @@ def test_all_is_well_again_after_the_repair(case):
             site.wait(1)
             assert usable <= site.usable_servers(), "the repair itself takes a server away"
         assert site.usable_servers() == set(SERVERS)
-        remembered = site.holders[-1][1] != HOLDER and case.faults[0].kind in (
-            Kind.ADDRESS_FILTERED,
-            Kind.SOURCE_FILTERED,
-        )
-        codes = {problem.code for verdict in site.verdicts().values() for problem in verdict.problems}
-        assert codes == ({"address failed"} if remembered else set())
+        is_filtered = case.faults[0].kind in (Kind.ADDRESS_FILTERED, Kind.SOURCE_FILTERED)
+        assert site.problem_codes() == ({"address failed"} if is_filtered and site.holders[-1] != HOLDER else set())
 
 
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("kind", [Kind.PUBLIC_LINK, Kind.STOPPED])
 def test_a_server_that_blocks_the_floating_source_stays_out_when_the_address_moves(size, kind):
-    site = Site(CASES[f"{size}-listed-busy:server_firewall"])
-    with site.running():
-        site.inject(Fault(Kind.SERVER_FIREWALL))
+    with broken_site(f"{size}-listed-busy:server_firewall") as site:
         site.wait(RECOVERY_S)
         site.inject(Fault(kind, HOLDER))
         for _ in range(150):
@@ -122,20 +123,16 @@ def test_a_server_that_blocks_the_floating_source_stays_out_when_the_address_mov
 
 @pytest.mark.release
 def test_an_address_does_not_return_to_a_preferred_load_balancer_on_which_it_has_failed():
-    site = Site(CASES["2-agents-rare:holder.address_filtered"])
-    with site.running():
-        site.inject(*site.case.faults)
+    with broken_site("2-agents-rare:holder.address_filtered") as site:
         site.wait((RETRY_MS + 2 * SETTLED_MS) / 1_000)
-        assert [role for _, role in site.holders] == [HOLDER, STANDBY]
+        assert site.holders == [HOLDER, STANDBY]
 
 
 @pytest.mark.release
 def test_an_address_that_works_nowhere_returns_and_later_finds_a_repaired_standby():
-    site = Site(CASES["2-agents-rare:address_unusable"])
-    with site.running():
-        site.inject(*site.case.faults)
+    with broken_site("2-agents-rare:address_unusable") as site:
         site.wait(RETRY_MS / 2_000)
-        assert [role for _, role in site.holders] == [HOLDER, STANDBY, HOLDER]
+        assert site.holders == [HOLDER, STANDBY, HOLDER]
         site.repair()
         site.inject(Fault(Kind.ADDRESS_FILTERED, HOLDER))
         site.wait(RETRY_MS / 2_000 + RECOVERY_S)
@@ -145,11 +142,8 @@ def test_an_address_that_works_nowhere_returns_and_later_finds_a_repaired_standb
 @thorough
 @pytest.mark.parametrize("interval", ["500ms", "3s"])
 def test_a_holder_that_loses_all_servers_removes_none_whatever_the_pace_of_their_checks(interval):
-    site = Site(
-        CASES["2-listed-busy:holder.no_servers"], check={"tcp": 80, "interval": interval, "timeout": "400ms", "fall": 2}
-    )
-    with site.running():
-        site.inject(*site.case.faults)
+    server_check = {"tcp": 80, "interval": interval, "timeout": "400ms", "fall": 2}
+    with broken_site("2-listed-busy:holder.no_servers", check=server_check) as site:
         for _ in range(150):
             site.wait(0.1)
             assert site.lbs[STANDBY].servers_in_use() == set(SERVERS)
@@ -160,48 +154,41 @@ def test_a_holder_that_loses_all_servers_removes_none_whatever_the_pace_of_their
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(("cut", "holders"), [(HOLDER, [HOLDER, STANDBY]), (STANDBY, [HOLDER])])
 def test_the_return_of_the_quorum_leaves_the_address_where_it_is(cut, holders, seed):
-    site = Site(CASES[f"2-agents-busy:{cut}.private_link"], real_raft=True, seed=seed)
-    with site.running():
-        site.inject(*site.case.faults)
+    with broken_site(f"2-agents-busy:{cut}.private_link", real_raft=True, seed=seed) as site:
         site.wait(RECOVERY_S)
         site.repair()
         for _ in range(60):
             site.wait(0.1)
             assert site.usable_servers()
-        assert [role for _, role in site.holders] == holders
-        assert all(lb.loop.ask(lb.consensus.status).quorum for lb in site.lbs.values())
+        assert site.holders == holders
+        assert all(lb.status().quorum for lb in site.lbs.values())
 
 
 @thorough
 @pytest.mark.parametrize("size", [2, 3])
 def test_an_address_stays_when_the_local_programs_die_everywhere_at_once(size):
     for seed in range(3):
-        site = Site(CASES[f"{size}-listed-busy:programs_dead"], seed=seed)
-        with site.running():
-            site.inject(*site.case.faults)
+        with broken_site(f"{size}-listed-busy:programs_dead", seed=seed) as site:
             site.wait(5)
-            assert [role for _, role in site.holders] == [HOLDER]
+            assert site.holders == [HOLDER]
 
 
 @pytest.mark.release
 def test_an_address_returns_to_a_preferred_load_balancer_only_when_its_program_has_stopped_flapping():
-    site = Site(CASES["2-listed-busy:holder.program_dead"])
-    with site.running():
+    with Site(CASES["2-listed-busy:holder.program_dead"]).running() as site:
         for _ in range(8):
             site.inject(*site.case.faults)
             site.wait(5)
             site.repair()
             site.wait(10)
-        assert [role for _, role in site.holders] == [HOLDER, STANDBY]
+        assert site.holders == [HOLDER, STANDBY]
         site.wait(SETTLED_MS / 1_000)
-        assert [role for _, role in site.holders] == [HOLDER, STANDBY, HOLDER]
+        assert site.holders == [HOLDER, STANDBY, HOLDER]
 
 
 @thorough
 def test_the_status_is_in_doubt_while_an_address_is_tried_again_where_it_has_failed():
-    site = Site(CASES["2-agents-rare:holder.address_filtered"])
-    with site.running():
-        site.inject(*site.case.faults)
+    with broken_site("2-agents-rare:holder.address_filtered") as site:
         site.wait(RECOVERY_S)
         first = site.lbs[HOLDER]
         first.loop.create_task(first.consensus.propose(MoveAddress(time_ms=0, address=ADDRESS, to=first.address)))

@@ -1,7 +1,7 @@
 """Tests that a dead holder is replaced quickly, and that nothing else is. This is the real Raft in virtual time."""
 
 import random
-from contextlib import contextmanager
+from functools import partial
 from itertools import permutations
 from unittest import mock
 
@@ -9,38 +9,23 @@ import pytest
 
 from gale.core.cluster.patience import RECENT_MS, REMEMBERED_MS, USUAL_WAIT
 from gale.core.state.commands import AuditInfo, DrainLoadBalancer, HandOver, MoveAddress
-from tests.sim.outages.faults import HOLDER, STANDBY, Case, Fault, Kind
+from tests.sim.outages.faults import HOLDER, STANDBY, Fault, Kind
 from tests.sim.outages.load_balancer import ADDRESS
-from tests.sim.outages.site import Site
+from tests.sim.outages.site import busy_site
 
 SECOND_REPEAT_S, THIRD_REPEAT_S = 0.40, 0.82  # Linux repeats a request just after these times.
 TURN_S = 0.01
+OPERATOR = AuditInfo("an operator")
 SEEDS = [
     pytest.param(0, marks=pytest.mark.thorough("simulated sites")),
     *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 6)),
 ]
 pytestmark = pytest.mark.parametrize("seed", SEEDS)
-
-
-@contextmanager
-def site_of(size, seed):
-    site = Site(Case(size, agents=False, busy=True, faults=()), real_raft=True, seed=seed)
-    with site.running():
-        site.wait(5)
-        yield site
-
-
-def status(site, role=HOLDER):
-    lb = site.lbs[role]
-    return lb.loop.ask(lb.consensus.status)
+site_of = partial(busy_site, settle_s=5)
 
 
 def leader(site):
-    return next(lb for role, lb in site.lbs.items() if lb.is_running and status(site, role).leader == lb.address)
-
-
-def holders(site):
-    return [role for _, role in site.holders]
+    return next(lb for lb in site.lbs.values() if lb.is_running and lb.status().leader == lb.address)
 
 
 def watch(site, seconds):
@@ -49,7 +34,7 @@ def watch(site, seconds):
     for _ in range(round(seconds / TURN_S)):
         site.wait(TURN_S)
         unserved += not site.usable_servers()
-        assert sum(lb.kernel.answers for lb in site.lbs.values()) <= 1, "\n".join(site.trace.last)
+        assert sum(lb.kernel.answers for lb in site.lbs.values()) <= 1, site.story()
     return unserved * TURN_S
 
 
@@ -75,22 +60,22 @@ def command(site, lb, what):
 @pytest.mark.parametrize(("size", "within_s"), [(3, SECOND_REPEAT_S), (2, THIRD_REPEAT_S)])
 def test_a_dead_holder_is_replaced_before_clients_repeat_their_requests(seed, size, within_s):
     with site_of(size, seed) as site:
-        term = status(site).term
-        site.inject(Fault(Kind.POWER, HOLDER))
+        term = site.lbs[HOLDER].status().term
+        site.cut_power(HOLDER)
         assert 0 < watch(site, 5) < within_s
         assert len(site.holders) == 2
         if size == 3:
             assert leader(site) is not site.forwarder()
-            assert status(site, STANDBY).term == term
+            assert site.lbs[STANDBY].status().term == term
 
 
 @pytest.mark.parametrize("size", [2, 3])
 def test_a_daemon_that_stops_for_a_moment_changes_nothing(seed, size):
     with site_of(size, seed) as site:
-        term = status(site).term
+        term = site.lbs[HOLDER].status().term
         for lb in site.lbs.values():
             assert not stop(site, lb, 0.7)
-        assert (holders(site), status(site).term) == ([HOLDER], term)
+        assert (site.holders, site.lbs[HOLDER].status().term) == ([HOLDER], term)
 
 
 @pytest.mark.parametrize("size", [2, 3])
@@ -108,7 +93,7 @@ def test_the_cluster_becomes_more_patient_after_a_false_alarm(seed):
         rng, changes = random.Random(seed), []
         for _ in range(15):
             assert not stop(site, rng.choice([leader(site), site.forwarder()]), rng.uniform(1.2, 1.4))
-            changes.append(len(site.holders) + status(site).term)
+            changes.append(len(site.holders) + site.lbs[HOLDER].status().term)
         assert changes[-1] - changes[0] <= 1, "only the first stop of the holder and that of the leader may count"
 
         if leader(site) is site.forwarder():  # Its death would need an election, until it has handed over that role.
@@ -134,25 +119,23 @@ def test_a_machine_that_freezes_now_and_then_loses_its_address_only_once(seed):
 @pytest.mark.parametrize("size", [2, 3])
 def test_packet_loss_changes_nothing(seed, size):
     with site_of(size, seed) as site:
-        term = status(site).term
+        term = site.lbs[HOLDER].status().term
         for one, other in permutations(site.lbs.values(), 2):
             site.network.lose((one.ip, other.ip), 0.03)
         assert not watch(site, 20)
-        assert (holders(site), status(site).term) == ([HOLDER], term)
+        assert (site.holders, site.lbs[HOLDER].status().term) == ([HOLDER], term)
 
 
 def test_a_leader_that_is_given_the_address_hands_over_unless_an_operator_has_chosen_it(seed):
     with site_of(3, seed) as site:
-        first, operator = leader(site), AuditInfo("an operator")
-        command(
-            site, first, MoveAddress(time_ms=first.clock.wall_ms(), address=ADDRESS, to=first.address, audit=operator)
-        )
+        first = leader(site)
+        command(site, first, MoveAddress(first.clock.wall_ms(), ADDRESS, first.address, audit=OPERATOR))
         assert not watch(site, 3)
         assert site.forwarder() is first
         second = leader(site)
         assert second is not first
 
-        command(site, second, HandOver(time_ms=second.clock.wall_ms(), to=first.address, audit=operator))
+        command(site, second, HandOver(time_ms=second.clock.wall_ms(), to=first.address, audit=OPERATOR))
         second.loop.create_task(second.consensus.hand_over(first.address))
         assert not watch(site, 15)
         assert leader(site) is site.forwarder() is first
@@ -161,11 +144,9 @@ def test_a_leader_that_is_given_the_address_hands_over_unless_an_operator_has_ch
 @pytest.mark.release
 def test_a_single_stall_delays_the_leaders_hand_over_only_briefly(seed):
     with site_of(3, seed) as site:
-        first, operator = leader(site), AuditInfo("an operator")
+        first = leader(site)
         stop(site, site.forwarder(), 0.8)
-        command(
-            site, first, MoveAddress(time_ms=first.clock.wall_ms(), address=ADDRESS, to=first.address, audit=operator)
-        )
+        command(site, first, MoveAddress(first.clock.wall_ms(), ADDRESS, first.address, audit=OPERATOR))
         site.wait(RECENT_MS / 1_000 - 5)
         assert leader(site) is site.forwarder() is first
         site.wait(6)
@@ -177,15 +158,15 @@ def test_a_single_stall_delays_the_leaders_hand_over_only_briefly(seed):
 @pytest.mark.parametrize("seconds", [2.5, 6])
 def test_leadership_is_not_handed_back_and_forth_to_a_standby_that_keeps_stalling(seed, seconds):
     with site_of(3, seed) as site:
-        stalling, term = leader(site), status(site).term
+        stalling, term = leader(site), site.lbs[HOLDER].status().term
         (third,) = (lb for lb in site.lbs.values() if lb not in (stalling, site.forwarder()))
-        command(site, stalling, DrainLoadBalancer(third.clock.wall_ms(), third.address, True, AuditInfo("an operator")))
+        command(site, stalling, DrainLoadBalancer(third.clock.wall_ms(), third.address, True, OPERATOR))
         for _ in range(6):
             stop(site, stalling, seconds)
             if leader(site) is third:  # Only a holder hands over by itself.
                 third.loop.create_task(third.consensus.hand_over(site.forwarder().address))
             site.wait(5)
-        assert status(site).term - term <= 8, "each stall would cost three elections"
+        assert site.lbs[HOLDER].status().term - term <= 8, "each stall would cost three elections"
 
 
 def test_the_holder_does_not_win_the_election_after_the_leaders_death(seed):
@@ -193,7 +174,7 @@ def test_the_holder_does_not_win_the_election_after_the_leaders_death(seed):
         site.inject(Fault(Kind.POWER, leader(site).role))
         assert not watch(site, 1.2)
         assert leader(site).role != HOLDER
-        assert holders(site) == [HOLDER]
+        assert site.holders == [HOLDER]
 
 
 @pytest.mark.release
@@ -201,7 +182,7 @@ def test_the_holder_does_not_win_the_election_after_the_leaders_death(seed):
 def test_the_standby_of_a_pair_that_is_cut_off_takes_nothing(seed, seconds):
     with site_of(2, seed) as site:
         assert not cut_off(site, STANDBY, seconds) + watch(site, 4)
-        assert holders(site) == [HOLDER]
+        assert site.holders == [HOLDER]
 
 
 @pytest.mark.release
@@ -212,7 +193,7 @@ def test_a_partner_that_is_silent_on_one_link_keeps_its_address(seed, directions
     with site_of(2, seed) as site:
         site.network.block(*((site.lbs[source].ip, site.lbs[to].ip) for source, to in directions))
         assert not watch(site, 5)
-        assert holders(site) == [HOLDER]
+        assert site.holders == [HOLDER]
 
 
 @pytest.mark.parametrize(
@@ -225,7 +206,7 @@ def test_a_standby_that_cannot_see_the_holder_in_public_takes_over_only_if_it_he
         site.wait(5)
         site.inject(fault)
         watch(site, 10)
-        assert holders(site) == wanted
+        assert site.holders == wanted
 
 
 def test_a_holder_keeps_serving_when_the_router_dies_with_its_partner(seed):
@@ -245,8 +226,8 @@ def test_the_stand_in_keeps_the_address_when_its_partner_returns(seed, seconds):
     with site_of(2, seed) as site:
         assert cut_off(site, HOLDER, seconds) < THIRD_REPEAT_S
         assert not watch(site, 5)
-        assert holders(site) == [HOLDER, STANDBY]
-        assert status(site).quorum
+        assert site.holders == [HOLDER, STANDBY]
+        assert site.lbs[HOLDER].status().quorum
         assert site.lbs[HOLDER].consensus.state.floating[ADDRESS].holder == site.lbs[STANDBY].address
 
 
@@ -289,12 +270,12 @@ def test_these_tests_notice_a_missing_mechanism(seed, target, mutant, test, argu
 @pytest.mark.parametrize("size", [2, pytest.param(3, marks=pytest.mark.release)])
 def test_load_balancers_that_pause_together_need_no_election(seed, size):
     with site_of(size, seed) as site:
-        term = status(site).term
+        term = site.lbs[HOLDER].status().term
         for role in site.lbs:
             for kind in (Kind.FROZEN, Kind.PUBLIC_LINK, Kind.PRIVATE_LINK):
                 site.inject(Fault(kind, role))
         site.wait(7)
         site.repair()
         unserved_s = watch(site, 3)
-        assert (status(site).term, holders(site)) == (term, [HOLDER])
+        assert (site.lbs[HOLDER].status().term, site.holders) == (term, [HOLDER])
         assert size > 2 or unserved_s < SECOND_REPEAT_S

@@ -38,10 +38,6 @@ def idle_site(size: int = 2, real_raft: bool = False) -> Site:
     return site
 
 
-def problems(site: Site) -> set[str]:
-    return {problem.code for verdict in site.verdicts().values() for problem in verdict.problems}
-
-
 def send(site: Site, traffic: str, seconds: float, port: int = 80) -> None:
     for count in range(round(2 * seconds)):
         site.lbs[HOLDER].public.sent.append(
@@ -58,20 +54,18 @@ def send(site: Site, traffic: str, seconds: float, port: int = 80) -> None:
     ids=str,
 )
 def test_an_idle_site_is_calm_behind_a_router_that_limits_pings(size, has_other_pinger, rule):
-    site = idle_site(size)
-    with site.running():
+    with idle_site(size).running() as site:
         site.admits_ping = RateLimit(site, *rule).admits
         for _ in range(30):
             site.wait(1.04)  # The other pinger passes through every phase.
             if has_other_pinger:
                 site.admits_ping("192.0.2.9")
-            assert (len(site.holders), problems(site), site.warnings()) == (1, set(), [])
+            assert (len(site.holders), site.problem_codes(), site.warnings()) == (1, set(), [])
 
 
 @release
 def test_the_survivor_of_a_pair_takes_over_quickly_when_the_router_has_no_ping_left():
-    site = idle_site(real_raft=True)
-    with site.running():
+    with idle_site(real_raft=True).running() as site:
         site.admits_ping = lambda source: False
         site.cut_power(HOLDER)
         site.wait(1)
@@ -80,50 +74,37 @@ def test_the_survivor_of_a_pair_takes_over_quickly_when_the_router_has_no_ping_l
 
 @pytest.mark.thorough("more simulated sites")
 def test_lost_pings_are_only_reported_until_a_client_is_served():
-    site = idle_site()
-    with site.running():
+    with idle_site().running() as site:
         site.admits_ping = lambda source: source != ADDRESS
         site.wait(RECOVERY_S)
-        assert problems(site) == {"public address"}
+        assert site.problem_codes() == {"public address"}
         send(site, "download", 4)
-        assert (len(site.holders), problems(site)) == (1, set())
+        assert (len(site.holders), site.problem_codes()) == (1, set())
 
 
 @pytest.mark.parametrize("traffic", ["download", *(pytest.param(name, marks=release) for name in list(TRAFFIC)[1:])])
 @pytest.mark.parametrize("kind", [Kind.ADDRESS_FILTERED, Kind.NO_CLIENTS, Kind.SOURCE_FILTERED])
 def test_traffic_outweighs_every_probe(kind, traffic):
-    site = idle_site()
-    with site.running():
+    with idle_site().running() as site:
         site.inject(Fault(kind, HOLDER))
         send(site, traffic, 8)
         assert len(site.holders) == (2 if traffic == "retransmissions" else 1)
         if traffic == "udp" or kind is Kind.SOURCE_FILTERED:
-            assert problems(site), "this traffic does not prove that all is well"
+            assert site.problem_codes(), "this traffic does not prove that all is well"
 
 
 @release
-def test_a_local_program_does_not_hide_a_filtered_source():
-    site = idle_site()
-    with site.running():
-        site.inject(Fault(Kind.SOURCE_FILTERED, HOLDER))
-        send(site, "download", 8, port=22)
-        assert site.forwarder() is site.lbs[STANDBY]
-
-
-@release
-def test_a_filtered_address_moves_after_its_traffic_has_ended():
-    site = idle_site()
-    with site.running():
-        site.inject(Fault(Kind.ADDRESS_FILTERED, HOLDER))
-        send(site, "download", 6)
-        site.wait(RECOVERY_S + 3)
-        assert site.forwarder() is site.lbs[STANDBY]
-
-
-@release
-def test_datagrams_that_are_sent_into_a_dead_link_keep_no_address():
-    site = idle_site()
-    with site.running():
-        site.inject(Fault(Kind.PUBLIC_LINK, HOLDER))
-        send(site, "udp", 6)
+@pytest.mark.parametrize(
+    ("kind", "traffic", "seconds", "port", "then_s"),
+    [
+        pytest.param(Kind.SOURCE_FILTERED, "download", 8, 22, 0, id="a local program does not hide a filtered source"),
+        pytest.param(Kind.ADDRESS_FILTERED, "download", 6, 80, RECOVERY_S + 3, id="the traffic has ended"),
+        pytest.param(Kind.PUBLIC_LINK, "udp", 6, 80, 0, id="datagrams are sent into a dead link"),
+    ],
+)
+def test_traffic_that_shows_no_served_client_keeps_no_address(kind, traffic, seconds, port, then_s):
+    with idle_site().running() as site:
+        site.inject(Fault(kind, HOLDER))
+        send(site, traffic, seconds, port)
+        site.wait(then_s)
         assert site.forwarder() is site.lbs[STANDBY]

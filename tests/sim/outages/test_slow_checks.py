@@ -26,18 +26,13 @@ def site_with(size: int, *services: tuple[tuple[str, ...], str], agents: bool = 
     return site
 
 
-def holders(site: Site) -> list[str]:
-    return [role for _, role in site.holders]
-
-
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("agents", [False, pytest.param(True, marks=release)])
 @pytest.mark.parametrize(
     "kind", [Kind.PRIVATE_LINK, pytest.param(Kind.NO_SERVERS, marks=release), Kind.NO_FIRST_SERVER]
 )
 def test_a_slow_check_does_not_delay_the_move_that_another_service_needs(size, agents, kind):
-    site = site_with(size, (SERVERS, ""), ((SECOND_SERVER,), "60s"), agents=agents)
-    with site.running():
+    with site_with(size, (SERVERS, ""), ((SECOND_SERVER,), "60s"), agents=agents).running() as site:
         site.inject(Fault(kind, HOLDER))
         site.wait(RECOVERY_S if kind is Kind.NO_FIRST_SERVER else 9)
         assert site.usable_servers() == set(SERVERS)
@@ -46,8 +41,7 @@ def test_a_slow_check_does_not_delay_the_move_that_another_service_needs(size, a
 @release
 @pytest.mark.parametrize("agents", [False, True])
 def test_a_server_with_a_slow_check_leaves_and_rejoins_another_service_as_fast_as_any(agents):
-    site = site_with(2, (SERVERS, ""), ((FIRST_SERVER,), "20s"), agents=agents)
-    with site.running():
+    with site_with(2, (SERVERS, ""), ((FIRST_SERVER,), "20s"), agents=agents).running() as site:
         site.kill_server(FIRST_SERVER)
         site.wait(REMOVAL_S)
         assert site.forwarder().servers_in_use() == {SECOND_SERVER}
@@ -56,16 +50,15 @@ def test_a_server_with_a_slow_check_leaves_and_rejoins_another_service_as_fast_a
         site.wait(8)
         assert site.usable_servers() == set(SERVERS)
         site.wait(45)
-        assert holders(site) == [HOLDER]
+        assert site.holders == [HOLDER]
 
 
 @pytest.mark.thorough("more simulated sites")
 def test_a_slowly_checked_server_shows_who_is_cut_off_when_all_others_are_dead():
-    site = site_with(2, ((FIRST_SERVER,), ""), ((SECOND_SERVER,), "60s"))
-    with site.running():
+    with site_with(2, ((FIRST_SERVER,), ""), ((SECOND_SERVER,), "60s")).running() as site:
         site.kill_server(FIRST_SERVER)
         site.wait(RECOVERY_S)
-        assert holders(site) == [HOLDER]
+        assert site.holders == [HOLDER]
         assert not any(lb.controller.health.doubt.hears_no_server for lb in site.lbs.values())
         site.inject(Fault(Kind.PRIVATE_LINK, HOLDER))
         site.wait(9)
@@ -83,11 +76,10 @@ def test_a_server_on_the_holder_itself_does_not_hide_that_it_is_cut_off():
 
 @release
 def test_the_address_still_leaves_a_holder_that_misses_only_a_slowly_checked_server():
-    site = site_with(2, ((SECOND_SERVER,), ""), ((FIRST_SERVER,), "5s"))
-    with site.running():
+    with site_with(2, ((SECOND_SERVER,), ""), ((FIRST_SERVER,), "5s")).running() as site:
         site.inject(Fault(Kind.NO_FIRST_SERVER, HOLDER))
         site.wait(45)
-        assert holders(site) == [HOLDER, STANDBY]
+        assert site.holders == [HOLDER, STANDBY]
 
 
 @release
@@ -105,4 +97,4 @@ def test_pauses_of_the_only_server_move_no_address(size, intervals):
             site.wait(7)
             site.revive_server(FIRST_SERVER)
             site.wait(site.rng.uniform(10, 20))
-        assert holders(site) == [HOLDER]
+        assert site.holders == [HOLDER]
