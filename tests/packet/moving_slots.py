@@ -18,19 +18,7 @@ from gale.dataplane.listening import listeners
 from gale.dataplane.maps import Maps, read_nodes
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
-from tests.packet.dsr import (
-    NODE,
-    OTHER,
-    PRIVATE_LINK,
-    SLOTS,
-    DsrBalancer,
-    Method,
-    Node,
-    a_node,
-    from_client,
-    ip,
-    tcp,
-)
+from tests.packet.dsr import NODE, OTHER, PRIVATE_LINK, SLOTS, DsrBalancer, Method, Node, a_node, from_client, ip, tcp
 
 THIRD = a_node(21)
 NODES = (NODE, OTHER, THIRD)
@@ -99,6 +87,17 @@ class MovingSlots:
         table = struct.pack(f"={SLOTS}H", *(numbers[slot % len(numbers)] for slot in range(SLOTS)))
         for service in self.settings.services:
             self.maps.slots.assign(service, table)
+
+    def move_slots(self, old: Node, new: Node | None, *clients: Client) -> None:
+        """Give all slots to one node, let these clients connect to it, and move the slots to another one."""
+        self.assign_slots([old])
+        for client in clients:
+            self.connect(client)
+        self.assign_slots([new])
+
+    def connect(self, client: Client) -> None:
+        self.node_for(client.syn(999))
+        self.node_for(client.packet())
 
     def set_node(self, node: Node) -> None:
         self.maps.set_node(node.number, node.address, node.address6, node.hop4, node.hop6)

@@ -206,6 +206,20 @@ class FrameBuilder:
         body = Raw(bytes(quoted))
         return self.frame(macs, ends, ICMPv6Unknown(**code, msgbody=rest.to_bytes(4, "big") + bytes(body)), **fields)
 
+    def error_from_router(self, quoted: Packet | bytes, **more: Any) -> Packet:
+        """Return an error about a reply, as it arrives on the public side."""
+        return self.error((ROUTER_MAC, PUBLIC_MAC), (ROUTER, VIP), quoted, ttl=64, **more)
+
+    def error_to_node(self, quoted: Packet | bytes, **more: Any) -> Packet:
+        return self.error((PRIVATE_MAC, NODE_MACS[NODE_A]), (SOURCE, NODE_A), quoted, ttl=63, **more)
+
+    def error_from_node(self, quoted: Packet | bytes, **more: Any) -> Packet:
+        """Return an error about a client's packet, as it arrives on the private side."""
+        return self.error((NODE_MACS[NODE_A], PRIVATE_MAC), (NODE_A, SOURCE), quoted, ttl=64, **more)
+
+    def error_to_client(self, quoted: Packet | bytes, **more: Any) -> Packet:
+        return self.error((PUBLIC_MAC, ROUTER_MAC), (VIP, CLIENT), quoted, ttl=63, **more)
+
 
 BUILDER = FrameBuilder()
 from_client, to_node, from_node, to_client = BUILDER.from_client, BUILDER.to_node, BUILDER.from_node, BUILDER.to_client

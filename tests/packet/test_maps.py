@@ -15,13 +15,12 @@ from gale.dataplane.encoding.address import unpacked
 from gale.dataplane.encoding.links import NO_HOP, PUBLIC_LINK, Hop
 from gale.dataplane.maps import Maps, read_nodes
 from gale.errors import DataplaneError
-from tests.packet.balancer import SETTINGS, SLOTS, Balancer
+from tests.packet.balancer import LO, SETTINGS, SLOTS, Balancer
 from tests.packet.packets import NODE_A, NODE_B
 from tests.support.fakes import after
 
 ALL_OF = {number: struct.pack("=H", number) * SLOTS for number in (1, 2)}
 NODE_A6 = "fd00::a"
-LO = 1
 HOP = Hop(bytes(range(12)), PUBLIC_LINK, 0x123, 1500, True)
 
 
@@ -80,17 +79,17 @@ def perform(maps: Maps, write: Write) -> None:
 
 
 def test_every_write_of_a_plan_is_read_back(maps: Maps, held: Held) -> None:
-    empty = View(slots=dict.fromkeys(SETTINGS.services, bytes(2 * SLOTS)))
+    def view(nodes: dict[int, Addresses], owners: bytes) -> View:
+        return View(nodes=nodes, slots=dict.fromkeys(SETTINGS.services, owners))
+
+    empty = view({}, bytes(2 * SLOTS))
     for service, owners in empty.slots.items():
         maps.slots.assign(service, owners)
     views = [
         empty,
-        View(nodes={1: Addresses(NODE_A)}, slots=dict.fromkeys(SETTINGS.services, ALL_OF[1])),
-        View(
-            nodes={1: Addresses(NODE_A, NODE_A6), 2: Addresses(NODE_B)},
-            slots=dict.fromkeys(SETTINGS.services, ALL_OF[2]),
-        ),
-        View(nodes={2: Addresses(NODE_A)}, slots=dict.fromkeys(SETTINGS.services, ALL_OF[2])),
+        view({1: Addresses(NODE_A)}, ALL_OF[1]),
+        view({1: Addresses(NODE_A, NODE_A6), 2: Addresses(NODE_B)}, ALL_OF[2]),
+        view({2: Addresses(NODE_A)}, ALL_OF[2]),
         empty,
     ]
     expected = held.view()
@@ -110,10 +109,6 @@ def test_a_hop_is_written_as_the_packet_path_reads_it(maps: Maps, held: Held) ->
     assert (entry.hop4.link, entry.hop4.mtu, entry.hop4.on_link) == (PUBLIC_LINK, 1500, 1)
     assert bytes(entry.hop4)[14:16] == b"\x01\x23", "in the order of the packet"
     assert (entry.hop6.link, entry.hop6.mtu, entry.hop6.on_link) == (2, 1400, 0)
-
-
-def test_the_public_interface_has_a_fixed_index(held: Held) -> None:
-    assert held.maps["links"].lookup(PUBLIC_LINK) == struct.pack("=i", LO)
 
 
 def test_the_table_in_use_is_never_written(maps: Maps, held: Held) -> None:
@@ -203,6 +198,7 @@ def test_foreign_writes_are_found_and_repaired(maps: Maps, held: Held) -> None:
         perform(maps, SetSlots(service, ALL_OF[1]))
     before = {name: held.maps[name].read() for name in ("nodes", "active", "directory")}
     assert maps.verify() == ()
+    assert held.maps["links"].lookup(PUBLIC_LINK) == struct.pack("=i", LO), "the public interface has a fixed index"
 
     leaf = held.maps["nodes"][1]
     leaf.birth, leaf.hop4.mtu = 9, 100

@@ -33,48 +33,27 @@ def client(request: pytest.FixtureRequest) -> Client:
     return Client(method, version, 40000)
 
 
-def opened(moving: MovingSlots, client: Client, number: int = 999) -> None:
-    moving.node_for(client.syn(number))
-    moving.node_for(client.packet())
-
-
-def test_a_connection_stays_when_its_slot_moves(moving: MovingSlots, client: Client) -> None:
-    moving.assign_slots([NODE])
-    opened(moving, client)
-    moving.assign_slots([OTHER])
+def test_a_connection_stays_when_its_slot_moves_and_a_new_one_goes_to_the_owner(moving: MovingSlots, client: Client):
+    new = Client(client.method, client.version, 40001)
+    moving.move_slots(NODE, OTHER, client)
     assert moving.dsr.public(client.packet()).verdict == "stayed"
-    for seconds in (1, 30, LEARNING_S, 600):
+    assert moving.dsr.public(new.syn(999)).verdict == client.method.verdict
+    for seconds in (0, 1, 30, LEARNING_S, 600):
         moving.advance_time(seconds)
-        assert moving.node_for(client.packet()) is NODE
+        assert (moving.node_for(client.packet()), moving.node_for(new.packet())) == (NODE, OTHER)
 
 
-def test_a_new_connection_goes_to_the_owner(moving: MovingSlots, client: Client) -> None:
-    moving.assign_slots([NODE])
-    moving.assign_slots([OTHER])
-    assert moving.dsr.public(client.syn(999)).verdict == client.method.verdict
-    for seconds in (0, 30, LEARNING_S, 600):
-        moving.advance_time(seconds)
-        assert moving.node_for(client.packet()) is OTHER
-
-
-def test_a_connection_that_is_idle_while_its_slot_learns_goes_to_the_owner(moving: MovingSlots, client: Client) -> None:
-    moving.assign_slots([NODE])
-    opened(moving, client)
-    moving.assign_slots([OTHER])
-    moving.advance_time(LEARNING_S - 10)
-    assert moving.node_for(client.packet()) is NODE
-    moving.reset()
-    moving.assign_slots([NODE])
-    moving.assign_slots([OTHER])
-    moving.advance_time(LEARNING_S + 1)
-    assert moving.node_for(client.packet()) is OTHER
+@pytest.mark.parametrize(("idle_s", "node"), [(LEARNING_S - 10, NODE), (LEARNING_S + 1, OTHER)])
+def test_a_connection_must_send_while_its_slot_learns(moving: MovingSlots, client: Client, idle_s: int, node) -> None:
+    moving.move_slots(NODE, OTHER, client)
+    moving.advance_time(idle_s)
+    assert moving.node_for(client.packet()) is node
 
 
 def test_a_dead_nodes_connections_go_to_the_owner(moving: MovingSlots, client: Client) -> None:
     """This includes connections that are pinned to it, also if another node gets its number."""
     pinned = Client(client.method, client.version, 40001)
-    moving.assign_slots([NODE])
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER)
     assert moving.node_for(pinned.packet()) is NODE
     moving.maps.clear_node(NODE.number)
     assert moving.node_for(client.packet()) is OTHER
@@ -85,18 +64,15 @@ def test_a_dead_nodes_connections_go_to_the_owner(moving: MovingSlots, client: C
     assert moving.node_for(pinned.packet()) is OTHER
 
 
-def test_a_port_that_is_used_again(moving: MovingSlots, client: Client) -> None:
-    for wait_s in (0, LEARNING_S + 1):
-        moving.reset()
-        moving.assign_slots([NODE])
-        opened(moving, client)
-        moving.assign_slots([OTHER])
-        assert moving.node_for(client.packet("FA")) is NODE
-        moving.advance_time(wait_s)
-        assert moving.node_for(client.syn(123_456)) is OTHER
-        assert moving.node_for(client.packet()) is OTHER
-        moving.advance_time(LEARNING_S + 1)
-        assert moving.node_for(client.packet()) is OTHER
+@pytest.mark.parametrize("wait_s", [0, LEARNING_S + 1])
+def test_a_port_that_is_used_again(moving: MovingSlots, client: Client, wait_s: int) -> None:
+    moving.move_slots(NODE, OTHER, client)
+    assert moving.node_for(client.packet("FA")) is NODE
+    moving.advance_time(wait_s)
+    assert moving.node_for(client.syn(123_456)) is OTHER
+    assert moving.node_for(client.packet()) is OTHER
+    moving.advance_time(LEARNING_S + 1)
+    assert moving.node_for(client.packet()) is OTHER
 
 
 @pytest.mark.parametrize("port_was_pinned", [False, True])
@@ -107,8 +83,7 @@ def test_a_client_can_reset_a_stale_socket_on_the_owner(
 
     The client replies with a RST that has the old connection's number. Its SYN is accepted only after that RST.
     """
-    moving.assign_slots([NODE])
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER)
     if port_was_pinned:
         assert moving.node_for(client.packet("FA")) is NODE
         moving.advance_time(LEARNING_S + 1)
@@ -122,8 +97,7 @@ def test_a_client_can_reset_a_stale_socket_on_the_owner(
 def test_a_spoofed_syn_and_reset_move_no_connection(moving: MovingSlots, client: Client) -> None:
     """The real client can also still abort its connection, which it does with a RST that has the ACK flag."""
     forged = Client(client.method, client.version, client.port)
-    moving.assign_slots([NODE])
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER)
     assert moving.node_for(client.packet()) is NODE
     moving.node_for(forged.syn(1 << 30))
     moving.node_for(forged.packet("R", ahead=1 << 30))
@@ -134,9 +108,7 @@ def test_a_spoofed_syn_and_reset_move_no_connection(moving: MovingSlots, client:
 def test_a_spoofed_syn_moves_no_connection(moving: MovingSlots, client: Client) -> None:
     """The SYN goes to the owner. The connection stays, whether or not it is pinned yet and the slot still learns."""
     forged = Client(client.method, client.version, client.port)
-    moving.assign_slots([NODE])
-    opened(moving, client)
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER, client)
     for seconds in (0, 30, LEARNING_S):
         moving.advance_time(seconds)
         for number in (1 << 20, 1 << 30, 3 << 30):
@@ -145,9 +117,7 @@ def test_a_spoofed_syn_moves_no_connection(moving: MovingSlots, client: Client) 
 
 
 def test_a_new_connection_is_recognised_after_a_lost_packet(moving: MovingSlots, client: Client) -> None:
-    moving.assign_slots([NODE])
-    opened(moving, client)
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER, client)
     moving.node_for(client.packet())
     moving.node_for(client.syn(0xFFFFFFF0))
     assert moving.node_for(client.packet(ahead=3000)) is OTHER
@@ -156,8 +126,7 @@ def test_a_new_connection_is_recognised_after_a_lost_packet(moving: MovingSlots,
 
 def test_a_late_packet_of_the_previous_connection(moving: MovingSlots, client: Client) -> None:
     previous = Client(client.method, client.version, client.port, client.number)
-    moving.assign_slots([NODE])
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER)
     moving.node_for(client.syn(123_456))
     assert moving.node_for(previous.packet()) is NODE
     assert moving.node_for(client.packet()) is OTHER
@@ -166,13 +135,11 @@ def test_a_late_packet_of_the_previous_connection(moving: MovingSlots, client: C
 def test_slots_that_move_again(moving: MovingSlots, client: Client) -> None:
     """While a slot learns, connections that have not been seen yet still count as its first owner's."""
     second, third = (Client(client.method, client.version, port) for port in (40001, 40002))
-    moving.assign_slots([NODE])
-    opened(moving, client)
-    moving.assign_slots([OTHER])
-    opened(moving, second)
+    moving.move_slots(NODE, OTHER, client)
+    moving.connect(second)
     moving.advance_time(10)
     moving.assign_slots([THIRD])
-    opened(moving, third)
+    moving.connect(third)
     moving.advance_time(10)
     moving.assign_slots([NODE])
     for seconds in (0, LEARNING_S - 25, LEARNING_S, 1):
@@ -183,26 +150,16 @@ def test_slots_that_move_again(moving: MovingSlots, client: Client) -> None:
 
 
 def test_the_only_node_drains(moving: MovingSlots, client: Client) -> None:
-    moving.assign_slots([NODE])
-    opened(moving, client)
-    moving.assign_slots([None])
+    moving.move_slots(NODE, None, client)
     assert moving.node_for(client.packet()) is NODE
     assert moving.dsr.public(client.syn(5)).verdict == "no_node"
-
-
-def test_a_slot_that_had_no_owner_does_not_count_as_moved(moving: MovingSlots) -> None:
-    moving.assign_slots([None])
-    moving.assign_slots([NODE])
-    assert moving.moved() == 0
 
 
 def test_pinned_connections_survive_a_restart(moving: MovingSlots, client: Client) -> None:
     """They also do for slots that move while gale-lb is not running."""
     second = Client(client.method, client.version, 40001)
-    moving.assign_slots([NODE])
-    opened(moving, client)
-    moving.assign_slots([OTHER])
-    opened(moving, second)
+    moving.move_slots(NODE, OTHER, client)
+    moving.connect(second)
     assert moving.node_for(client.packet()) is NODE
     moving.restart([THIRD])
     assert moving.maps.verify() == ()
@@ -215,9 +172,7 @@ def test_pinned_connections_survive_a_restart(moving: MovingSlots, client: Clien
 
 def test_moved_flags_are_cleared(moving: MovingSlots, client: Client) -> None:
     """A flag is cleared as soon as no connection needs it. Entries from before a later flag are ignored."""
-    moving.assign_slots([NODE])
-    opened(moving, client)
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER, client)
     moving.node_for(client.packet())
     moving.sweep()
     assert moving.moved() == SLOTS * len(METHODS), "all slots of l2 and l3 learn; l4 has flow tables instead"
@@ -235,9 +190,7 @@ def test_moved_flags_are_cleared(moving: MovingSlots, client: Client) -> None:
 def test_useless_entries_are_deleted(moving: MovingSlots, client: Client) -> None:
     """These are the entries of slots without a flag, and entries that have been idle for a day."""
     silent = Client(client.method, client.version, 40001)
-    moving.assign_slots([NODE])
-    opened(moving, client)
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER, client)
     for peer in (client, silent):
         assert moving.node_for(peer.packet()) is NODE
     moving.advance_time(LEARNING_S + 1)
@@ -254,9 +207,7 @@ def test_useless_entries_are_deleted(moving: MovingSlots, client: Client) -> Non
 @pytest.mark.release
 def test_a_connection_stays_pinned_while_timestamps_wrap_around(moving: MovingSlots, client: Client) -> None:
     """Its slot keeps its flag throughout. The timestamps go through their whole range one and a half times."""
-    moving.assign_slots([NODE])
-    opened(moving, client)
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER, client)
     turn_s = (1 << 25) / jiffies.per_second()
     for _ in range(192):
         for _ in range(1 + int(turn_s // (FORGOTTEN_S - 3600))):
@@ -268,9 +219,7 @@ def test_a_connection_stays_pinned_while_timestamps_wrap_around(moving: MovingSl
 
 
 def test_an_old_entry_does_not_apply_to_a_later_move(moving: MovingSlots, client: Client) -> None:
-    moving.assign_slots([NODE])
-    opened(moving, client)
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER, client)
     assert moving.node_for(client.packet()) is NODE
     moving.advance_time(20 * 60)
     for _ in range(2):
@@ -281,8 +230,7 @@ def test_an_old_entry_does_not_apply_to_a_later_move(moving: MovingSlots, client
 
 
 def test_slots_whose_connections_have_ended(moving: MovingSlots, client: Client) -> None:
-    moving.assign_slots([NODE])
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER)
     moving.node_for(client.packet())
     moving.node_for(client.packet("R"))
     moving.advance_time(LEARNING_S + 1)
@@ -293,10 +241,7 @@ def test_slots_whose_connections_have_ended(moving: MovingSlots, client: Client)
 @pytest.mark.parametrize(("method", "version"), [(L2, 4), (L3_4, 6)])
 def test_the_connections_of_a_draining_node_are_counted(moving: MovingSlots, method: Method, version: int) -> None:
     clients = [Client(method, version, port) for port in range(40000, 40010)]
-    moving.assign_slots([NODE])
-    for client in clients:
-        opened(moving, client)
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER, *clients)
     assert not moving.pinned.settled(NODE.number)
     for client in clients:
         moving.node_for(client.packet())
@@ -317,8 +262,7 @@ def test_the_connections_of_a_draining_node_are_counted(moving: MovingSlots, met
 
 
 def test_foreign_writes_are_found_and_repaired(moving: MovingSlots) -> None:
-    moving.assign_slots([NODE])
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER)
     maps, table = moving.program.maps, moving.maps.slots.tables[L2.name]
     pages, index = SlotPages(maps), maps["active"][moving.directory.numbers[L2.name]].value
     pages.write(index, FlaggedSlotTable.of(struct.pack("=H", OTHER.number) * SLOTS))

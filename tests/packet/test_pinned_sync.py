@@ -50,17 +50,18 @@ class SyncingBalancer(MovingSlots):
         return sum((batch.total() for batch in self.pinned.count(FlowChoice(), jiffies.now())), start=0)
 
 
+Pair = tuple[SyncingBalancer, SyncingBalancer]
+
+
 @pytest.fixture(
-    scope="module",
-    params=[FLOATING, pytest.param(ROUTED, marks=pytest.mark.release)],
-    ids=["held", "routed"],
+    scope="module", params=[FLOATING, pytest.param(ROUTED, marks=pytest.mark.release)], ids=["held", "routed"]
 )
 def programs(bpf: None, request: pytest.FixtureRequest) -> tuple[DsrBalancer, DsrBalancer]:
     return DsrBalancer(request.param), DsrBalancer(request.param)
 
 
 @pytest.fixture
-def pair(programs: tuple[DsrBalancer, DsrBalancer]) -> tuple[SyncingBalancer, SyncingBalancer]:
+def pair(programs: tuple[DsrBalancer, DsrBalancer]) -> Pair:
     """Provide two load balancers. The first holds the address, and NODE owns every slot."""
     first, second = (SyncingBalancer(dsr) for dsr in programs)
     for balancer in (first, second):
@@ -76,21 +77,20 @@ def client(request: pytest.FixtureRequest) -> Client:
     return Client(method, version, 40000)
 
 
-def move(pair: tuple[SyncingBalancer, SyncingBalancer], *owners: object) -> None:
+def move(pair: Pair) -> Pair:
+    """Move all slots to OTHER at both load balancers."""
     for balancer in pair:
-        balancer.assign_slots(owners)  # type: ignore[arg-type]
+        balancer.assign_slots([OTHER])
+    return pair
 
 
-def advance_time(pair: tuple[SyncingBalancer, SyncingBalancer], seconds: float) -> None:
+def advance_time(pair: Pair, seconds: float) -> None:
     for balancer in pair:
         balancer.advance_time(seconds)
 
 
-def test_a_pinned_connection_keeps_its_node_at_another_load_balancer(
-    pair: tuple[SyncingBalancer, SyncingBalancer], client: Client
-) -> None:
-    first, second = pair
-    move(pair, OTHER)
+def test_a_pinned_connection_keeps_its_node_at_another_load_balancer(pair: Pair, client: Client) -> None:
+    first, second = move(pair)
     assert first.node_for(client.packet()) is NODE
     assert first.sync_to(second) == 1
     assert first.exported() == [], "once is enough"
@@ -99,11 +99,8 @@ def test_a_pinned_connection_keeps_its_node_at_another_load_balancer(
     assert second.node_for(client.packet()) is NODE
 
 
-def test_a_connection_that_was_opened_since_the_move_stays(
-    pair: tuple[SyncingBalancer, SyncingBalancer], client: Client
-) -> None:
-    first, second = pair
-    move(pair, OTHER)
+def test_a_connection_that_was_opened_since_the_move_stays(pair: Pair, client: Client) -> None:
+    first, second = move(pair)
     first.node_for(client.syn(999))
     assert first.exported() == [], "no packet has continued the SYN yet"
     assert first.node_for(client.packet()) is OTHER
@@ -111,7 +108,7 @@ def test_a_connection_that_was_opened_since_the_move_stays(
     assert second.node_for(client.packet()) is OTHER
 
 
-def test_updates_that_arrive_before_the_move(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
+def test_updates_that_arrive_before_the_move(pair: Pair, client: Client) -> None:
     """The receiver does not know the slot's new owner yet."""
     first, second = pair
     old = Client(client.method, client.version, 40001)
@@ -130,9 +127,7 @@ def test_updates_that_arrive_before_the_move(pair: tuple[SyncingBalancer, Syncin
     assert [second.node_for(peer.packet()) for peer in (client, old)] == [THIRD, NODE]
 
 
-def test_a_load_balancer_that_has_just_started_gets_a_full_sync(
-    pair: tuple[SyncingBalancer, SyncingBalancer], client: Client
-) -> None:
+def test_a_load_balancer_that_has_just_started_gets_a_full_sync(pair: Pair, client: Client) -> None:
     first, second = pair
     first.assign_slots([OTHER])
     assert first.node_for(client.packet()) is NODE
@@ -150,12 +145,9 @@ def test_a_load_balancer_that_has_just_started_gets_a_full_sync(
     assert second.moved() == 0
 
 
-def test_the_load_balancer_that_saw_the_client_last_wins(
-    pair: tuple[SyncingBalancer, SyncingBalancer], client: Client
-) -> None:
-    first, second = pair
+def test_the_load_balancer_that_saw_the_client_last_wins(pair: Pair, client: Client) -> None:
+    first, second = move(pair)
     hold_for_ever(second.settings, second.program.maps)
-    move(pair, OTHER)
     first.node_for(client.packet())
     advance_time(pair, 10)
     second.node_for(client.syn(123_456))
@@ -164,12 +156,9 @@ def test_the_load_balancer_that_saw_the_client_last_wins(
     assert first.node_for(client.packet()) is second.node_for(client.packet()) is OTHER
 
 
-def test_syncing_does_not_keep_a_connection_alive(
-    pair: tuple[SyncingBalancer, SyncingBalancer], client: Client
-) -> None:
-    first, second = pair
+def test_syncing_does_not_keep_a_connection_alive(pair: Pair, client: Client) -> None:
+    first, second = move(pair)
     hold_for_ever(second.settings, second.program.maps)
-    move(pair, OTHER)
     first.node_for(client.packet())
     for _ in range(9):
         first.sync_to(second, everything=True)
@@ -178,12 +167,9 @@ def test_syncing_does_not_keep_a_connection_alive(
     assert first.exported(everything=True) == second.exported(everything=True) == []
 
 
-def test_copies_are_neither_counted_nor_sent_as_updates(
-    pair: tuple[SyncingBalancer, SyncingBalancer], client: Client
-) -> None:
-    first, second = pair
+def test_copies_are_neither_counted_nor_sent_as_updates(pair: Pair, client: Client) -> None:
+    first, second = move(pair)
     hold_for_ever(second.settings, second.program.maps)
-    move(pair, OTHER)
     first.node_for(client.packet())
     first.sync_to(second)
     assert (first.count(), second.count()) == (1, 0)
@@ -194,9 +180,8 @@ def test_copies_are_neither_counted_nor_sent_as_updates(
     assert second.count() == 1
 
 
-def test_the_end_of_a_connection_is_sent(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
-    first, second = pair
-    move(pair, OTHER)
+def test_the_end_of_a_connection_is_sent(pair: Pair, client: Client) -> None:
+    first, second = move(pair)
     first.node_for(client.packet())
     assert first.sync_to(second) == 1
     first.node_for(client.packet("FA"))
@@ -205,9 +190,8 @@ def test_the_end_of_a_connection_is_sent(pair: tuple[SyncingBalancer, SyncingBal
     assert connection.ended == 1
 
 
-def test_malformed_records_are_refused(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
-    first, second = pair
-    move(pair, OTHER)
+def test_malformed_records_are_refused(pair: Pair, client: Client) -> None:
+    first, second = move(pair)
     first.node_for(client.packet())
     (part,) = first.exported()
     fields = pinned_sharing._RECORD.unpack(part.strays)
@@ -222,8 +206,7 @@ def test_malformed_records_are_refused(pair: tuple[SyncingBalancer, SyncingBalan
 
 
 @pytest.mark.parametrize("programs", [FLOATING], indirect=True, ids=["held"])
-def test_only_the_holder_sends_connections(pair: tuple[SyncingBalancer, SyncingBalancer], client: Client) -> None:
-    _, second = pair
-    move(pair, OTHER)
+def test_only_the_holder_sends_connections(pair: Pair, client: Client) -> None:
+    _, second = move(pair)
     second.node_for(client.packet())
     assert second.exported() == second.exported(everything=True) == []

@@ -11,20 +11,20 @@ from scapy.layers.l2 import Ether
 from gale.core.config.endpoints import LISTENERS_MAX
 from gale.dataplane.inspection.explain import explain, explainers
 from gale.dataplane.listening.directory import Directory
-from gale.dataplane.listening.directory_map import read, write
+from gale.dataplane.listening.directory_map import read
 from gale.dataplane.listening.listeners import assign_numbers
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.types import PacketQuery
 from tests.packet.dsr import (
     CLIENT6,
     NODE,
+    OTHER,
     SETTINGS,
     SLOTS,
     SOURCE6,
     VERSIONS,
     VIP6,
     DsrBalancer,
-    a_node,
     from_client,
     ip,
 )
@@ -42,32 +42,22 @@ RANGES = replace(
         for port in range(FIRST[mode], FIRST[mode] + PORTS)
     ),
 )
-OTHER = a_node(12)
-
-
-class Ranged(DsrBalancer):
-    """A Ranged is a load balancer whose directory gale's own code writes, as port ranges require."""
-
-    def _fill_directory(self) -> None:
-        leaf = self.maps["directory"].Leaf()
-        write(assign_numbers(self.settings.listeners, self.settings.services), leaf, {4: SOURCE, 6: SOURCE6})
-        self.maps["directory"].update(0, leaf)
 
 
 @pytest.fixture(scope="module")
-def loaded_ranged(bpf: None) -> Ranged:
-    return Ranged(RANGES)
+def loaded_ranged(bpf: None) -> DsrBalancer:
+    return DsrBalancer(RANGES)
 
 
 @pytest.fixture
-def ranged(loaded_ranged: Ranged) -> Ranged:
+def ranged(loaded_ranged: DsrBalancer) -> DsrBalancer:
     loaded_ranged.reset()
     return loaded_ranged
 
 
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("mode", MODES)
-def test_each_port_is_served_and_none_beside_them(ranged: Ranged, mode: str, version: int) -> None:
+def test_each_port_is_served_and_none_beside_them(ranged: DsrBalancer, mode: str, version: int) -> None:
     """The node gets each packet on the port to which the client sent it."""
     first = FIRST[mode]
     for port in (first, first + 1, first + PORTS // 2, first + PORTS - 1):
@@ -79,7 +69,7 @@ def test_each_port_is_served_and_none_beside_them(ranged: Ranged, mode: str, ver
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_connections_from_one_port_to_two_are_two_flows(ranged: Ranged, version: int) -> None:
+def test_connections_from_one_port_to_two_are_two_flows(ranged: DsrBalancer, version: int) -> None:
     """The media streams of a call may do this. Each reply comes back from the port that the client used."""
     first, kind = FIRST["l4"], {4: IP, 6: IPv6}[version]
     seen = {}
@@ -95,9 +85,8 @@ def test_connections_from_one_port_to_two_are_two_flows(ranged: Ranged, version:
 
 
 @pytest.mark.parametrize(("client", "address"), [(CLIENT, VIP), (CLIENT6, VIP6)])
-def test_ports_of_ranges_are_explained(ranged: Ranged, client: str, address: str) -> None:
+def test_ports_of_ranges_are_explained(ranged: DsrBalancer, client: str, address: str) -> None:
     """With affinity, a client has the same slot on all ports of all services."""
-    ranged.set_node(OTHER)
     ranged.set_owners([(NODE.number, OTHER.number)[number % 2] for number in range(SLOTS)])
     macs = bytes.fromhex(PUBLIC_MAC.replace(":", "")) + bytes(6)
     program, explanations = explainers(ranged.program), []
@@ -109,7 +98,7 @@ def test_ports_of_ranges_are_explained(ranged: Ranged, client: str, address: str
     assert len({(explanation.slot, explanation.node) for explanation in explanations}) == 1
 
 
-def test_the_map_is_read_as_it_was_written(ranged: Ranged) -> None:
+def test_the_map_is_read_as_it_was_written(ranged: DsrBalancer) -> None:
     directory = assign_numbers(RANGES.listeners, RANGES.services)
     assert max(directory.entries) == len(RANGES.listeners) > 256
     table = ranged.program.maps["directory"]
@@ -121,7 +110,7 @@ def test_the_map_is_read_as_it_was_written(ranged: Ranged) -> None:
 def test_the_largest_number_of_listeners(bpf: None) -> None:
     """The kernel accepts a map of that size, and a restart can take it over."""
     listeners = tuple(Listener("web", VIP, port, "tcp", port) for port in range(1, LISTENERS_MAX + 1))
-    most = Ranged(DataplaneSettings("lo", "lo", SOURCE, SOURCE6, listeners, SLOTS, 1 << 10))
+    most = DsrBalancer(DataplaneSettings("lo", "lo", SOURCE, SOURCE6, listeners, SLOTS, 1 << 10))
     directory = read(most.program.maps["directory"][0])
     assert len(directory.entries) == LISTENERS_MAX
     after = assign_numbers(listeners[1:], ("web",), directory)

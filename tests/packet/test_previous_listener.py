@@ -1,54 +1,37 @@
 """Test that open flows continue unchanged when gale-lb restarts with another mode or target port for a service."""
 
-from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from scapy.layers.l2 import Ether
 from scapy.packet import Packet
 
+from gale.core.steps import at_once
 from gale.dataplane.flows.cleanup import PinnedConnectionSweeper
 from gale.dataplane.flows.pinned_connections import NEEDED_S, PinnedConnections
 from gale.dataplane.listening import listeners
 from gale.linux.bpf import jiffies
-from tests.packet.balancer import SETTINGS, Balancer
+from tests.packet.balancer import SETTINGS, Balancer, with_listeners
+from tests.packet.cases import every_builder, every_tcp, every_udp
 from tests.packet.moving_slots import pass_time
-from tests.packet.packets import (
-    BUILDERS,
-    NODE_A,
-    NODE_MACS,
-    PRIVATE_MAC,
-    PUBLIC_MAC,
-    ROUTER,
-    ROUTER_MAC,
-    SOURCE,
-    SPORT,
-    VIP,
-    WEB_ON_NODES,
-    FrameBuilder,
-    builder_id,
-    packet_of,
-)
+from tests.packet.packets import NODE_A, NODE_MACS, PRIVATE_MAC, SPORT, WEB_ON_NODES, FrameBuilder, packet_of
 
 pytestmark = pytest.mark.thorough("many cases")
 
 OTHER_PORT = 9090
-
-every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
-every_tcp = pytest.mark.parametrize("builder", [builder for builder in BUILDERS if builder.tcp], ids=builder_id)
+MODES = {"bridged": "l2", "tunnelled": "l3"}
+LEARNING_S = SETTINGS.learning_s
 
 
 def start_again(balancer: Balancer, **changes: Any) -> None:
     """Restart with changes to the service "web", and keep the flow tables."""
-    changed = tuple(
-        replace(listener, **changes) if listener.service == "web" else listener for listener in SETTINGS.listeners
-    )
+    settings = with_listeners(SETTINGS, "web", **changes)
     used = {entry.listener for entry in balancer.flows.entries()}
     learning = jiffies.ticks(SETTINGS.learning_s)
     directory = listeners.assign_numbers(
-        changed, SETTINGS.services, balancer.maps.directory, used, jiffies.now(), learning
+        settings.listeners, settings.services, balancer.maps.directory, used, jiffies.now(), learning
     )
-    balancer.begin(replace(SETTINGS, listeners=changed), directory)
+    balancer.begin(settings, directory)
 
 
 def bridged(packet: Packet) -> Packet:
@@ -71,9 +54,7 @@ def must_continue(balancer: Balancer, builder: FrameBuilder) -> None:
         balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
         balancer.private(builder.from_node()).must_be("returned", builder.to_client())
     sent, seen = (bytes(packet_of(make(ttl=9))) for make in (builder.from_node, builder.to_client))
-    balancer.public(builder.error((ROUTER_MAC, PUBLIC_MAC), (ROUTER, VIP), seen, ttl=64)).must_be(
-        "error_forwarded", builder.error((PRIVATE_MAC, NODE_MACS[NODE_A]), (SOURCE, NODE_A), sent, ttl=63)
-    )
+    balancer.public(builder.error_from_router(seen)).must_be("error_forwarded", builder.error_to_node(sent))
 
 
 @every_builder
@@ -108,9 +89,8 @@ def test_from_l4_to_l2(balancer: Balancer, builder: FrameBuilder) -> None:
     must_continue(balancer, builder)
     new = builder.from_client("S", sport=SPORT + 1)
     balancer.public(new).must_be("bridged", bridged(new))
-    balancer.public(builder.from_client(sport=SPORT + 1)).must_be(
-        "bridged", bridged(builder.from_client(sport=SPORT + 1))
-    )
+    later = builder.from_client(sport=SPORT + 1)
+    balancer.public(later).must_be("bridged", bridged(later))
 
 
 @every_tcp
@@ -157,17 +137,6 @@ def test_the_wait_for_the_last_ack_starts_with_the_fin_of_the_node(balancer: Bal
     assert flow.age_s < 600
 
 
-DSR_VERDICTS = {"l2": "bridged", "l3": "tunnelled"}
-LEARNING_S = SETTINGS.learning_s
-
-
-@pytest.fixture
-def dsr(balancer: Balancer) -> Balancer:
-    """Provide a load balancer without the pinned connections of other tests."""
-    balancer.table("strays").clear()
-    return balancer
-
-
 def sent(balancer: Balancer, builder: FrameBuilder, sport: int, flags: str = "A", seq: int = 1) -> str:
     """Send a client's packet, and return its verdict."""
     return balancer.public(builder.from_client(flags, sport=sport, seq=seq)).verdict
@@ -179,120 +148,118 @@ def advance_time(balancer: Balancer, seconds: float) -> None:
 
 def sweep(balancer: Balancer) -> None:
     pinned = PinnedConnections(balancer.program.maps, balancer.maps, lambda number: 0)
-    for _ in PinnedConnectionSweeper(pinned, balancer.maps).sweep():
-        pass
+    at_once(PinnedConnectionSweeper(pinned, balancer.maps).sweep())
 
 
-def test_a_sweep_keeps_the_previous_listener_of_a_change_that_is_newer_than_itself(dsr: Balancer) -> None:
-    start_again(dsr, mode="l2")
+def test_a_sweep_keeps_the_previous_listener_of_a_change_that_is_newer_than_itself(balancer: Balancer) -> None:
+    start_again(balancer, mode="l2")
     sweep_began = jiffies.now() - 1
-    start_again(dsr, mode="l3")
-    dsr.maps.settle_listeners((), sweep_began)
-    assert sent(dsr, FrameBuilder(4), SPORT) == "bridged"
+    start_again(balancer, mode="l3")
+    balancer.maps.settle_listeners((), sweep_began)
+    assert sent(balancer, FrameBuilder(4), SPORT) == "bridged"
 
 
-both_directions = pytest.mark.parametrize(("first", "second"), [("l2", "l3"), ("l3", "l2")])
+class Change(NamedTuple):
+    """A Change has the verdicts of a service's previous mode and of its new one."""
+
+    old: str
+    new: str
 
 
-@both_directions
+@pytest.fixture(params=[Change("bridged", "tunnelled"), Change("tunnelled", "bridged")], ids=["to l3", "to l2"])
+def change(balancer: Balancer, request: pytest.FixtureRequest) -> Change:
+    """Change the service between l2 and l3."""
+    for verdict in request.param:
+        start_again(balancer, mode=MODES[verdict])
+    return request.param
+
+
 @every_tcp
-class TestBetweenL2AndL3:
-    """These tests change a service from the mode `first` to the mode `second`."""
-
-    def test_new_connections_use_the_new_mode_throughout(
-        self, dsr: Balancer, builder: FrameBuilder, first: str, second: str
-    ) -> None:
-        start_again(dsr, mode=first)
-        start_again(dsr, mode=second)
-        for sport in range(SPORT, SPORT + 8):
-            assert sent(dsr, builder, sport, "S", 99) == DSR_VERDICTS[second]
-            assert {sent(dsr, builder, sport, seq=100 + size) for size in (0, 0, 1000)} == {DSR_VERDICTS[second]}
-        advance_time(dsr, LEARNING_S + 1)
-        assert sent(dsr, builder, SPORT, seq=50_000) == DSR_VERDICTS[second]
-
-    def test_open_connections_keep_the_previous_mode_until_they_end(
-        self, dsr: Balancer, builder: FrameBuilder, first: str, second: str
-    ) -> None:
-        start_again(dsr, mode=first)
-        start_again(dsr, mode=second)
-        for seconds in (0, LEARNING_S - 1, LEARNING_S, 600):
-            advance_time(dsr, seconds)
-            assert sent(dsr, builder, SPORT) == DSR_VERDICTS[first]
-        assert sent(dsr, builder, SPORT + 1) == DSR_VERDICTS[second], "it was idle for the whole learning period"
-        assert sent(dsr, builder, SPORT, "FA") == DSR_VERDICTS[first]
-        assert sent(dsr, builder, SPORT, "S", 70_000) == DSR_VERDICTS[second]
-        assert sent(dsr, builder, SPORT, seq=70_001) == DSR_VERDICTS[second]
-
-    def test_a_forged_syn_changes_nothing(self, dsr: Balancer, builder: FrameBuilder, first: str, second: str) -> None:
-        """The sender of a forged SYN cannot continue from it."""
-        start_again(dsr, mode=first)
-        start_again(dsr, mode=second)
-        for _ in range(2):
-            assert sent(dsr, builder, SPORT, "S", 1 << 30) == DSR_VERDICTS[second]
-            assert sent(dsr, builder, SPORT) == DSR_VERDICTS[first]
-
-    def test_a_reset_in_the_handshake_follows_the_syn(
-        self, dsr: Balancer, builder: FrameBuilder, first: str, second: str
-    ) -> None:
-        """A client sends such a RST if the node still has a socket of an older connection from the same port."""
-        start_again(dsr, mode=first)
-        start_again(dsr, mode=second)
-        assert sent(dsr, builder, SPORT, "S", 1 << 30) == DSR_VERDICTS[second]
-        assert sent(dsr, builder, SPORT, "R") == DSR_VERDICTS[second]
-        assert sent(dsr, builder, SPORT) == DSR_VERDICTS[first], "the RST has pinned nothing"
-
-    def test_a_change_that_is_reverted_before_it_completes(
-        self, dsr: Balancer, builder: FrameBuilder, first: str, second: str
-    ) -> None:
-        start_again(dsr, mode=first)
-        start_again(dsr, mode=second)
-        sent(dsr, builder, SPORT, "S", 99)
-        assert sent(dsr, builder, SPORT, seq=100) == DSR_VERDICTS[second]
-        start_again(dsr, mode=first)
-        assert sent(dsr, builder, SPORT, seq=200) == DSR_VERDICTS[second]
-        assert sent(dsr, builder, SPORT + 1) == DSR_VERDICTS[first], "it was open before both changes"
-        assert sent(dsr, builder, SPORT + 2, "S", 99) == DSR_VERDICTS[first]
-        assert sent(dsr, builder, SPORT + 2, seq=100) == DSR_VERDICTS[first]
-
-    def test_a_restart_during_the_change(self, dsr: Balancer, builder: FrameBuilder, first: str, second: str) -> None:
-        start_again(dsr, mode=first)
-        start_again(dsr, mode=second)
-        sent(dsr, builder, SPORT, "S", 99)
-        start_again(dsr, mode=second)
-        assert sent(dsr, builder, SPORT, seq=100) == DSR_VERDICTS[second]
-        assert sent(dsr, builder, SPORT + 1) == DSR_VERDICTS[first]
-
-    def test_it_completes(self, dsr: Balancer, builder: FrameBuilder, first: str, second: str) -> None:
-        """Afterwards, packets need no extra lookup, and nodes no longer have to support the previous mode."""
-        start_again(dsr, mode=first)
-        start_again(dsr, mode=second)
-        assert sent(dsr, builder, SPORT) == DSR_VERDICTS[first]
-        advance_time(dsr, LEARNING_S + 1)
-        sweep(dsr)
-        assert sent(dsr, builder, SPORT) == DSR_VERDICTS[first]
-        advance_time(dsr, NEEDED_S + 1)
-        sweep(dsr)
-        assert not dsr.maps.has_previous_listeners
-        assert dsr.maps.directory.modes == {second, "l4"}
-        assert sent(dsr, builder, SPORT) == DSR_VERDICTS[second]
+def test_new_connections_use_the_new_mode_throughout(balancer: Balancer, builder: FrameBuilder, change: Change) -> None:
+    for sport in range(SPORT, SPORT + 8):
+        assert sent(balancer, builder, sport, "S", 99) == change.new
+        assert {sent(balancer, builder, sport, seq=100 + size) for size in (0, 0, 1000)} == {change.new}
+    advance_time(balancer, LEARNING_S + 1)
+    assert sent(balancer, builder, SPORT, seq=50_000) == change.new
 
 
-@both_directions
-@pytest.mark.parametrize("builder", [builder for builder in BUILDERS if not builder.tcp], ids=builder_id)
-def test_datagrams_use_the_new_mode_at_once(dsr: Balancer, builder: FrameBuilder, first: str, second: str) -> None:
-    start_again(dsr, mode=first)
-    start_again(dsr, mode=second)
+@every_tcp
+def test_open_connections_keep_the_previous_mode_until_they_end(
+    balancer: Balancer, builder: FrameBuilder, change: Change
+) -> None:
+    for seconds in (0, LEARNING_S - 1, LEARNING_S, 600):
+        advance_time(balancer, seconds)
+        assert sent(balancer, builder, SPORT) == change.old
+    assert sent(balancer, builder, SPORT + 1) == change.new, "it was idle for the whole learning period"
+    assert sent(balancer, builder, SPORT, "FA") == change.old
+    assert sent(balancer, builder, SPORT, "S", 70_000) == change.new
+    assert sent(balancer, builder, SPORT, seq=70_001) == change.new
+
+
+@every_tcp
+def test_a_forged_syn_changes_nothing(balancer: Balancer, builder: FrameBuilder, change: Change) -> None:
+    """The sender of a forged SYN cannot continue from it."""
+    for _ in range(2):
+        assert sent(balancer, builder, SPORT, "S", 1 << 30) == change.new
+        assert sent(balancer, builder, SPORT) == change.old
+
+
+@every_tcp
+def test_a_reset_in_the_handshake_follows_the_syn(balancer: Balancer, builder: FrameBuilder, change: Change) -> None:
+    """A client sends such a RST if the node still has a socket of an older connection from the same port."""
+    assert sent(balancer, builder, SPORT, "S", 1 << 30) == change.new
+    assert sent(balancer, builder, SPORT, "R") == change.new
+    assert sent(balancer, builder, SPORT) == change.old, "the RST has pinned nothing"
+
+
+@every_tcp
+def test_a_change_that_is_reverted_before_it_completes(
+    balancer: Balancer, builder: FrameBuilder, change: Change
+) -> None:
+    sent(balancer, builder, SPORT, "S", 99)
+    assert sent(balancer, builder, SPORT, seq=100) == change.new
+    start_again(balancer, mode=MODES[change.old])
+    assert sent(balancer, builder, SPORT, seq=200) == change.new
+    assert sent(balancer, builder, SPORT + 1) == change.old, "it was open before both changes"
+    assert sent(balancer, builder, SPORT + 2, "S", 99) == change.old
+    assert sent(balancer, builder, SPORT + 2, seq=100) == change.old
+
+
+@every_tcp
+def test_a_restart_during_the_change(balancer: Balancer, builder: FrameBuilder, change: Change) -> None:
+    sent(balancer, builder, SPORT, "S", 99)
+    start_again(balancer, mode=MODES[change.new])
+    assert sent(balancer, builder, SPORT, seq=100) == change.new
+    assert sent(balancer, builder, SPORT + 1) == change.old
+
+
+@every_tcp
+def test_a_change_completes(balancer: Balancer, builder: FrameBuilder, change: Change) -> None:
+    """Afterwards, packets need no extra lookup, and nodes no longer have to support the previous mode."""
+    assert sent(balancer, builder, SPORT) == change.old
+    advance_time(balancer, LEARNING_S + 1)
+    sweep(balancer)
+    assert sent(balancer, builder, SPORT) == change.old
+    advance_time(balancer, NEEDED_S + 1)
+    sweep(balancer)
+    assert not balancer.maps.has_previous_listeners
+    assert balancer.maps.directory.modes == {MODES[change.new], "l4"}
+    assert sent(balancer, builder, SPORT) == change.new
+
+
+@every_udp
+def test_datagrams_use_the_new_mode_at_once(balancer: Balancer, builder: FrameBuilder, change: Change) -> None:
     for fragment in builder.fragments(builder.from_client(payload=bytes(64))):
-        assert dsr.public(fragment).verdict == DSR_VERDICTS[second]
+        assert balancer.public(fragment).verdict == change.new
 
 
 @every_tcp
-def test_from_l3_to_l4_in_time(dsr: Balancer, builder: FrameBuilder) -> None:
+def test_from_l3_to_l4_in_time(balancer: Balancer, builder: FrameBuilder) -> None:
     """A connection that was idle for the whole learning period goes to the current listener, which has no flow for
     it."""
-    start_again(dsr, mode="l3")
-    start_again(dsr)
-    assert sent(dsr, builder, SPORT) == "tunnelled"
-    advance_time(dsr, LEARNING_S + 1)
-    assert sent(dsr, builder, SPORT) == "tunnelled"
-    assert sent(dsr, builder, SPORT + 1) == "no_flow"
+    start_again(balancer, mode="l3")
+    start_again(balancer)
+    assert sent(balancer, builder, SPORT) == "tunnelled"
+    advance_time(balancer, LEARNING_S + 1)
+    assert sent(balancer, builder, SPORT) == "tunnelled"
+    assert sent(balancer, builder, SPORT + 1) == "no_flow"

@@ -24,22 +24,7 @@ from tests.packet.fuzz.proxy import Conversation, written
 from tests.packet.oracle.checksum import checksum_of
 from tests.packet.oracle.parse import ACK, SYN, Packet, parse
 from tests.packet.oracle.proxy import NUMBERS, Segment, header
-from tests.packet.packets import (
-    CLIENT,
-    HEADER,
-    NODE_A,
-    NODE_MACS,
-    PRIVATE_MAC,
-    PUBLIC_MAC,
-    ROUTER_MAC,
-    SIX,
-    SOURCE,
-    SPORT,
-    VIP,
-    WEB,
-    FrameBuilder,
-    packet_of,
-)
+from tests.packet.packets import CLIENT, HEADER, SIX, SPORT, VIP, WEB, FrameBuilder, packet_of
 
 FIRST = 10
 
@@ -77,6 +62,13 @@ class Flow:
     def carries(self, outcome: Outcome, data: bytes = b"") -> None:
         """Check that the frame carries the PROXY header, followed by `data`."""
         outcome.must_be("proxy_sent", self.builder.to_node("PA", seq=self.start, payload=self.header + data))
+
+    def establish(self) -> dict[str, int]:
+        """Return numbers with the handshake's `ack - seq`, as after a reply of the header's size."""
+        self.answered()
+        self.client()
+        self.node("A", FIRST)
+        return {"seq": FIRST, "ack": 1 + len(self.header)}
 
     @property
     def established(self) -> bool:
@@ -155,21 +147,10 @@ def test_nothing_passes_before_the_first_byte(flow: Flow) -> None:
 
 def test_the_next_connection_of_a_port_is_guarded_from_its_syn(flow: Flow) -> None:
     """The client may guess the node's sequence number, and need not wait for the SYN-ACK."""
-    flow.answered()
-    flow.client()
-    flow.node("A", FIRST)
+    flow.establish()
     flow.client("R")
     flow.client("S", FIRST - 1)
     assert flow.client(seq=flow.start, ack=70_000, payload=flow.header).verdict == "proxy_refused"
-
-
-def established_at_the_cookie(flow: Flow) -> dict[str, int]:
-    """Establish the flow, and return numbers with the handshake's `ack - seq`, as after a reply of the header's
-    size."""
-    flow.answered()
-    flow.client()
-    flow.node("A", FIRST)
-    return {"seq": FIRST, "ack": 1 + len(flow.header)}
 
 
 def offset_change(outcome: Outcome, numbers: dict[str, int]) -> tuple[int, int]:
@@ -178,7 +159,7 @@ def offset_change(outcome: Outcome, numbers: dict[str, int]) -> tuple[int, int]:
 
 
 def test_only_segments_that_could_lead_to_a_header_are_moved_away_from_a_cookie(flow: Flow) -> None:
-    numbers = established_at_the_cookie(flow)
+    numbers = flow.establish()
     assert offset_change(flow.client(payload=b"POST", **numbers), numbers) == (0, 0)
     assert offset_change(flow.client(seq=FIRST, ack=5_000), {"seq": FIRST, "ack": 5_000}) == (0, 0)
     seq, ack = offset_change(flow.client(**numbers), numbers)
@@ -190,7 +171,7 @@ def test_only_segments_that_could_lead_to_a_header_are_moved_away_from_a_cookie(
 
 def test_after_a_nodes_reset_a_client_can_only_probe(flow: Flow) -> None:
     """Otherwise it could try one cookie after the other."""
-    numbers = established_at_the_cookie(flow)
+    numbers = flow.establish()
     flow.node("R", 0)
     for seq in (FIRST, 1 << 20, 1 << 31):
         probe = Ether(flow.client(seq=seq, ack=numbers["ack"], payload=b"data").packet)[TCP]
@@ -203,7 +184,7 @@ def test_after_a_nodes_reset_a_client_can_only_probe(flow: Flow) -> None:
 def is_guarded_after(flow: Flow, epochs: int) -> tuple[bool, ...]:
     """Age the filter, and return whether a replay is moved on the full path and then on the fast path."""
     flow.balancer.forget_flows()
-    numbers = established_at_the_cookie(flow)
+    numbers = flow.establish()
     with flow.balancer.table("cookie_filter").mmap() as memory:
         for at in {match.start() // 8 * 8 for match in re.finditer(b"[^\0]", memory)}:
             (epoch,) = struct.unpack_from("=H", memory, at + 6)
@@ -234,10 +215,8 @@ def test_an_error_quotes_the_syn_as_the_client_sent_it(flow: Flow) -> None:
     builder, cut, kind = flow.builder, HEADER[flow.builder.version] + 8, (11 if flow.builder.version == 4 else 3, 0)
     lowered = flow.client("S", FIRST - 1).packet[14:]
     sent = bytes(packet_of(builder.from_client("S", seq=FIRST - 1, ttl=63)))
-    outcome = flow.balancer.private(
-        builder.error((NODE_MACS[NODE_A], PRIVATE_MAC), (NODE_A, SOURCE), lowered[:cut], kind)
-    )
-    outcome.must_be("error_returned", builder.error((PUBLIC_MAC, ROUTER_MAC), (VIP, CLIENT), sent[:cut], kind, ttl=63))
+    outcome = flow.balancer.private(builder.error_from_node(lowered[:cut], kind=kind))
+    outcome.must_be("error_returned", builder.error_to_client(sent[:cut], kind=kind))
 
 
 def sent_to_node(balancer: Balancer, client: frames.End, data: bytes, damage: int = 0) -> tuple[bytes, int]:

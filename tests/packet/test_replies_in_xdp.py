@@ -15,13 +15,12 @@ from scapy.utils import checksum
 
 from gale.dataplane.host.reply_hook import ReplyCard
 from gale.dataplane.listening.local_addresses import set_macs
-from tests.packet.balancer import Balancer
-from tests.packet.packets import BUILDER, BUILDERS, PRIVATE_MAC, PUBLIC_MAC, FrameBuilder, builder_id
+from tests.packet.balancer import Balancer, mac
+from tests.packet.cases import every_builder
+from tests.packet.packets import BUILDER, PRIVATE_MAC, PUBLIC_MAC, FrameBuilder, builder_id
 
 CARDS = ReplyCard.PUBLIC, ReplyCard.OTHER
 TAGS = {"untagged": (), "tagged": (Dot1Q(vlan=7, prio=3),)}
-
-every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 
 
 def conversation(
@@ -101,7 +100,7 @@ def test_a_frame_that_a_switch_has_flooded_is_not_forwarded(balancer: Balancer) 
     established(balancer)
     flooded = BUILDER.from_node(seq=1)
     flooded.dst = "02:00:00:00:99:99"
-    set_macs(balancer.program.maps, *([bytes.fromhex(mac.replace(":", ""))] for mac in (PUBLIC_MAC, PRIVATE_MAC)))
+    set_macs(balancer.program.maps, [mac(PUBLIC_MAC)], [mac(PRIVATE_MAC)])
     try:
         assert balancer.private_in_xdp(flooded) is None
         assert balancer.private_in_xdp(BUILDER.from_node(seq=1))

@@ -2,7 +2,6 @@
 
 import socket
 import struct
-import subprocess
 from contextlib import ExitStack
 from dataclasses import replace
 
@@ -15,11 +14,9 @@ from gale.dataplane.flows.pinned_connections import FORGOTTEN_S
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.connections import accepted_connections
 from gale.types import FlowChoice
-from gale_lab import netns
-from gale_lab.processes import namespace_command
 from tests.packet.dsr import CLIENT6, L2, L3_6, NODE, OTHER, VIP6, DsrBalancer, Node
 from tests.packet.moving_slots import THIRD, Client, MovingSlots
-from tests.packet.network import namespaces
+from tests.packet.network import namespace, namespaces, run
 from tests.packet.oracle.slots import client_hash
 from tests.packet.packets import CLIENT, VIP
 
@@ -69,8 +66,7 @@ def test_an_agent_reports_exactly_the_connections_that_would_go_to_another_node(
 
 
 def test_an_idle_connection_stays_until_its_socket_is_gone(moving: MovingSlots, client: Client):
-    moving.assign_slots([NODE])
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER)
     records = report(moving, NODE, client)
     for owner in (OTHER, THIRD):
         moving.assign_slots([owner])
@@ -91,15 +87,13 @@ def test_after_the_report_a_connection_from_another_load_balancer_goes_to_the_ow
     moving: MovingSlots, client: Client
 ):
     old, young = client, replace(client, port=40001)
-    moving.assign_slots([NODE])
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER)
     report(moving, NODE, old)
     assert (moving.node_for(old.packet()), moving.node_for(young.packet())) == (NODE, OTHER)
 
 
 def test_a_node_that_gets_a_slot_back_reports_it_while_it_is_learning(moving: MovingSlots, client: Client):
-    moving.assign_slots([NODE])
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER)
     records = report(moving, NODE, client)
     moving.assign_slots([NODE])
     assert report(moving, NODE, client) == records
@@ -119,8 +113,7 @@ def test_a_new_connection_from_a_reported_port_goes_to_the_owner_but_a_forged_sy
 
 @pytest.mark.parametrize("first", [NODE, OTHER], ids=["dead first", "live first"])
 def test_a_dead_socket_of_a_returning_server_takes_no_live_connection(moving: MovingSlots, client: Client, first: Node):
-    moving.assign_slots([OTHER])
-    moving.assign_slots([NODE])
+    moving.move_slots(OTHER, NODE)
     table, record = moving.pinned.reported, RECORD.pack(key_of(client), slot_hash(key_of(client), affinity=False))
     for node in (first, OTHER if first is NODE else NODE):
         table.add(node.number, SESSION, record)
@@ -148,8 +141,7 @@ def test_a_sweep_deletes_what_no_agent_will_withdraw(moving: MovingSlots, client
 
 def test_a_failed_member_takes_no_connection_of_another_node_with_it(moving: MovingSlots, client: Client):
     of_failed = replace(client, port=40001)
-    moving.assign_slots([NODE])
-    moving.assign_slots([OTHER])
+    moving.move_slots(NODE, OTHER)
     report(moving, NODE, client)
     moving.assign_slots([THIRD])
     assert moving.node_for(of_failed.packet()) is OTHER
@@ -162,33 +154,20 @@ def test_a_failed_member_takes_no_connection_of_another_node_with_it(moving: Mov
 @pytest.mark.parametrize("published", [False, True], ids=["directly", "published"])
 def test_a_scan_finds_open_connections_and_no_ended_ones(bpf: None, address: str, listen: str, published: bool):
     """A published port is translated to another one, as it is for a container, so no socket has the service's port."""
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    with namespaces("sockets") as (name,), ExitStack() as stack:
-        rules = "add table inet t; add chain inet t o { type nat hook output priority -100; }"
-        rules += "; add rule inet t o tcp dport 80 dnat to :8080"
-        commands = [["ip", "link", "set", "lo", "up"], ["ip", "address", "add", address, "dev", "lo", "nodad"]]
-        for command in (*commands, *([["nft", rules]] if published else [])):
-            subprocess.run(namespace_command(name, command), check=True, capture_output=True)
-
-        def scan():
-            is_ipv6 = listen == "::"
-            server = socket.create_server(
-                (listen, 8080 if published else 80),
-                family=socket.AF_INET6 if is_ipv6 else socket.AF_INET,
-                dualstack_ipv6=is_ipv6,
-            )
-            stack.enter_context(server)
-            ends = []
-            for _ in range(3):
-                client = stack.enter_context(socket.socket(family))
-                client.connect((address, 80))
-                ends.append((client.getsockname()[1], client, stack.enter_context(server.accept()[0])))
-            (idle, *_), (half_closed, _, accepted), (_, closing, closed) = ends
-            accepted.shutdown(socket.SHUT_WR)
-            closed.close()
-            closing.close()
-            return accepted_connections({packed(address) + (80).to_bytes(2)}), idle, half_closed
-
-        found, *ports = netns.inside(name, scan)
-    assert found.keys == {2 * packed(address) + struct.pack("!HH", port, 80) for port in ports}
+    with namespaces("sockets") as (name,), namespace(name), ExitStack() as stack:
+        run("ip", "address", "add", address, "dev", "lo", "nodad")
+        if published:
+            run("nft", "table inet t { chain o { type nat hook output priority -100; tcp dport 80 dnat to :8080; }; }")
+        options = {"family": socket.AF_INET6, "dualstack_ipv6": True} if listen == "::" else {}
+        server = stack.enter_context(socket.create_server((listen, 8080 if published else 80), **options))
+        ends = []
+        for _ in range(3):
+            client = stack.enter_context(socket.create_connection((address, 80)))
+            ends.append((client.getsockname()[1], client, stack.enter_context(server.accept()[0])))
+        (idle, *_), (half_closed, _, accepted), (_, closing, closed) = ends
+        accepted.shutdown(socket.SHUT_WR)
+        closed.close()
+        closing.close()
+        found = accepted_connections({packed(address) + (80).to_bytes(2)})
+    assert found.keys == {2 * packed(address) + struct.pack("!HH", port, 80) for port in (idle, half_closed)}
     assert found.listening == (set() if published else {packed(address) + (80).to_bytes(2)})

@@ -8,6 +8,7 @@ from gale.dataplane.encoding.links import Hop
 from gale.dataplane.listening.services import listeners
 from gale.dataplane.settings import ListenerOption
 from tests.packet.balancer import MTU, PRIVATE_LINK, SLOTS, Balancer
+from tests.packet.cases import every_tcp
 from tests.packet.member_selection import eject, open_flows, serve
 from tests.packet.oracle.slots import slot
 from tests.packet.packets import (
@@ -15,20 +16,14 @@ from tests.packet.packets import (
     CLIENT,
     NODE_A,
     NODE_B,
-    NODE_MACS,
-    PRIVATE_MAC,
     ROUTER_MAC,
-    SOURCE,
     SPORT,
     VIP,
     WEB,
     WEB_ON_NODES,
     FrameBuilder,
-    builder_id,
     packet_of,
 )
-
-both_versions = pytest.mark.parametrize("builder", [FrameBuilder(4), FrameBuilder(6)], ids=builder_id)
 
 
 def begin_at_a(balancer: Balancer, builder: FrameBuilder = BUILDER) -> None:
@@ -38,7 +33,7 @@ def begin_at_a(balancer: Balancer, builder: FrameBuilder = BUILDER) -> None:
     balancer.set_owners(1 + (slot_number - own) % 2 for slot_number in range(SLOTS))
 
 
-@both_versions
+@every_tcp
 @pytest.mark.parametrize("verified", [False, True])
 def test_a_refused_connection_goes_to_another_member(balancer: Balancer, builder: FrameBuilder, verified: bool) -> None:
     begin_at_a(balancer, builder)
@@ -67,7 +62,7 @@ def test_a_client_that_uses_its_port_again_is_retried_too(balancer: Balancer) ->
     assert balancer.private(BUILDER.from_node("RA", ack=10)).verdict == "retry_asked"
 
 
-@both_versions
+@every_tcp
 def test_a_repeated_syn_leaves_a_silent_member_and_ejects_nobody(balancer: Balancer, builder: FrameBuilder) -> None:
     begin_at_a(balancer, builder)
     balancer.idle(1)
@@ -88,13 +83,13 @@ def test_an_answered_flow_stays_with_an_ejected_member(balancer: Balancer) -> No
     balancer.private(BUILDER.from_node("RA")).must_be("returned", BUILDER.to_client("RA"))
 
 
-@both_versions
+@every_tcp
 def test_an_unreachable_member_is_left(balancer: Balancer, builder: FrameBuilder) -> None:
     begin_at_a(balancer, builder)
-    about = (NODE_MACS[NODE_A], PRIVATE_MAC), (NODE_A, SOURCE), packet_of(builder.to_node("S"))
+    about = packet_of(builder.to_node("S"))
     too_big, unreachable = ((3, 4), (3, 1)) if builder.version == 4 else ((2, 0), (1, 3))
-    assert balancer.private(builder.error(*about, too_big)).verdict == "error_returned"
-    assert balancer.private(builder.error(*about, unreachable)).verdict == "retry_awaited"
+    assert balancer.private(builder.error_from_node(about, kind=too_big)).verdict == "error_returned"
+    assert balancer.private(builder.error_from_node(about, kind=unreachable)).verdict == "retry_awaited"
     balancer.public(builder.from_client("S")).must_be("opened", builder.to_node("S", node=NODE_B))
 
 
@@ -157,8 +152,7 @@ def test_only_consecutive_ports_are_in_a_range() -> None:
 
 
 def test_another_port_of_the_same_machine_takes_over(balancer: Balancer) -> None:
-    macs = bytes.fromhex((NODE_MACS[NODE_A] + PRIVATE_MAC).replace(":", ""))
-    hop = Hop(macs=macs, link=PRIVATE_LINK, mtu=MTU, on_link=True)
+    hop = Hop(macs=bytes(BUILDER.to_node())[:12], link=PRIVATE_LINK, mtu=MTU, on_link=True)
     balancer.maps.set_node(2, NODE_A, "", hop, hop, 9000)
     begin_at_a(balancer)
     assert balancer.private(BUILDER.from_node("RA")).verdict == "retry_asked"

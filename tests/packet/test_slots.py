@@ -10,20 +10,19 @@ from scapy.layers.l2 import Ether
 
 from gale.core.forwarding.view import NO_NODE
 from tests.packet.balancer import NUMBERS, SLOTS, Balancer
+from tests.packet.cases import every_builder
 from tests.packet.oracle import slot
 from tests.packet.packets import CLIENT, NODE_A, NODE_B, VIP, WEB, FrameBuilder
 
 PORTS = st.integers(1, 65535)
 MANY_SLOTS = 16384
-PROTOCOLS = {"tcp": 6, "udp": 17}
-BUILDERS = [FrameBuilder(version, protocol) for version in (4, 6) for protocol in PROTOCOLS]
 OF_BOTH_VERSIONS = st.tuples(
     st.ip_addresses(v=4).map(str), st.ip_addresses(v=6).filter(lambda address: not address.ipv4_mapped).map(str)
 )
 
 
 @pytest.mark.thorough("many packets")
-@pytest.mark.parametrize("builder", BUILDERS, ids=str)
+@every_builder
 @settings(deadline=None, max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(clients=OF_BOTH_VERSIONS, sport=PORTS)
 def test_the_slot_matches_the_oracle(
@@ -32,7 +31,7 @@ def test_the_slot_matches_the_oracle(
     """Only the slot that the oracle names has an owner."""
     balancer.forget_flows()
     client = clients[builder.version == 6]
-    number = slot(client, sport, builder.address(VIP), WEB, SLOTS, PROTOCOLS[builder.protocol])
+    number = slot(client, sport, builder.address(VIP), WEB, SLOTS, builder.number)
     balancer.set_owners(NUMBERS[NODE_B] if index == number else NO_NODE for index in range(SLOTS))
     assert balancer.public(builder.from_client("S", client=client, sport=sport)).verdict == "opened"
 

@@ -3,10 +3,12 @@
 import pytest
 from scapy.layers.inet import TCP, UDP
 from scapy.layers.l2 import Ether
+from scapy.packet import Packet
 
 from gale.dataplane.flows import entry_state
 from gale.dataplane.listening.own_ports import write_machine_ports
 from tests.packet.balancer import FLOWS, NUMBERS, Balancer, Outcome
+from tests.packet.cases import every_builder, every_tcp, every_udp
 from tests.packet.packets import (
     BUILDERS,
     CLIENT,
@@ -44,26 +46,18 @@ TIME_WAIT_S, UDP_HOLD_S = 60, 120
 FIRST_FLIGHT = 16384
 """A node may send this many bytes before its client's first acknowledgement."""
 
-TCP_ONLY = [builder for builder in BUILDERS if builder.tcp]
-UDP_ONLY = [builder for builder in BUILDERS if not builder.tcp]
-
-every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
-every_tcp = pytest.mark.parametrize("builder", TCP_ONLY, ids=builder_id)
-every_udp = pytest.mark.parametrize("builder", UDP_ONLY, ids=builder_id)
-
 
 def source_port(outcome: Outcome) -> int:
     frame = Ether(outcome.packet)
     return int(frame[TCP if TCP in frame else UDP].sport)
 
 
-def establish(balancer: Balancer, builder: FrameBuilder, client: str = CLIENT, sport: int = SPORT) -> None:
+def establish(balancer: Balancer, builder: FrameBuilder) -> None:
     """Complete a handshake, and check that the flow keeps the client's port."""
-    first = builder.from_client("S", client=client, sport=sport)
-    balancer.public(first).must_be("opened", builder.to_node("S", sport=sport))
-    balancer.private(builder.from_node("SA", dport=sport))
-    balancer.public(builder.from_client(client=client, sport=sport))
-    balancer.private(builder.from_node(dport=sport))
+    balancer.public(builder.from_client("S")).must_be("opened", builder.to_node("S"))
+    balancer.private(builder.from_node("SA"))
+    balancer.public(builder.from_client())
+    balancer.private(builder.from_node())
 
 
 def established(balancer: Balancer) -> bool:
@@ -145,7 +139,7 @@ def test_a_thousand_clients_with_one_port(balancer: Balancer) -> None:
 
 
 @pytest.mark.release("CI has smaller collisions")
-@pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+@every_builder
 def test_one_client_with_a_thousand_ports_that_are_taken(balancer: Balancer, builder: FrameBuilder) -> None:
     """The random choice differs for each port, although the client and the time are the same."""
     for client in (CLIENT, NEIGHBOUR):
@@ -224,35 +218,26 @@ def test_traffic_from_either_side_keeps_the_port(balancer: Balancer, builder: Fr
     assert not port_is_reused(balancer, builder)
 
 
-@every_tcp
-def test_a_handshake_that_never_ends_loses_its_port_soon(balancer: Balancer, builder: FrameBuilder) -> None:
+@pytest.mark.parametrize("version", [4, 6])
+@pytest.mark.parametrize(
+    ("protocol", "is_answered", "pauses_s"),
+    [
+        ("tcp", True, (OPENING_S - 5, OPENING_S)),
+        ("udp", False, (UNANSWERED_S - 5, UDP_HOLD_S - UNANSWERED_S, UDP_HOLD_S)),
+        ("udp", True, (ANSWERED_S - 5, ANSWERED_S)),
+    ],
+)
+def test_a_flow_that_is_not_established_loses_its_port_soon(
+    balancer: Balancer, version: int, protocol: str, is_answered: bool, pauses_s: tuple[int, ...]
+) -> None:
+    """Another client asks for the port after each pause, and gets it only after the last one."""
+    builder = FrameBuilder(version, protocol)
     balancer.public(builder.from_client("S"))
-    balancer.private(builder.from_node("SA"))
-    balancer.idle(OPENING_S - 5)
-    assert not port_is_reused(balancer, builder)
-    balancer.idle(OPENING_S)
-    assert port_is_reused(balancer, builder)
-
-
-@every_udp
-def test_datagrams_nobody_answers_lose_their_port_soon(balancer: Balancer, builder: FrameBuilder) -> None:
-    balancer.public(builder.from_client())
-    balancer.idle(UNANSWERED_S - 5)
-    assert not port_is_reused(balancer, builder)
-    balancer.idle(UDP_HOLD_S - UNANSWERED_S)
-    assert not port_is_reused(balancer, builder)
-    balancer.idle(UDP_HOLD_S)
-    assert port_is_reused(balancer, builder)
-
-
-@every_udp
-def test_answered_datagrams_keep_their_port_longer(balancer: Balancer, builder: FrameBuilder) -> None:
-    balancer.public(builder.from_client())
-    balancer.private(builder.from_node())
-    balancer.idle(ANSWERED_S - 5)
-    assert not port_is_reused(balancer, builder)
-    balancer.idle(ANSWERED_S)
-    assert port_is_reused(balancer, builder)
+    if is_answered:
+        balancer.private(builder.from_node("SA"))
+    for number, pause_s in enumerate(pauses_s, 1):
+        balancer.idle(pause_s)
+        assert port_is_reused(balancer, builder) == (number == len(pauses_s))
 
 
 @every_udp
@@ -273,14 +258,6 @@ def test_a_forged_end_does_no_harm_while_the_node_sends(balancer: Balancer, buil
     balancer.idle(LINGER_S)
     balancer.private(builder.from_node())
     assert not port_is_reused(balancer, builder)
-
-
-@every_builder
-def test_a_forged_syn_does_not_move_a_live_flow(balancer: Balancer, builder: FrameBuilder) -> None:
-    establish(balancer, builder)
-    balancer.set_slots(NODE_B)
-    balancer.public(builder.from_client("S")).must_be("forwarded", builder.to_node("S"))
-    balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
 
 
 @every_builder
@@ -322,22 +299,20 @@ def test_reusing_a_port_at_once_starts_a_new_connection_in_the_same_flow(
     assert not port_is_reused(balancer, builder)
 
 
-@every_tcp
-def test_an_ack_of_the_nodes_sequence_number_establishes(balancer: Balancer, builder: FrameBuilder) -> None:
+@every_builder
+@pytest.mark.parametrize(("seq", "ack"), [(4711, 4712), (0xFFFFFFFF, FIRST_FLIGHT - 1)], ids=["usual", "Fast Open"])
+def test_an_ack_of_the_nodes_sequence_number_establishes(
+    balancer: Balancer, builder: FrameBuilder, seq: int, ack: int
+) -> None:
+    """With TCP Fast Open, the node may have sent much before that ACK. For UDP, any datagram after a reply will do."""
     balancer.public(builder.from_client("S"))
     assert not established(balancer)
-    balancer.private(builder.from_node("SA", seq=4711))
+    for early in (0, 1):  # The node has not chosen a number yet, and the entry's zero must not be taken for one.
+        balancer.public(builder.from_client(ack=early))
+        assert not established(balancer)
+    balancer.private(builder.from_node("SA", seq=seq))
     assert not established(balancer)
-    balancer.public(builder.from_client(ack=4712))
-    assert established(balancer)
-
-
-@every_tcp
-def test_a_node_may_have_sent_much_before_that_ack(balancer: Balancer, builder: FrameBuilder) -> None:
-    """This happens with TCP Fast Open. The sequence numbers also wrap around here."""
-    balancer.public(builder.from_client("S"))
-    balancer.private(builder.from_node("SA", seq=0xFFFFFFFF))
-    balancer.public(builder.from_client(ack=FIRST_FLIGHT - 1))
+    balancer.public(builder.from_client(ack=ack))
     assert established(balancer)
 
 
@@ -353,26 +328,6 @@ def test_a_forged_ack_does_not_establish(balancer: Balancer, builder: FrameBuild
     assert not established(balancer)
     balancer.idle(OPENING_S)
     assert port_is_reused(balancer, builder)
-
-
-@every_tcp
-def test_an_ack_before_the_syn_ack_does_not_establish(balancer: Balancer, builder: FrameBuilder) -> None:
-    """The node has not chosen a sequence number yet, and the entry's zero must not be taken for one."""
-    balancer.public(builder.from_client("S"))
-    balancer.public(builder.from_client(ack=0))
-    balancer.public(builder.from_client(ack=1))
-    assert not established(balancer)
-
-
-@every_udp
-def test_a_datagram_after_a_reply_establishes(balancer: Balancer, builder: FrameBuilder) -> None:
-    for _ in range(2):
-        balancer.public(builder.from_client())
-        assert not established(balancer)
-    balancer.private(builder.from_node())
-    assert not established(balancer)
-    balancer.public(builder.from_client())
-    assert established(balancer)
 
 
 @every_builder
@@ -419,17 +374,30 @@ def test_a_flow_whose_fins_met_on_two_processors_has_ended(balancer: Balancer, b
     balancer.public(builder.from_client("S", client=NEIGHBOUR)).must_be("opened", builder.to_node("S"))
 
 
+def refused_syn(balancer: Balancer, builder: FrameBuilder) -> Packet:
+    """Let live flows hold every port towards the node, and return the SYN of a client that gets none."""
+    establish(balancer, builder)
+    balancer.hold_every_port()
+    refused = builder.from_client("S", client=NEIGHBOUR, sport=SPORT + 1)
+    for _ in range(3):
+        balancer.public(refused).must_be("no_port", refused)
+    return refused
+
+
+@every_builder
+def test_ports_come_free_again(balancer: Balancer, builder: FrameBuilder) -> None:
+    refused = refused_syn(balancer, builder)
+    balancer.idle(ESTABLISHED_S)
+    balancer.public(refused).must_be("opened", builder.to_node("S", sport=SPORT + 1))
+
+
 @every_builder
 def test_all_ports_in_use(balancer: Balancer, builder: FrameBuilder) -> None:
     """If live flows hold every port towards the node, a new flow is refused.
 
     In this table, another node's ports map to the same entries, which can be evicted once their flows are idle.
     """
-    establish(balancer, builder)
-    balancer.hold_every_port()
-    refused = builder.from_client("S", client=NEIGHBOUR, sport=SPORT + 1)
-    for _ in range(3):
-        balancer.public(refused).must_be("no_port", refused)
+    refused = refused_syn(balancer, builder)
     balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
     balancer.set_slots(NODE_B)
     balancer.public(refused).must_be("no_room", refused)
@@ -438,23 +406,13 @@ def test_all_ports_in_use(balancer: Balancer, builder: FrameBuilder) -> None:
     opened.must_be("opened", builder.to_node("S", node=NODE_B, sport=source_port(opened)))
 
 
-@every_builder
-def test_ports_come_free_again(balancer: Balancer, builder: FrameBuilder) -> None:
-    establish(balancer, builder)
-    balancer.hold_every_port()
-    refused = builder.from_client("S", client=NEIGHBOUR, sport=SPORT + 1)
-    balancer.public(refused).must_be("no_port", refused)
-    balancer.idle(ESTABLISHED_S)
-    balancer.public(refused).must_be("opened", builder.to_node("S", sport=SPORT + 1))
-
-
 def test_the_return_table_has_as_many_entries_as_there_are_ports() -> None:
     """The tests above rely on this."""
     assert 4 * FLOWS == 1 << 16
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("builder", [TCP_ONLY[0], UDP_ONLY[-1]], ids=builder_id)
+@pytest.mark.parametrize("builder", [FrameBuilder(4, "tcp"), FrameBuilder(6, "udp")], ids=builder_id)
 def test_flows_borrow_the_machines_ports_only_when_no_other_is_free(balancer: Balancer, builder: FrameBuilder) -> None:
     machine, maps = range(32_768, 61_000), balancer.program.maps
 

@@ -47,8 +47,7 @@ class Drain:
         self.programmed = ProgrammedState(written=state, attached=True)
         self.lb, self.health = Mock(clock=SystemClock(), in_force=SimpleNamespace(private=None)), Mock()
         self.reports = SocketReports(self.lb, Mock(), self.health, self.programmed, lambda: self.moving.pinned.reported)
-        self.moving.assign_slots([NODE])
-        self.moving.assign_slots([OTHER])
+        self.moving.move_slots(NODE, OTHER)
         self.stream = self.reports.stream(SENDER)
         self.stream.__enter__()
         self.other_stream = self.reports.stream(("new", OTHER.address))
@@ -89,15 +88,11 @@ def test_a_complete_report_ends_the_learning_and_gives_the_drain_its_count(dsr: 
     assert "old" in drain.reports.missing_reports(drain.state)
 
 
-@pytest.mark.parametrize("change", [{"version": "0.8.0"}, {"reports_to": 1}], ids=str)
-def test_slots_keep_learning_for_load_balancers_without_reports(dsr: DsrBalancer, change) -> None:
-    drain = Drain(dsr, cluster(**change))
-    drain.answer(12)
-    assert (drain.is_learning, drain.count) == (True, 12)
-
-
-def test_slots_keep_learning_for_a_new_owner_without_reports(dsr: DsrBalancer) -> None:
-    drain = Drain(dsr, cluster(), new_one_reports=False)
+@pytest.mark.parametrize(
+    ("change", "new_one_reports"), [({"version": "0.8.0"}, True), ({"reports_to": 1}, True), ({}, False)], ids=str
+)
+def test_slots_keep_learning_for_a_load_balancer_or_new_owner_without_reports(dsr, change, new_one_reports) -> None:
+    drain = Drain(dsr, cluster(**change), new_one_reports)
     drain.answer(12)
     assert (drain.is_learning, drain.count) == (True, 12)
 

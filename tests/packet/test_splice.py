@@ -1,6 +1,7 @@
 """Test spliced connections frame by frame, together with the other features of mode l4."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import product
@@ -37,7 +38,6 @@ from tests.packet.packets import (
     NODE_MACS,
     PRIVATE_MAC,
     PUBLIC_MAC,
-    ROUTER,
     ROUTER_MAC,
     SIX,
     SOURCE,
@@ -323,13 +323,10 @@ def test_an_icmp_error_quotes_the_nodes_own_sequence_number(lb: Balancer, versio
     sent = ends.open()
     quote = bytes(packet_of(ends.to_client("A", 5, sent)))[: (20 if version == 4 else 40) + 8]
     kind = (3, 4) if version == 4 else (2, 0)
-    outcome = lb.public(builder.error((ROUTER_MAC, PUBLIC_MAC), (ROUTER, VIP), quote, kind, ttl=64))
+    outcome = lb.public(builder.error_from_router(quote, kind=kind))
     original = packet_of(ends.from_node("A", 5, sent, options=[]))
     setattr(original, "ttl" if version == 4 else "hlim", 63)
-    expected = builder.error(
-        (PRIVATE_MAC, NODE_MACS[NODE_A]), (SOURCE, NODE_A), bytes(original)[: len(quote)], kind, ttl=63
-    )
-    outcome.must_be("error_forwarded", expected)
+    outcome.must_be("error_forwarded", builder.error_to_node(bytes(original)[: len(quote)], kind=kind))
 
 
 def test_only_a_right_cookie_with_a_right_checksum_opens_a_flow(lb: Balancer) -> None:
@@ -591,15 +588,10 @@ def test_the_log_and_the_counters_have_the_bytes_that_were_kept(lb: Balancer) ->
     lb.public(ends.from_client("FA", sent, 6, b"bye"))
     lb.idle(1)
     records = KernelRecords(lb.program, lambda: FlowClassifier(FlowTables(lb.program, lb.maps, lb.settings)))
-    for _ in records.sweep():
-        pass
+    at_once(records.sweep())
     (record,) = (record for batch in records.take_finished() for _, record in batch.matching(Query()))
-    assert (record.service, record.bytes_in, record.bytes_out, record.ended_by) == (
-        "shop",
-        sent + 3,
-        5,
-        "server_closed",
-    )
+    assert (record.service, record.ended_by) == ("shop", "server_closed")
+    assert (record.bytes_in, record.bytes_out) == (sent + 3, 5)
 
 
 def test_the_synack_takes_the_route_to_the_client_and_fits_the_narrowest_node(lb: Balancer) -> None:
@@ -620,21 +612,18 @@ def test_a_routed_load_balancer_answers_only_while_it_holds_a_source(own_namespa
     lb = SplicingBalancer(settings, with_dsr=False)
     write_sources(lb.table("sources"), settings, None)
     addresses = AddressAnnouncer(settings, lb.program.maps)
-    try:
-        with namespace(own_namespace):
-            assert Connection(lb).syn().verdict == "not_held"
-            addresses.serve(0, 1 << 40)
-            for version in (4, 6):
-                ends = Connection(lb, version, source=source)
-                sent = ends.open()
-                expected = ends.to_node("A", sent, 0, options=stamps(CLIENT_STAMP, NODE_STAMP))
-                lb.public(ends.from_client("A", sent)).must_be("forwarded", expected)
-            ends = Connection(lb, port=WEB, sport=SPORT + 1, source=source)
-            steps = ends.syn(), ends.send_first(b""), ends.accept(), ends.send_first(b"")
-            assert [step.verdict for step in steps] == ["cookie_sent", "opened", "hello_sent", "forwarded"]
-            addresses.serve(0, 0)
-            assert ends.send_first(b"request").verdict == "not_held", "another load balancer would accept it too"
-            addresses.serve(0, 1 << 40)
-            assert ends.send_first(b"request").verdict == "forwarded"
-    finally:
-        addresses.close()
+    with closing(addresses), namespace(own_namespace):
+        assert Connection(lb).syn().verdict == "not_held"
+        addresses.serve(0, 1 << 40)
+        for version in (4, 6):
+            ends = Connection(lb, version, source=source)
+            sent = ends.open()
+            expected = ends.to_node("A", sent, 0, options=stamps(CLIENT_STAMP, NODE_STAMP))
+            lb.public(ends.from_client("A", sent)).must_be("forwarded", expected)
+        ends = Connection(lb, port=WEB, sport=SPORT + 1, source=source)
+        steps = ends.syn(), ends.send_first(b""), ends.accept(), ends.send_first(b"")
+        assert [step.verdict for step in steps] == ["cookie_sent", "opened", "hello_sent", "forwarded"]
+        addresses.serve(0, 0)
+        assert ends.send_first(b"request").verdict == "not_held", "another load balancer would accept it too"
+        addresses.serve(0, 1 << 40)
+        assert ends.send_first(b"request").verdict == "forwarded"

@@ -21,6 +21,7 @@ pytestmark = pytest.mark.thorough("it loads programs of its own")
 Pair = tuple[SyncingBalancer, SyncingBalancer]
 UDP4 = FrameBuilder(4, "udp")
 OTHER = "198.51.100.99"
+ONE_PORT = range(2_000, 2_001)
 SHARES = [udp_port_share(name, "ab") for name in "ab"]
 
 
@@ -32,7 +33,11 @@ def pair(floating_pair: Pair) -> Pair:
     return floating_pair
 
 
-ONE_PORT = range(2_000, 2_001)
+@pytest.fixture
+def narrow(pair: Pair) -> Pair:
+    """Provide the same pair, in which the holder's share has only one port."""
+    pair[0].sharing.set_cluster(ONE_PORT, False)
+    return pair
 
 
 def kill_all(balancer: SyncingBalancer) -> int:
@@ -112,9 +117,8 @@ def test_a_flow_that_was_not_replicated_does_not_meet_one_of_the_next_holder(pai
     [("qa", True), ("qqaa", True), ("q", False), ("qqa", False), ("qaa", False), ("qqqaa", False)],
 )
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_port_is_kept_longer_while_an_answer_may_come(pair: Pair, datagrams, is_finished, is_killed) -> None:
-    first, _ = pair
-    first.sharing.set_cluster(ONE_PORT, False)
+def test_a_port_is_kept_longer_while_an_answer_may_come(narrow: Pair, datagrams, is_finished, is_killed) -> None:
+    first, _ = narrow
     for datagram in datagrams:  # Each is a question or an answer.
         assert send(first) == ONE_PORT[0] if datagram == "q" else reply(first, ONE_PORT[0]) == CLIENT
     assert send(first, OTHER) == "no_port"
@@ -147,18 +151,17 @@ def test_beside_an_older_version_a_crowded_load_balancer_stays_within_its_share(
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_port_is_reused_only_after_every_copy_has_expired(pair: Pair, is_killed: bool) -> None:
-    first, second = pair
-    first.sharing.set_cluster(ONE_PORT, False)
-    port = subscribe(pair)
-    wait(pair, 100)
+def test_a_port_is_reused_only_after_every_copy_has_expired(narrow: Pair, is_killed: bool) -> None:
+    first, second = narrow
+    port = subscribe(narrow)
+    wait(narrow, 100)
     assert adopt(second, first.exported(everything=True)) == [0], "this must not make the copy younger"
     if is_killed:
         assert kill_all(first) == 1
-    wait(pair, 81)
+    wait(narrow, 81)
     assert send(first, OTHER) == "no_port"
     assert reply(second, port) == "copy_expired"
-    wait(pair, 140)
+    wait(narrow, 140)
     assert send(first, OTHER) == port
     move(first, second)
     assert reply(second, port) == "copy_expired"
@@ -175,10 +178,9 @@ def test_datagrams_that_bypass_the_holder_do_not_keep_a_copy_alive(pair: Pair) -
     assert send(second) != port
 
 
-def test_a_late_copy_does_not_take_a_port_of_the_holders_own_share(pair: Pair) -> None:
-    first, second = pair
-    first.sharing.set_cluster(ONE_PORT, False)
-    port = subscribe(pair)
+def test_a_late_copy_does_not_take_a_port_of_the_holders_own_share(narrow: Pair) -> None:
+    first, second = narrow
+    port = subscribe(narrow)
     second.hold()
     first.forget_flows()
     assert send(first, OTHER) == port
@@ -244,10 +246,9 @@ def test_a_load_balancer_that_is_alone_reserves_no_port(floating_pair: Pair) -> 
     assert send(alone, OTHER) == port
 
 
-def test_a_larger_table_keeps_the_port_of_a_killed_flow(pair: Pair) -> None:
-    first, _ = pair
-    first.sharing.set_cluster(ONE_PORT, False)
-    subscribe(pair)
+def test_a_larger_table_keeps_the_port_of_a_killed_flow(narrow: Pair) -> None:
+    first, _ = narrow
+    subscribe(narrow)
     assert kill_all(first) == 1
     larger = SyncingBalancer(replace(first.settings, flows=2 * first.settings.flows))
     larger.hold()
@@ -256,37 +257,34 @@ def test_a_larger_table_keeps_the_port_of_a_killed_flow(pair: Pair) -> None:
     assert send(larger, OTHER) == "no_port"
 
 
-def test_a_retried_question_reserves_its_port_only_briefly(pair: Pair) -> None:
-    first, second = pair
-    first.sharing.set_cluster(ONE_PORT, False)
+def test_a_retried_question_reserves_its_port_only_briefly(narrow: Pair) -> None:
+    first, second = narrow
     port = send(first)
     first.idle(2)
     send(first)
     assert reply(first, port) == CLIENT
     assert adopt(second, first.exported()) == [0]
-    wait(pair, 31)
+    wait(narrow, 31)
     assert (send(first, OTHER), reply(second, port)) == ("no_port", "copy_expired")
-    wait(pair, 14)
+    wait(narrow, 14)
     assert send(first, OTHER) == port
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_client_that_opens_its_flow_again_does_not_end_the_reservation(pair: Pair, is_killed: bool) -> None:
-    first, _ = pair
-    first.sharing.set_cluster(ONE_PORT, False)
-    subscribe(pair)
+def test_a_client_that_opens_its_flow_again_does_not_end_the_reservation(narrow: Pair, is_killed: bool) -> None:
+    first, _ = narrow
+    subscribe(narrow)
     assert not is_killed or kill_all(first) == 1
-    wait(pair, 1 if is_killed else 181)
+    wait(narrow, 1 if is_killed else 181)
     send(first)
-    wait(pair, 4)
+    wait(narrow, 4)
     assert send(first, OTHER) == "no_port"
 
 
-def test_a_colliding_copy_does_not_end_a_reservation(pair: Pair) -> None:
+def test_a_colliding_copy_does_not_end_a_reservation(narrow: Pair) -> None:
     """The second load balancer lacks the flow, and gives its entry to a connection from another port."""
-    first, second = pair
-    first.sharing.set_cluster(ONE_PORT, False)
-    port = subscribe(pair)
+    first, second = narrow
+    port = subscribe(narrow)
     (reserved,) = first.returns.indexes()
     move(first, second)
     syn = bytes(TCP4.from_client("S"))
@@ -306,19 +304,18 @@ def test_a_colliding_copy_does_not_end_a_reservation(pair: Pair) -> None:
     assert (send(first, OTHER), reply(first, port)) == ("no_port", CLIENT)
 
 
-def test_a_flow_that_has_gone_on_unnoticed_keeps_its_port(pair: Pair) -> None:
-    first, second = pair
-    first.sharing.set_cluster(ONE_PORT, False)
-    port = subscribe(pair)
+def test_a_flow_that_has_gone_on_unnoticed_keeps_its_port(narrow: Pair) -> None:
+    first, second = narrow
+    port = subscribe(narrow)
     move(first, second)
     for _ in range(5):
-        wait(pair, 100)
+        wait(narrow, 100)
         assert reply(second, port) == CLIENT
     assert first.miss_replication(200) == 0, "it had expired before such a short gap"
     assert first.miss_replication(500) == 1
     move(second, first)
     assert (send(first, OTHER), reply(first, port)) == ("no_port", "copy_expired"), "the port may have been borrowed"
-    wait(pair, 213)
+    wait(narrow, 213)
     assert send(first, OTHER) == port
 
 

@@ -4,8 +4,10 @@ A row applies to both IP versions and to TCP and UDP, unless its `builders` rest
 """
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import partial
 from itertools import product
+from operator import methodcaller
 from typing import Any
 
 import pytest
@@ -22,6 +24,7 @@ from scapy.layers.l2 import ARP, Dot1Q, Ether
 from scapy.packet import Packet, Padding
 
 from tests.packet.balancer import MTU, NUMBERS, PRIVATE_LINK, Balancer
+from tests.packet.cases import every_builder, every_tcp, every_udp
 from tests.packet.packets import (
     BUILDERS,
     CLIENT,
@@ -48,9 +51,13 @@ from tests.packet.packets import (
 Make = Callable[[FrameBuilder], Packet | bytes]
 
 TCP_ONLY = tuple(builder for builder in BUILDERS if builder.tcp)
-UDP_ONLY = tuple(builder for builder in BUILDERS if not builder.tcp)
 IPV4_ONLY = tuple(builder for builder in BUILDERS if builder.version == 4)
 IPV6_ONLY = tuple(builder for builder in BUILDERS if builder.version == 6)
+
+# The rows need their frames from several builders. These take the arguments of a builder's method, and return a Make.
+from_client, to_node, from_node, to_client = (
+    partial(methodcaller, name) for name in ("from_client", "to_node", "from_node", "to_client")
+)
 
 
 @dataclass
@@ -65,7 +72,7 @@ class Row:
     verdict: str
     output: Make | None = None
     before: tuple[Make, ...] = ()
-    builders: tuple[FrameBuilder, ...] = field(default=BUILDERS)
+    builders: tuple[FrameBuilder, ...] = BUILDERS
 
 
 def ethernet(packet: Packet) -> Packet:
@@ -92,15 +99,6 @@ def with_length(packet: Packet, change: int) -> bytes:
     return with_ip(packet, plen=len(bytes(layer)) - HEADER[6] + change)
 
 
-def with_flags(flags: str) -> Make:
-    return lambda builder: builder.from_client(flags)
-
-
-def options_or_extension(builder: FrameBuilder) -> dict[str, Any]:
-    """Return the arguments for IPv4 options or an IPv6 extension header, which must be forwarded unchanged."""
-    return {"options": [IPOption_NOP()] * 4} if builder.version == 4 else {"between": IPv6ExtHdrDestOpt()}
-
-
 def extended(many: int) -> Packet:
     headers: Packet = IPv6ExtHdrDestOpt()
     for _ in range(many - 1):
@@ -113,96 +111,39 @@ ALL_KINDS = (
 )
 
 UNFINISHED = IPv6ExtHdrRouting(segleft=1)
+OPTIONS = [IPOption_NOP()] * 4
 
 
 def syn(builder: FrameBuilder) -> Packet:
     return builder.from_client("S")
 
 
+def opening(description: str, builders: tuple[FrameBuilder, ...] = BUILDERS, **fields: Any) -> Row:
+    """Return the row of a SYN that opens a flow, and reaches the node with the same fields."""
+    return Row(description, from_client("S", **fields), "opened", to_node("S", **fields), builders=builders)
+
+
+def reply(description: str, flags: str = "A", builders: tuple[FrameBuilder, ...] = BUILDERS, **fields: Any) -> Row:
+    """Return the row of a reply that reaches the client with the same fields."""
+    return Row(description, from_node(flags, **fields), "returned", to_client(flags, **fields), builders=builders)
+
+
 PUBLIC = [
-    Row("the first packet opens a flow", syn, "opened", lambda builder: builder.to_node("S")),
-    Row("it comes again", syn, "forwarded", lambda builder: builder.to_node("S"), (syn,)),
-    Row(
-        "a packet of a flow",
-        lambda builder: builder.from_client(),
-        "forwarded",
-        lambda builder: builder.to_node(),
-        (syn,),
-    ),
-    Row(
-        "data",
-        lambda builder: builder.from_client("PA", payload=b"GET /"),
-        "forwarded",
-        lambda builder: builder.to_node("PA", payload=b"GET /"),
-        (syn,),
-    ),
-    Row(
-        "an odd number of bytes",
-        lambda builder: builder.from_client("PA", payload=b"x"),
-        "forwarded",
-        lambda builder: builder.to_node("PA", payload=b"x"),
-        (syn,),
-    ),
-    Row(
-        "FIN",
-        lambda builder: builder.from_client("FA"),
-        "forwarded",
-        lambda builder: builder.to_node("FA"),
-        (syn,),
-        TCP_ONLY,
-    ),
-    Row(
-        "RST",
-        lambda builder: builder.from_client("R"),
-        "forwarded",
-        lambda builder: builder.to_node("R"),
-        (syn,),
-        TCP_ONLY,
-    ),
-    Row(
-        "the other address",
-        lambda builder: builder.from_client("S", to=SECOND_VIP),
-        "opened",
-        lambda builder: builder.to_node("S"),
-    ),
-    Row(
-        "a service that keeps its port",
-        lambda builder: builder.from_client("S", dport=TLS),
-        "opened",
-        lambda builder: builder.to_node("S", dport=TLS),
-    ),
-    Row(
-        "a port below 1024 is kept too",
-        lambda builder: builder.from_client("S", sport=1),
-        "opened",
-        lambda builder: builder.to_node("S", sport=1),
-    ),
-    Row(
-        "two hops left",
-        lambda builder: builder.from_client("S", ttl=2),
-        "opened",
-        lambda builder: builder.to_node("S", ttl=1),
-    ),
-    Row(
-        "options or an extension header are forwarded",
-        lambda builder: builder.from_client("S", **options_or_extension(builder)),
-        "opened",
-        lambda builder: builder.to_node("S", **options_or_extension(builder)),
-    ),
-    Row(
-        "every kind of extension header",
-        lambda builder: builder.from_client("S", between=ALL_KINDS),
-        "opened",
-        lambda builder: builder.to_node("S", between=ALL_KINDS),
-        builders=IPV6_ONLY,
-    ),
-    Row(
-        "six extension headers",
-        lambda builder: builder.from_client("S", between=extended(6)),
-        "opened",
-        lambda builder: builder.to_node("S", between=extended(6)),
-        builders=IPV6_ONLY,
-    ),
+    opening("the first packet opens a flow"),
+    Row("it comes again", syn, "forwarded", to_node("S"), (syn,)),
+    Row("a packet of a flow", from_client(), "forwarded", to_node(), (syn,)),
+    Row("data", from_client("PA", payload=b"GET /"), "forwarded", to_node("PA", payload=b"GET /"), (syn,)),
+    Row("an odd number of bytes", from_client("PA", payload=b"x"), "forwarded", to_node("PA", payload=b"x"), (syn,)),
+    Row("FIN", from_client("FA"), "forwarded", to_node("FA"), (syn,), TCP_ONLY),
+    Row("RST", from_client("R"), "forwarded", to_node("R"), (syn,), TCP_ONLY),
+    Row("the other address", from_client("S", to=SECOND_VIP), "opened", to_node("S")),
+    opening("a service that keeps its port", dport=TLS),
+    opening("a port below 1024 is kept too", sport=1),
+    Row("two hops left", from_client("S", ttl=2), "opened", to_node("S", ttl=1)),
+    opening("options are forwarded", IPV4_ONLY, options=OPTIONS),
+    opening("an extension header is forwarded", IPV6_ONLY, between=extended(1)),
+    opening("every kind of extension header", IPV6_ONLY, between=ALL_KINDS),
+    opening("six extension headers", IPV6_ONLY, between=extended(6)),
     Row(
         "padding is forwarded",
         lambda builder: syn(builder) / Padding(bytes(6)),
@@ -210,12 +151,10 @@ PUBLIC = [
         lambda builder: builder.to_node("S") / Padding(bytes(6)),
     ),
     # These packets are passed to the kernel unchanged.
-    Row("another address", lambda builder: builder.from_client("S", to=NOT_A_VIP), "no_service"),
-    Row("another port", lambda builder: builder.from_client("S", dport=81), "no_service"),
-    Row(
-        "the port of another address", lambda builder: builder.from_client("S", to=SECOND_VIP, dport=TLS), "no_service"
-    ),
-    Row("another address, one hop left", lambda builder: builder.from_client("S", to=NOT_A_VIP, ttl=1), "no_service"),
+    Row("another address", from_client("S", to=NOT_A_VIP), "no_service"),
+    Row("another port", from_client("S", dport=81), "no_service"),
+    Row("the port of another address", from_client("S", to=SECOND_VIP, dport=TLS), "no_service"),
+    Row("another address, one hop left", from_client("S", to=NOT_A_VIP, ttl=1), "no_service"),
     Row(
         "a first fragment for another address",
         lambda builder: builder.fragments(builder.from_client(to=NOT_A_VIP, payload=bytes(64)))[0],
@@ -226,47 +165,22 @@ PUBLIC = [
         lambda builder: builder.fragments(builder.from_client(payload=bytes(64)))[1],
         "later_fragment",
     ),
-    Row("no flow", lambda builder: builder.from_client(), "no_flow", builders=TCP_ONLY),
     *(
-        Row(
-            f"{flags or 'no flags'} without a flow",
-            with_flags(flags),
-            "no_flow",
-            builders=TCP_ONLY,
-        )
-        for flags in ("FA", "R", "SA", "SF", "SR", "")
+        Row(f"{flags or 'no flags'} without a flow", from_client(flags), "no_flow", builders=TCP_ONLY)
+        for flags in ("A", "FA", "R", "SA", "SF", "SR", "")
     ),
-    Row(
-        "another client's flow",
-        lambda builder: builder.from_client(sport=SPORT + 1),
-        "no_flow",
-        None,
-        (syn,),
-        builders=TCP_ONLY,
-    ),
-    Row(
-        "the client's flow to the other address",
-        lambda builder: builder.from_client(to=SECOND_VIP),
-        "no_flow",
-        None,
-        (syn,),
-        builders=TCP_ONLY,
-    ),
+    Row("another client's flow", from_client(sport=SPORT + 1), "no_flow", None, (syn,), TCP_ONLY),
+    Row("the client's flow to the other address", from_client(to=SECOND_VIP), "no_flow", None, (syn,), TCP_ONLY),
     Row(
         "a routing header that names another hop",
-        lambda builder: builder.from_client("S", between=IPv6ExtHdrDestOpt() / UNFINISHED),
+        from_client("S", between=IPv6ExtHdrDestOpt() / UNFINISHED),
         "other_protocol",
         builders=IPV6_ONLY,
     ),
     # These packets are at the limit of their TTL, or are dropped.
-    Row(
-        "one hop left",
-        lambda builder: builder.from_client("S", ttl=1),
-        "opened",
-        lambda builder: builder.to_node("S", ttl=0),
-    ),
-    Row("no hop left", lambda builder: builder.from_client("S", ttl=0), "ttl_expired"),
-    Row("no hop left, of a flow", lambda builder: builder.from_client(ttl=0), "ttl_expired", None, (syn,)),
+    Row("one hop left", from_client("S", ttl=1), "opened", to_node("S", ttl=0)),
+    Row("no hop left", from_client("S", ttl=0), "ttl_expired"),
+    Row("no hop left, of a flow", from_client(ttl=0), "ttl_expired", None, (syn,)),
     Row(
         "half an IP header", lambda builder: bytes(syn(builder))[: ETHERNET + HEADER[builder.version] - 1], "malformed"
     ),
@@ -286,66 +200,25 @@ PUBLIC = [
     Row(
         "a length within its own header", lambda builder: with_ip(syn(builder), len=19), "malformed", builders=IPV4_ONLY
     ),
-    Row(
-        "seven extension headers",
-        lambda builder: builder.from_client("S", between=extended(7)),
-        "extensions",
-        builders=IPV6_ONLY,
-    ),
+    Row("seven extension headers", from_client("S", between=extended(7)), "extensions", builders=IPV6_ONLY),
     Row(
         "an extension header beyond the packet",
-        lambda builder: builder.from_client("S", between=IPv6ExtHdrDestOpt(len=20)),
+        from_client("S", between=IPv6ExtHdrDestOpt(len=20)),
         "malformed",
         builders=IPV6_ONLY,
     ),
 ]
 
 PRIVATE = [
-    Row(
-        "the first reply", lambda builder: builder.from_node("SA"), "returned", lambda builder: builder.to_client("SA")
-    ),
-    Row(
-        "data",
-        lambda builder: builder.from_node("PA", payload=b"200 OK"),
-        "returned",
-        lambda builder: builder.to_client("PA", payload=b"200 OK"),
-    ),
-    Row(
-        "an odd number of bytes",
-        lambda builder: builder.from_node("PA", payload=b"x"),
-        "returned",
-        lambda builder: builder.to_client("PA", payload=b"x"),
-    ),
-    Row(
-        "FIN",
-        lambda builder: builder.from_node("FA"),
-        "returned",
-        lambda builder: builder.to_client("FA"),
-        builders=TCP_ONLY,
-    ),
-    Row(
-        "RST",
-        lambda builder: builder.from_node("RA"),
-        "returned",
-        lambda builder: builder.to_client("RA"),
-        builders=TCP_ONLY,
-    ),
-    Row(
-        "two hops left", lambda builder: builder.from_node(ttl=2), "returned", lambda builder: builder.to_client(ttl=1)
-    ),
-    Row(
-        "options or an extension header are forwarded",
-        lambda builder: builder.from_node(**options_or_extension(builder)),
-        "returned",
-        lambda builder: builder.to_client(**options_or_extension(builder)),
-    ),
-    Row(
-        "every kind of extension header",
-        lambda builder: builder.from_node(between=ALL_KINDS),
-        "returned",
-        lambda builder: builder.to_client(between=ALL_KINDS),
-        builders=IPV6_ONLY,
-    ),
+    reply("the first reply", "SA"),
+    reply("data", "PA", payload=b"200 OK"),
+    reply("an odd number of bytes", "PA", payload=b"x"),
+    reply("FIN", "FA", TCP_ONLY),
+    reply("RST", "RA", TCP_ONLY),
+    Row("two hops left", from_node(ttl=2), "returned", to_client(ttl=1)),
+    reply("options are forwarded", builders=IPV4_ONLY, options=OPTIONS),
+    reply("an extension header is forwarded", builders=IPV6_ONLY, between=extended(1)),
+    reply("every kind of extension header", builders=IPV6_ONLY, between=ALL_KINDS),
     Row(
         "padding is forwarded",
         lambda builder: builder.from_node() / Padding(bytes(6)),
@@ -353,34 +226,29 @@ PRIVATE = [
         lambda builder: builder.to_client() / Padding(bytes(6)),
     ),
     # These packets are passed to the kernel unchanged.
-    Row("to another address", lambda builder: builder.from_node(to=NODE_B), "not_a_reply"),
-    Row("to another port", lambda builder: builder.from_node(dport=SPORT + 1), "not_a_reply"),
-    Row("from another port", lambda builder: builder.from_node(sport=WEB), "not_a_reply"),
-    Row("from another node", lambda builder: builder.from_node(node=NODE_B), "not_a_reply"),
-    Row("to another address, one hop left", lambda builder: builder.from_node(to=NODE_B, ttl=1), "not_a_reply"),
+    Row("to another address", from_node(to=NODE_B), "not_a_reply"),
+    Row("to another port", from_node(dport=SPORT + 1), "not_a_reply"),
+    Row("from another port", from_node(sport=WEB), "not_a_reply"),
+    Row("from another node", from_node(node=NODE_B), "not_a_reply"),
+    Row("to another address, one hop left", from_node(to=NODE_B, ttl=1), "not_a_reply"),
     Row("a later fragment", lambda builder: builder.fragments(builder.from_node(payload=bytes(64)))[1], "not_a_reply"),
     Row("half a transport header", lambda builder: cut(builder.from_node(), 1), "not_a_reply"),
     Row("a length beyond the frame", lambda builder: with_length(builder.from_node(), 1), "not_a_reply"),
-    Row(
-        "seven extension headers",
-        lambda builder: builder.from_node(between=extended(7)),
-        "not_a_reply",
-        builders=IPV6_ONLY,
-    ),
-    Row(
-        "a routing header that names another hop",
-        lambda builder: builder.from_node(between=UNFINISHED),
-        "not_a_reply",
-        builders=IPV6_ONLY,
-    ),
+    Row("seven extension headers", from_node(between=extended(7)), "not_a_reply", builders=IPV6_ONLY),
+    Row("a routing header that names another hop", from_node(between=UNFINISHED), "not_a_reply", builders=IPV6_ONLY),
     # This packet is dropped.
-    Row("one hop left", lambda builder: builder.from_node(ttl=1), "ttl_expired"),
+    Row("one hop left", from_node(ttl=1), "ttl_expired"),
 ]
 
+THREE_TAGS = bytes(ethernet(Dot1Q() / Dot1Q() / Dot1Q() / IP(dst=VIP) / TCP(dport=WEB)))
 OTHERS = {
     "an Ethernet header alone": (bytes(ethernet(IP()))[:ETHERNET], "malformed"),
     "ARP": (ethernet(ARP()), "not_ip"),
-    "three VLANs": (ethernet(Dot1Q() / Dot1Q() / Dot1Q() / IP(dst=VIP) / TCP(dport=WEB)), "not_ip"),
+    "three VLANs": (THREE_TAGS, "not_ip"),
+    "half a tag": (THREE_TAGS[:17], "malformed"),
+    "half a second tag": (THREE_TAGS[:21], "malformed"),
+    "a tag and no packet": (bytes(ethernet(Dot1Q() / IP()))[:18], "malformed"),
+    "something else in a VLAN": (ethernet(Dot1Q(vlan=7, type=0x88CC) / bytes(40)), "not_ip"),
     "an echo request": (ethernet(IP(dst=VIP) / ICMP()), "other_protocol"),
     "an echo request by IPv6": (ethernet(IPv6(dst=BUILDERS[-1].address(VIP)) / ICMPv6EchoRequest()), "other_protocol"),
     "GRE": (ethernet(IP(dst=VIP, proto=47) / bytes(8)), "other_protocol"),
@@ -398,9 +266,6 @@ def cells(rows: Iterable[Row]) -> pytest.MarkDecorator:
     cases = [(row, builder) for row, builder in product(rows, BUILDERS) if builder in row.builders]
     ids = [f"{row.description}, {builder_id(builder)}" for row, builder in cases]
     return pytest.mark.parametrize(("row", "builder"), cases, ids=ids)
-
-
-every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 
 
 @cells(PUBLIC)
@@ -433,21 +298,13 @@ def test_a_reply_without_a_flow_is_left_to_the_kernel(balancer: Balancer, builde
 
 
 @every_builder
-def test_no_node_owns_the_slot(balancer: Balancer, builder: FrameBuilder) -> None:
-    balancer.set_slots(None)
-    balancer.public(syn(builder)).must_be("no_node", syn(builder))
-
-
-@every_builder
-def test_the_owner_of_the_slot_is_not_there(balancer: Balancer, builder: FrameBuilder) -> None:
-    balancer.maps.clear_node(NUMBERS[NODE_A])
-    balancer.public(syn(builder)).must_be("no_node", syn(builder))
-
-
-@every_builder
-def test_the_nodes_next_hop_is_not_known(balancer: Balancer, builder: FrameBuilder) -> None:
-    balancer.set_slots(NODE_C)
-    balancer.public(syn(builder)).must_be("no_neighbour", syn(builder))
+@pytest.mark.parametrize(("owner", "verdict"), [(None, "no_node"), (NODE_B, "no_node"), (NODE_C, "no_neighbour")])
+def test_a_slot_needs_an_owner_that_is_there_and_has_a_next_hop(
+    balancer: Balancer, builder: FrameBuilder, owner: str | None, verdict: str
+) -> None:
+    balancer.set_slots(owner)
+    balancer.maps.clear_node(NUMBERS[NODE_B])
+    balancer.public(syn(builder)).must_be(verdict, syn(builder))
     assert not balancer.flows.entries()
     assert not balancer.returns.entries()
 
@@ -461,7 +318,7 @@ def test_the_next_hop_is_lost_while_a_flow_is_open(balancer: Balancer, builder: 
     balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
 
 
-@pytest.mark.parametrize("builder", TCP_ONLY, ids=builder_id)
+@every_tcp
 def test_a_dropped_reset_does_not_end_the_flow(balancer: Balancer, builder: FrameBuilder) -> None:
     """The node has not received the reset, so its connection is still open."""
     balancer.public(syn(builder))
@@ -485,32 +342,21 @@ def test_the_node_has_no_ipv6_address(balancer: Balancer, builder: FrameBuilder)
         balancer.public(syn(builder)).must_be("opened", builder.to_node("S"))
 
 
-def opens_again(builder: FrameBuilder) -> Packet:
-    """Return a packet that opens a new flow. TCP needs a SYN, while any datagram will do for UDP."""
-    return builder.from_client("S" if builder.tcp else "A")
-
-
 @every_builder
-def test_the_flows_node_is_gone(balancer: Balancer, builder: FrameBuilder) -> None:
+@pytest.mark.parametrize("is_number_reused", [False, True])
+def test_the_flows_node_is_gone(balancer: Balancer, builder: FrameBuilder, is_number_reused: bool) -> None:
+    """If another node has got its number, the generation distinguishes the two. Any datagram opens a UDP flow."""
     balancer.public(syn(builder))
-    balancer.private(builder.from_node("SA"))
-    balancer.set_slots(NODE_B)
-    balancer.maps.clear_node(NUMBERS[NODE_A])
+    if is_number_reused:
+        balancer.set_node(NUMBERS[NODE_A], NODE_B)
+    else:
+        balancer.private(builder.from_node("SA"))
+        balancer.set_slots(NODE_B)
+        balancer.maps.clear_node(NUMBERS[NODE_A])
     if builder.tcp:
         balancer.public(builder.from_client()).must_be("node_gone", builder.from_client())
-    balancer.public(opens_again(builder)).must_be("opened", builder.to_node("S", node=NODE_B))
-    balancer.public(builder.from_client()).must_be("forwarded", builder.to_node(node=NODE_B))
-
-
-@every_builder
-def test_the_flows_node_number_belongs_to_another_node(balancer: Balancer, builder: FrameBuilder) -> None:
-    """The generation distinguishes the two nodes."""
-    balancer.public(syn(builder))
-    balancer.set_node(NUMBERS[NODE_A], NODE_B)
-    if builder.tcp:
-        balancer.public(builder.from_client()).must_be("node_gone", builder.from_client())
-    balancer.public(opens_again(builder)).must_be("opened", builder.to_node("S", node=NODE_B))
-    assert [entry.generation for entry in balancer.flows.entries()] == [1]
+    balancer.public(syn(builder)).must_be("opened", builder.to_node("S", node=NODE_B))
+    assert [entry.generation for entry in balancer.flows.entries()] == [is_number_reused]
     balancer.public(builder.from_client()).must_be("forwarded", builder.to_node(node=NODE_B))
 
 
@@ -537,7 +383,7 @@ def test_a_flow_stays_with_its_node_when_the_slots_change(balancer: Balancer, bu
         balancer.private(builder.from_node()).must_be("returned", builder.to_client())
 
 
-@pytest.mark.parametrize("builder", TCP_ONLY, ids=builder_id)
+@every_tcp
 def test_while_tables_are_migrated_a_flow_may_only_seem_to_be_missing(
     balancer: Balancer, builder: FrameBuilder
 ) -> None:
@@ -552,7 +398,7 @@ def test_while_tables_are_migrated_a_flow_may_only_seem_to_be_missing(
     balancer.public(builder.from_client("S", sport=7)).must_be("opened", builder.to_node("S", sport=7))
 
 
-@pytest.mark.parametrize("builder", UDP_ONLY, ids=builder_id)
+@every_udp
 def test_a_datagram_without_a_checksum_is_left_without_one(balancer: Balancer, builder: FrameBuilder) -> None:
     """RFC 768 allows a zero checksum in IPv4, and RFC 6936 in IPv6."""
 
