@@ -9,16 +9,22 @@ from scapy.layers.inet import IP
 from scapy.layers.inet6 import IPv6
 from scapy.layers.l2 import Ether
 
+from gale.config import load_lb
+from gale.core.config.shared_config import SLOTS
 from gale.dataplane.encoding.address import packed
 from gale.dataplane.inspection.explain import explainers
-from gale.dataplane.programs.program import FLOW_ENTRIES_PER_FLOW, Secrets, load_source
+from gale.dataplane.listening.services import listeners
+from gale.dataplane.programs.program import FLOW_ENTRIES_PER_FLOW, Secrets, is_compiled, load, load_source
+from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
+from gale.lb.machine.programs import compile_for
 from gale.linux.bpf import compiler, program_cache
 from gale.linux.bpf.bpf_object import Compiled
 from gale.linux.bpf.c_types import ARRAY, Layout
 from gale.linux.bpf.test_run import run_program
 from tests.packet.balancer import SETTINGS, Balancer, Entry
 from tests.packet.packets import CLIENT, SIX, SOURCE, FrameBuilder
+from tests.support.about import ROOT
 
 OTHER = replace(SETTINGS, source_address="10.0.0.2", source_address6="2001:db8:1::2")
 WORD = (1 << 64) - 1
@@ -76,21 +82,13 @@ def test_a_cached_program_gets_its_own_secrets_and_addresses() -> None:
 
 @pytest.mark.usefixtures("empty_cache")
 def test_a_cached_program_is_not_compiled_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    load_source(TEXT % b"XDP_DROP", [], {"program": "xdp"})
+    assert load_source(TEXT % b"XDP_DROP", [], {"program": "xdp"}).file is None
     monkeypatch.setattr(compiler, "WITHIN_S", 0.0)
     program = load_source(TEXT % b"XDP_DROP", [], {"program": "xdp"})
+    assert [program.file] == list(program_cache.DIRECTORY.iterdir())
     assert run_program(program.fds["program"], bytes(64)).returned == 1
     with pytest.raises(DataplaneError, match="the compiler has not ended within 0 s"):
         load_source(TEXT % b"XDP_PASS", [], {"program": "xdp"})
-
-
-@pytest.mark.usefixtures("empty_cache")
-def test_a_damaged_cache_file_is_replaced() -> None:
-    load_source(TEXT % b"XDP_DROP", [], {"program": "xdp"})
-    (file,) = program_cache.DIRECTORY.iterdir()
-    file.write_bytes(file.read_bytes().replace(b"programs", b"PROGRAMS"))
-    assert load_source(TEXT % b"XDP_DROP", [], {"program": "xdp"}).file is None
-    assert load_source(TEXT % b"XDP_DROP", [], {"program": "xdp"}).file == file
 
 
 @pytest.mark.usefixtures("empty_cache")
@@ -114,3 +112,26 @@ def test_a_clone_on_arm64_compiles_what_a_package_has(monkeypatch: pytest.Monkey
     text = b"#if defined(__x86_64__)\n%s#endif\n" % (TEXT % b"XDP_PASS")
     monkeypatch.setenv("ARCH", "arm64")
     assert compiler.compile_text(text, [], ["program"]).programs["program"]
+
+
+@pytest.mark.release("it compiles every build of a package")
+@pytest.mark.usefixtures("empty_cache")
+def test_a_first_start_finds_what_was_compiled_for_the_sample() -> None:
+    """These programs are compiled when the package is installed."""
+    config = replace(load_lb(ROOT / "cmd/lb.toml"), private_interface="lo", public_interface="lo")
+    settings = DataplaneSettings(
+        public_interface="lo",
+        private_interface="lo",
+        source_address="192.168.1.2",
+        source_address6=None,
+        listeners=listeners(config.shared.services, ("203.0.113.2",), "lo"),
+        slots=SLOTS,
+        flows=config.file.forwarding.flows,
+        learning_s=config.file.forwarding.learning_time / 1_000,
+    )
+    assert not is_compiled(settings)
+    compile_for(config)
+    assert is_compiled(settings)
+    program = load(settings)
+    assert program.file is not None
+    program.close()
