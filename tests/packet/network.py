@@ -32,6 +32,7 @@ UNIT_RIGHTS = ("setpriv", "--bounding-set=-all,+bpf,+perfmon,+net_admin,+net_raw
 _COUNT = itertools.count()
 _CLONE_NEWNET = 0x40000000
 _IFA_F_TENTATIVE = 0x40
+_ETH_P_ALL = 3
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
@@ -100,6 +101,16 @@ class Network:
         listening.settimeout(within_s)
         return listening
 
+    def listen_anywhere(self, port: int, within_s: float = WAIT_S, backlog: int | None = None) -> socket.socket:
+        """Listen on all addresses of the node, of both IP versions."""
+        with namespace(self.node):
+            listening = socket.create_server(("::", port), family=socket.AF_INET6, backlog=backlog, dualstack_ipv6=True)
+        listening.settimeout(within_s)
+        return listening
+
+    def mac(self, of: str, interface: str = "eth0") -> str:
+        return self.ip(of, "-br", "link", "show", interface).split()[2]
+
     def datagrams(self, of: str, address: str, port: int = 0, within_s: float = WAIT_S) -> socket.socket:
         """Return a UDP socket that is bound to this address in the namespace `of`."""
         with namespace(of):
@@ -152,6 +163,15 @@ def wait_for_carrier(of: str, interface: str) -> None:
     A kernel worker does that. Until it has run, the interface shows NO-CARRIER, and drops what it should send.
     """
     eventually(lambda: " state UP " in run("ip", "-n", of, "link", "show", "dev", interface))
+
+
+def raw_socket(of: str) -> socket.socket:
+    """Return a socket that sends and receives whole frames on a host's eth0."""
+    with namespace(of):
+        raw = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL))
+        raw.bind(("eth0", 0))
+    raw.settimeout(WAIT_S)
+    return raw
 
 
 def _wait_until_usable(address: str) -> None:

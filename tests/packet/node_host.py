@@ -1,16 +1,13 @@
 """Provide two linked namespaces, a node and a load balancer, for tests of the changes that gale-node makes."""
 
 import json
-import os
 import re
 import socket
-import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from gale.linux.netlink.tc_hook import TcHook
-from tests.packet.network import namespace, run, wait_for_carrier
-from tests.support.timeouts import WAIT_S
+from tests.packet.network import namespace, namespaces, run, wait_for_carrier
 
 LB, LB6, CLIENT, CLIENT6, UNKNOWN_HOST = "10.0.0.2", "fd00::2", "10.0.0.7", "fd00::7", "10.0.0.9"
 MAC_CLIENT = "02:00:00:00:00:07"
@@ -31,14 +28,6 @@ class Net:
 
     def _mac(self, where: str) -> str:
         return run("ip", "-n", where, "-br", "link", "show", "eth0").split()[2]
-
-    @contextmanager
-    def raw_socket(self) -> Iterator[socket.socket]:
-        """Open a raw socket on the load balancer's end of the link."""
-        with namespace(self.outside), socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3)) as raw:
-            raw.bind(("eth0", 0))
-            raw.settimeout(WAIT_S)
-            yield raw
 
     def inside(self, *command: str) -> str:
         """Run a command on the node, and return its output."""
@@ -82,24 +71,14 @@ class Net:
 
 @contextmanager
 def machine() -> Iterator[Net]:
-    outside, node = names = [f"prep-{role}-{os.getpid()}" for role in ("outside", "node")]
-    try:
-        for name in names:
-            run("ip", "netns", "add", name)
-            run("ip", "-n", name, "link", "set", "lo", "up")
+    with namespaces("outside", "node") as (outside, node):
         run("ip", "-n", outside, "link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", node)
-        both = {outside: (LB, LB6), node: (NODE, NODE6)}
-        for name, addresses in both.items():
-            for address in addresses:
-                six = ":" in address
-                length, more = ("64", ["nodad"]) if six else ("24", [])
-                run("ip", "-n", name, "address", "add", f"{address}/{length}", "dev", "eth0", *more)
+        for name, address, address6 in ((outside, LB, LB6), (node, NODE, NODE6)):
+            run("ip", "-n", name, "address", "add", f"{address}/24", "dev", "eth0")
+            run("ip", "-n", name, "address", "add", f"{address6}/64", "dev", "eth0", "nodad")
             run("ip", "-n", name, "link", "set", "eth0", "up")
             run("nsenter", f"--net=/run/netns/{name}", "ethtool", "-K", "eth0", "tx", "off")
         wait_for_carrier(outside, "eth0")
         for address in (CLIENT, CLIENT6):  # No machine has these, so the tests build their packets by hand.
             run("ip", "-n", node, "neigh", "add", address, "lladdr", MAC_CLIENT, "dev", "eth0")
         yield Net(outside, node)
-    finally:
-        for name in names:
-            subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True)

@@ -54,13 +54,18 @@ def first_bytes(service: str, padding: int = 0) -> bytes:
     return b"".join(client_hello(name, padding) for name in SERVICES[service].server_names)
 
 
+def header_for(client: socket.socket, version: int = 2) -> bytes:
+    """Return the PROXY header that describes a client's connection."""
+    source, destination = ((ip_address(end[0]).packed, end[1]) for end in (client.getsockname(), client.getpeername()))
+    return header(source, destination, version)
+
+
 def proxy_header(service: str, client: socket.socket) -> bytes:
     """Return the PROXY header that a service's server must get for this client, if any."""
     options = SERVICES[service].options
     if ListenerOption.PROXY_PROTOCOL not in options:
         return b""
-    source, destination = ((ip_address(end[0]).packed, end[1]) for end in (client.getsockname(), client.getpeername()))
-    return header(source, destination, 1 if ListenerOption.PROXY_TEXT in options else 2)
+    return header_for(client, 1 if ListenerOption.PROXY_TEXT in options else 2)
 
 
 @dataclass
@@ -141,12 +146,7 @@ def spliced_site(net: Network, settings: DataplaneSettings = SETTINGS) -> Iterat
         site.add_node(1, NODE, NODE6)
         for service, listener in SERVICES.items():
             site.give_slots(service, 1)
-            with namespace(net.node):
-                listening = socket.create_server(
-                    ("::", listener.target_port), family=socket.AF_INET6, dualstack_ipv6=True
-                )
-            listening.settimeout(WAIT_S)
-            site.listening[service] = stack.enter_context(listening)
+            site.listening[service] = stack.enter_context(net.listen_anywhere(listener.target_port))
         with namespace(net.balancer):
             dataplane.attach()
             assert live.reachable(dataplane)

@@ -12,10 +12,7 @@ from gale.dataplane.host.neighbour_retrans import (
     restore_neighbour_retries,
 )
 from gale.dataplane.programs.pins import Pins
-from tests.packet import needs
 from tests.packet.network import Network, namespace, network
-
-pytestmark = needs.NAMESPACES
 
 USUAL_MS = 1000
 

@@ -8,6 +8,7 @@ import pytest
 from tests.packet import needs
 from tests.packet.live import datagrams, exchange, started
 from tests.packet.network import PUBLIC, PUBLIC6, Network, namespace
+from tests.packet.spliced import statistic
 
 PACKETS = 100_000
 TCP_BYTES = 6 << 20
@@ -18,17 +19,8 @@ pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETH
 
 def wrong_checksums(net: Network) -> int:
     """Return how many wrong checksums the client and the node have counted, over both IP versions."""
-    return sum(_wrong(where) for where in (net.client, net.node))
-
-
-def _wrong(where: str) -> int:
-    with namespace(where), open("/proc/thread-self/net/snmp") as four, open("/proc/thread-self/net/snmp6") as six:
-        lines, pairs = four.read().splitlines(), dict(line.split() for line in six.read().splitlines())
-    errors = int(pairs["Udp6InCsumErrors"])
-    for names, values in itertools.pairwise(lines):
-        if names.split(":")[0] == values.split(":")[0] and "InCsumErrors" in names:
-            errors += int(values.split()[names.split().index("InCsumErrors")])
-    return errors
+    kinds = "Tcp", "Udp", "Udp6", "Icmp"
+    return sum(statistic(host, f"{kind}InCsumErrors") for host in (net.client, net.node) for kind in kinds)
 
 
 def segments(net: Network) -> int:

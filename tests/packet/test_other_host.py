@@ -13,24 +13,19 @@ from gale.dataplane.listening.local_addresses import LocalMacs, mac_number, set_
 from gale.linux.netlink import dumps
 from gale.linux.netlink.client import NetlinkReply
 from gale.linux.netlink.interfaces import interface_index
-from tests.packet.balancer import Balancer
+from tests.packet.balancer import Balancer, mac
+from tests.packet.cases import every_builder
 from tests.packet.dsr import METHODS, DsrBalancer, Method, from_client, ip, tcp
 from tests.packet.live import exchange, reachable, send_both_directions, started
 from tests.packet.network import PRIVATE, PUBLIC, Network, eventually, namespace
-from tests.packet.packets import BUILDERS, PRIVATE_MAC, PUBLIC_MAC, FrameBuilder, builder_id
+from tests.packet.packets import BUILDERS, PRIVATE_MAC, PUBLIC_MAC, FrameBuilder
+from tests.packet.sockets import connections
 
 pytestmark = pytest.mark.thorough("many networks")
 
 
 VIRTUAL, ANOTHER = "00:00:5e:00:01:33", "02:00:00:00:01:03"
 FOREIGN_MACS = (ANOTHER, "ff:ff:ff:ff:ff:ff", "01:00:5e:00:00:01", "33:33:00:00:00:01", "03:bf:c0:00:02:50")
-LO = bytes(6)
-
-every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
-
-
-def mac(text: str) -> bytes:
-    return bytes.fromhex(text.replace(":", ""))
 
 
 def to(address: str, frame: Packet) -> bytes:
@@ -69,14 +64,10 @@ def test_replies_do_not_come_from_the_address_of_a_bond_port(known: Balancer, bu
 
 
 @every_builder
-def test_a_virtual_address_is_ours(known: Balancer, builder: FrameBuilder) -> None:
+def test_an_address_is_ours_on_its_own_side(known: Balancer, builder: FrameBuilder) -> None:
+    """If both interfaces are on one switch, a flooded frame arrives on both. VIRTUAL belongs to both sides."""
     assert known.public(to(VIRTUAL, builder.from_client())).verdict == "forwarded"
     assert known.private(to(VIRTUAL, builder.from_node("SA"))).verdict == "returned"
-
-
-@every_builder
-def test_an_address_is_ours_on_its_own_side(known: Balancer, builder: FrameBuilder) -> None:
-    """If both interfaces are on one switch, a flooded frame arrives on both."""
     assert known.public(to(PRIVATE_MAC, builder.from_client())).verdict == "other_host"
     assert known.private(to(PUBLIC_MAC, builder.from_node("SA"))).verdict == "other_host"
 
@@ -95,21 +86,15 @@ def test_nothing_is_bridged_or_tunnelled_for_others(dsr: DsrBalancer, method: Me
 
 def test_the_interfaces_may_get_other_addresses(net: Network) -> None:
     """An open connection survives the change."""
-    dataplane = started(net)
-    try:
-        with net.listen(8080) as listening, net.connect(80) as client:
-            node, _ = listening.accept()
-            with node:
-                for interface, number in (("public", 1), ("private", 2)):
-                    net.ip(net.balancer, "link", "set", interface, "address", f"02:00:00:00:0a:0{number}")
-                net.ip(net.client, "neigh", "flush", "dev", "eth0")
-                net.ip(net.node, "neigh", "flush", "dev", "eth0")
-                with namespace(net.balancer):
-                    eventually(lambda: reachable(dataplane))
-                assert send_both_directions(client, node, b"abc" * 1000) == (b"abc" * 1000,) * 2
+    with closing(started(net)) as dataplane:
+        with connections(net) as (ends,), namespace(net.balancer):
+            for interface, number in (("public", 1), ("private", 2)):
+                net.ip(net.balancer, "link", "set", interface, "address", f"02:00:00:00:0a:0{number}")
+            for host in (net.client, net.node):
+                net.ip(host, "neigh", "flush", "dev", "eth0")
+            eventually(lambda: reachable(dataplane))
+            assert send_both_directions(*ends, b"abc" * 1000) == (b"abc" * 1000,) * 2
         assert exchange(net, b"abc") == (b"abc", b"abc", PRIVATE)
-    finally:
-        dataplane.close()
 
 
 @pytest.mark.parametrize("mode", ["balance-alb", "balance-tlb"])
@@ -143,8 +128,7 @@ def test_only_the_ports_of_an_adaptive_bond_are_ours(net: Network, monkeypatch: 
 
 def test_a_macvlan_has_an_address_of_ours(net: Network) -> None:
     """keepalived creates such a macvlan for a virtual router."""
-    dataplane = started(net)
-    try:
+    with closing(started(net)) as dataplane:
         for host in (net.client, net.node):
             with namespace(host):  # IPv6 sends multicast frames by itself, which would be counted too.
                 Path("/proc/sys/net/ipv6/conf/eth0/disable_ipv6").write_text("1")
@@ -162,5 +146,3 @@ def test_a_macvlan_has_an_address_of_ours(net: Network) -> None:
         with pytest.raises(TimeoutError):
             net.connect(80, within_s=0.5)
         assert dataplane.verdicts()["other_host"] > before
-    finally:
-        dataplane.close()

@@ -2,17 +2,14 @@
 
 import asyncio
 import shutil
+from contextlib import closing
 
 import pytest
 
 from gale.lb.checks.path_mtu import PathMtuCheck
-from tests.packet import needs
-from tests.packet.network import NODE, Network, namespace, network, run
+from tests.packet.network import NODE, Network, namespace, run
 
-pytestmark = [
-    needs.NAMESPACES,
-    pytest.mark.skipif(shutil.which("nft") is None, reason="needs nft: apt-get install nftables"),
-]
+pytestmark = pytest.mark.skipif(shutil.which("nft") is None, reason="needs nft: apt-get install nftables")
 
 PING = "icmp type echo-request"
 
@@ -30,22 +27,9 @@ PING = "icmp type echo-request"
         (f"{PING} limit rate over 1/minute burst 2 packets drop", {NODE: True}),
     ],
 )
-def test_whether_large_packets_arrive_at_nodes_that_answer_pings(rule: str, expected: dict[str, bool]) -> None:
-    with network() as net:
-        filtered(net, rule)
-        assert check_path(net) == expected
-
-
-def filtered(net: Network, rule: str) -> None:
-    """Make the node drop packets before it processes them, as a router on the path would."""
-    rules = "add table ip path\nadd chain ip path in { type filter hook prerouting priority -300; }\n"
-    run("nsenter", f"--net=/run/netns/{net.node}", "nft", "-f", "-", text=f"{rules}add rule ip path in {rule}\n")
-
-
-def check_path(net: Network) -> dict[str, bool]:
-    with namespace(net.balancer):
-        check = PathMtuCheck()
-    try:
-        return asyncio.run(check.probe({NODE: 1500}))
-    finally:
-        check.close()
+def test_whether_large_packets_arrive_at_nodes_that_answer_pings(net: Network, rule: str, expected: dict) -> None:
+    """The node drops packets before it processes them, as a router on the path would."""
+    rules = f"table ip path {{ chain in {{ type filter hook prerouting priority -300; {rule}; }}; }}"
+    run("ip", "netns", "exec", net.node, "nft", rules)
+    with namespace(net.balancer), closing(PathMtuCheck()) as check:
+        assert asyncio.run(check.probe({NODE: 1500})) == expected

@@ -26,15 +26,16 @@ from gale.node.prepare.undo_log import RUN
 from gale.rpc.node_service import NodeApi
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from gale.types import NodeStatus
-from tests.packet import needs
 from tests.packet.network import eventually, namespace
 from tests.packet.node_host import LB, LB6, NODE6, Net, machine
+from tests.support.about import ROOT
 
-ROOT = Path(__file__).parents[2]
 VIP, VIP6, PORT, NODE_PORT = "10.0.0.80", "fd00::80", 20080, 20070
 START_S = 20
+GALE_NODE = sys.executable, "-m", "gale.cli.node"
+NO_RIGHTS = "setpriv", "--bounding-set=-all", "--inh-caps=-all", "--"
 
-pytestmark = [pytest.mark.thorough("many starts"), needs.NAMESPACES]
+pytestmark = pytest.mark.thorough("many starts")
 
 
 class Gate:
@@ -67,18 +68,15 @@ class Gate:
         return self.last is not None and not self.last[0] and reason in self.last[1]
 
 
-def listeners(mode: str) -> list[Listener]:
-    return [Listener("web", address, PORT, "tcp", PORT, mode, 4) for address in (VIP, VIP6)]
-
-
 @contextmanager
 def load_balancer(net: Net, mode: str) -> Iterator[Gate]:
     """Run the stand-in load balancer in a thread of its own, whose sockets are in the outer namespace."""
     gate, loop = Gate(), asyncio.new_event_loop()
+    listeners = [Listener("web", address, PORT, "tcp", PORT, mode, 4) for address in (VIP, VIP6)]
 
     async def start() -> grpc.aio.Server:
         server = grpc.aio.server()
-        add_NodeServiceServicer_to_server(NodeApi(f"{LB}:9090", gate, listeners(mode), (LB, LB6)), server)
+        add_NodeServiceServicer_to_server(NodeApi(f"{LB}:9090", gate, listeners, (LB, LB6)), server)
         server.add_insecure_port(f"{LB}:{NODE_PORT}")
         await server.start()
         return server
@@ -112,7 +110,7 @@ class Agent:
         paths = os.pathsep.join(path for path in (python_path, str(ROOT)) if path)
         with self.log.open("w") as log:
             self.process = subprocess.Popen(
-                [*command(net), *before, *program(), "--config", str(config)],
+                ["nsenter", f"--net=/run/netns/{net.node}", *before, *GALE_NODE, "--config", str(config)],
                 stderr=log,
                 env={**os.environ, "PYTHONPATH": paths},
             )
@@ -122,24 +120,9 @@ class Agent:
         self.process.wait(START_S)
 
 
-def command(net: Net) -> tuple[str, ...]:
-    return ("nsenter", f"--net=/run/netns/{net.node}")
-
-
-def program() -> tuple[str, ...]:
-    return (sys.executable, "-m", "gale.cli.node")
-
-
 def undo(net: Net) -> subprocess.CompletedProcess[str]:
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    return subprocess.run(
-        [*command(net), *program(), "--undo"],
-        capture_output=True,
-        text=True,
-        env=environment,
-        timeout=START_S,
-        check=False,
-    )
+    command = "nsenter", f"--net=/run/netns/{net.node}", *GALE_NODE, "--undo"
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=START_S, check=False)
 
 
 @pytest.fixture
@@ -226,29 +209,13 @@ def test_killed_and_undone(net: Net, start: Callable[..., Agent], mode: str) -> 
         assert undo(net).returncode == 0, "nothing to undo is no error"
 
 
-@pytest.mark.release("CI kills the preparation in test_prepare.py")
-def test_killed_and_started_again(net: Net, start: Callable[..., Agent]) -> None:
-    """The successor changes nothing, serves at once, and finally undoes its predecessor's changes."""
-    before = net.machine()
-    with load_balancer(net, "l3") as gate:
-        first = start()
-        eventually(lambda: gate.serving, START_S)
-        prepared = net.inside("tc", "filter", "show", "dev", "eth0", "egress"), net.machine()
-        first.end(signal.SIGKILL)
-        gate.last = None
-        second = start()
-        eventually(lambda: gate.last is not None, START_S)
-        assert gate.serving
-        assert (net.inside("tc", "filter", "show", "dev", "eth0", "egress"), net.machine()) == prepared
-        assert "program attached" not in second.log.read_text()
-        second.end(signal.SIGTERM)
-    assert net.machine() == before
-
-
 def test_the_units_capabilities_are_enough_also_for_a_successor(
     net: Net, start: Callable[..., Agent], request: pytest.FixtureRequest
 ) -> None:
-    """They do not include CAP_SYS_ADMIN, which the kernel requires for looking up attached programs by ID."""
+    """The successor of a killed agent changes nothing, serves at once, and finally undoes its predecessor's changes.
+
+    The capabilities do not include CAP_SYS_ADMIN, which the kernel requires for looking up attached programs by ID.
+    """
     before = net.machine()
     rights = ("setpriv", "--bounding-set=-all,+bpf,+perfmon,+net_admin", "--inh-caps=-all", "--")
     pins = Pins("lo")
@@ -257,11 +224,14 @@ def test_the_units_capabilities_are_enough_also_for_a_successor(
     with load_balancer(net, "l3") as gate:
         first = start(*rights)
         eventually(lambda: gate.serving, START_S)
+        prepared = net.inside("tc", "filter", "show", "dev", "eth0", "egress"), net.machine()
         first.end(signal.SIGKILL)
         gate.last = None
         second = start(*rights)
         eventually(lambda: gate.last is not None, START_S)
         assert gate.serving
+        assert (net.inside("tc", "filter", "show", "dev", "eth0", "egress"), net.machine()) == prepared
+        assert "program attached" not in second.log.read_text()
         second.end(signal.SIGTERM)
         assert "program taken off" in second.log.read_text()
     assert net.machine() == before
@@ -271,7 +241,7 @@ def test_the_units_capabilities_are_enough_also_for_a_successor(
 def test_without_rights_it_says_so_and_does_not_serve(net: Net, start: Callable[..., Agent]) -> None:
     before = net.machine()
     with load_balancer(net, "l2") as gate:
-        agent = start("setpriv", "--bounding-set=-all", "--inh-caps=-all", "--")
+        agent = start(*NO_RIGHTS)
         eventually(lambda: gate.refused("need gale-node to run as root"), START_S)
         agent.end(signal.SIGTERM)
     assert net.machine() == before
@@ -280,7 +250,7 @@ def test_without_rights_it_says_so_and_does_not_serve(net: Net, start: Callable[
 
 def test_l4_needs_no_rights(net: Net, start: Callable[..., Agent], tmp_path: Path) -> None:
     with load_balancer(net, "l4") as gate:
-        agent = start("setpriv", "--bounding-set=-all", "--inh-caps=-all", "--")
+        agent = start(*NO_RIGHTS)
         eventually(lambda: gate.serving, START_S)
         assert gate.address6 == NODE6
         agent.end(signal.SIGTERM)

@@ -23,6 +23,7 @@ from gale.types import FlowChoice
 from tests.packet import needs
 from tests.packet.live import SLOTS, WEB, WEB_ON_NODES, add_node, reachable, verdicts_since
 from tests.packet.network import namespace, run
+from tests.packet.sockets import Ends
 from tests.packet.two_balancers import (
     FIRST,
     FLOATING,
@@ -58,7 +59,6 @@ RESETS = "type filter hook input priority 0"
 DROPS = "type filter hook input priority 0; meta l4proto tcp ct state invalid drop"
 REFUSES_GUESSES = "type filter hook prerouting priority -300; tcp ackseq & 0xfffffff == 0x6a1e notrack"
 """This stands in for Linux before 6.1, which does not translate a segment whose numbers are far in the past."""
-Ends = tuple[socket.socket, socket.socket]
 
 
 def slow(*values: object, name: str) -> object:

@@ -3,7 +3,6 @@
 import socket
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
-from dataclasses import replace
 from ipaddress import ip_address
 from itertools import product
 from pathlib import Path
@@ -11,20 +10,13 @@ from pathlib import Path
 import pytest
 
 from gale.dataplane.settings import ListenerOption
+from tests.packet.balancer import with_listeners
 from tests.packet.live import SETTINGS, WEB, WEB_ON_NODES, started
-from tests.packet.network import PUBLIC, PUBLIC6, Network, namespace, run
+from tests.packet.network import PUBLIC, PUBLIC6, Network, namespace
 from tests.packet.oracle.proxy import header
+from tests.packet.spliced import firewall, statistic
 
-PROXIED = replace(
-    SETTINGS,
-    listeners=tuple(
-        replace(listener, options=ListenerOption.PROXY_PROTOCOL) if listener.protocol == "tcp" else listener
-        for listener in SETTINGS.listeners
-    ),
-)
-LOSSY = (
-    "table inet lossy { chain in { type filter hook input priority 0; meta l4proto tcp numgen inc mod 10 0 drop; }; }"
-)
+PROXIED = with_listeners(SETTINGS, "web", options=ListenerOption.PROXY_PROTOCOL)
 ALWAYS_FAST_OPEN = 0x607
 # The loss ends after LOSSY_S, because every consecutive loss doubles the retransmission timeout.
 LOSSY_S, WITHIN_S = 3, 90
@@ -45,7 +37,7 @@ def visit(net: Network, service: str, size: int, start: str) -> None:
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT if start == "data in the ACK" else 30, 1)
         client.connect((service, WEB))
         client.sendall(b"x" * size)
-        address, port, *_ = client.getsockname()
+        address, port, *_ = client.getsockname()  # With Fast Open, the socket may have no peer yet.
         right = header((ip_address(address).packed, port), (ip_address(service).packed, WEB)) + b"x" * size
         with client.makefile("rb") as echoed:
             assert echoed.read(len(right)) == right
@@ -65,20 +57,15 @@ def test_every_start_of_a_connection_under_loss(net: Network, cookies: bool) -> 
             Path("/proc/sys/net/ipv4/tcp_fastopen").write_text(str(ALWAYS_FAST_OPEN))
     with namespace(net.node):
         Path("/proc/sys/net/ipv4/tcp_syncookies").write_text("2" if cookies else "0")
-        run("nft", LOSSY)
-        listening = socket.create_server(("::", WEB_ON_NODES), family=socket.AF_INET6, backlog=999, dualstack_ipv6=True)
-    listening.settimeout(WITHIN_S)
+    listening = net.listen_anywhere(WEB_ON_NODES, WITHIN_S, backlog=999)
     with listening, closing(started(net, PROXIED)) as dataplane, ThreadPoolExecutor(2 * len(cases)) as threads:
         for _ in cases:
             threads.submit(echo, listening)
-        visits = [threads.submit(visit, net, *case) for case in cases]
-        wait(visits, LOSSY_S)
-        with namespace(net.node):
-            run("nft", "delete table inet lossy")
+        with firewall(net.node, "meta l4proto tcp numgen inc mod 10 0 drop"):
+            visits = [threads.submit(visit, net, *case) for case in cases]
+            wait(visits, LOSSY_S)
         assert not [
             (case, future.exception()) for case, future in zip(cases, visits, strict=True) if future.exception()
         ]
         assert cookies or dataplane.verdicts()["proxy_repeated"]
-    for host in (net.client, net.node):
-        with namespace(host):
-            assert run("nstat", "-asz", "TcpInCsumErrors").split()[2] == "0"
+    assert [statistic(host, "TcpInCsumErrors") for host in (net.client, net.node)] == [0, 0]

@@ -1,6 +1,5 @@
 """Test takeovers under live traffic: from released builds, and while packets are forwarded through TC."""
 
-import json
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -11,38 +10,37 @@ import pytest
 
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, replies_use_xdp, started, with_private_card
-from tests.packet.network import Network, eventually
-from tests.packet.restarts import assert_new_connections_work, continuous_traffic
+from tests.packet.network import Network, eventually, run
+from tests.packet.restarts import assert_new_connections_work, continuous_traffic, restarted
 from tests.support import released
 from tests.support.about import ROOT
 
-pytestmark = [
-    pytest.mark.release("it compiles the released builds"),
-    needs.NAMESPACES,
-    needs.ETHTOOL,
-    pytest.mark.timeout(400),
-]
+pytestmark = [pytest.mark.release("it compiles the released builds"), needs.ETHTOOL, pytest.mark.timeout(400)]
 
 START = """
 import os, sys
 from tests.packet.live import SETTINGS4, started
 from tests.packet.network import Network
-started(Network(*sys.argv[1:]), SETTINGS4)
+dataplane = started(Network(*sys.argv[1:]), SETTINGS4)
+print({result}, flush=True)
 os._exit(0)
 """
+
+
+def start_from(folder: Path, net: Network, result: str = "None") -> bytes:
+    """Start the version in this folder in another process, which leaves its programs. Return a value that it prints."""
+    command = [sys.executable, "-c", START.format(result=result), net.client, net.balancer, net.node]
+    return subprocess.check_output(command, cwd=folder, env={"PYTHONPATH": str(folder)}).splitlines()[-1]
 
 
 @pytest.mark.parametrize("version", released.COMMITS)
 def test_from_the_released_build(net: Network, tmp_path: Path, version: str) -> None:
     released.unpack(tmp_path, version)
-    names = net.client, net.balancer, net.node
-    subprocess.run([sys.executable, "-c", START, *names], cwd=tmp_path, env={"PYTHONPATH": str(tmp_path)}, check=True)
+    start_from(tmp_path, net)
     # The kernel drops packets that leave an interface while a qdisc is added to it. Releases before 0.4.0 leave no
     # qdisc behind, so it is added here, before the traffic starts.
     if version < "0.4.0":
-        subprocess.run(
-            ["tc", "-n", net.balancer, "qdisc", "add", "dev", SETTINGS4.public_interface, "clsact"], check=True
-        )
+        run("tc", "-n", net.balancer, "qdisc", "add", "dev", SETTINGS4.public_interface, "clsact")
     with ExitStack() as stack, continuous_traffic(net, stack):
         started(net, replace(SETTINGS4, hook="tc" if version == "0.4.0" else "xdp")).close()
         started(net, SETTINGS4).close()
@@ -51,22 +49,13 @@ def test_from_the_released_build(net: Network, tmp_path: Path, version: str) -> 
 def test_verdicts_are_counted_under_their_names_across_an_upgrade_and_a_downgrade(net: Network, tmp_path: Path) -> None:
     """Version 0.8.0 has a smaller map of verdicts. It cannot use the larger one, and so counts from zero."""
     released.unpack(tmp_path, "0.8.0")
-
-    def start_release() -> dict[str, int]:
-        script = START.replace("started(Network", "dataplane = started(Network").replace(
-            "os._exit", "import json; print(json.dumps(dataplane.verdicts()), flush=True); os._exit"
-        )
-        command = [sys.executable, "-c", script, net.client, net.balancer, net.node]
-        output = subprocess.check_output(command, cwd=tmp_path, env={"PYTHONPATH": str(tmp_path)})
-        return dict(json.loads(output.splitlines()[-1]))
-
-    start_release()
+    start_from(tmp_path, net)
     assert_new_connections_work(net)
     dataplane = started(net, SETTINGS4)
     assert dataplane.verdicts()["opened"] > 0
     assert dataplane.verdicts()["bridged"] == 0
     dataplane.close()
-    assert start_release()["opened"] == 0
+    assert start_from(tmp_path, net, "dataplane.verdicts()['opened']") == b"0"
     assert_new_connections_work(net)
 
 
@@ -77,15 +66,10 @@ def test_a_downgrade_without_detaching_ends_the_forwarding_of_replies_in_xdp(
     """The older release does not know that program, which would otherwise go on with maps that nobody updates."""
     released.unpack(tmp_path, version)
     with_private_card(net)
-
-    def start(folder: Path) -> None:
-        command = [sys.executable, "-c", START, net.client, net.balancer, net.node]
-        subprocess.run(command, cwd=folder, env={"PYTHONPATH": str(folder)}, check=True)
-
-    start(tmp_path)
+    start_from(tmp_path, net)
     for folder in (ROOT, tmp_path, ROOT):
         with ExitStack() as sockets, continuous_traffic(net, sockets):
-            start(folder)
+            start_from(folder, net)
         eventually(lambda: replies_use_xdp(net) == (folder == ROOT))  # noqa: B023
 
 
@@ -95,7 +79,6 @@ def test_while_packets_are_forwarded_through_tc(net: Network) -> None:
     dataplane = started(net, SETTINGS4)
     with ExitStack() as stack, continuous_traffic(net, stack):
         for _ in range(3):
-            dataplane.close()
-            dataplane = started(net, SETTINGS4)
+            dataplane = restarted(net, dataplane, SETTINGS4)
             assert all(hop.handover for hop in dataplane.nodes.next_hops(1))
     dataplane.close()

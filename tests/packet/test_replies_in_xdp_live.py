@@ -18,8 +18,6 @@ from tests.packet.live import (
     SETTINGS,
     SETTINGS4,
     SIDES,
-    WEB,
-    WEB_ON_NODES,
     datagrams,
     exchange,
     loaded,
@@ -31,6 +29,7 @@ from tests.packet.live import (
 )
 from tests.packet.network import UNIT_RIGHTS, Network, namespace, one_arm, run
 from tests.packet.restarts import continuous_traffic, restarted, start_of
+from tests.packet.sockets import connections
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.thorough("loads the programs many times")]
 
@@ -81,14 +80,9 @@ def test_a_node_that_leaves_its_checksums_to_the_card_gets_tc(net: Network) -> N
 
 def test_a_reply_beyond_the_public_mtu_gets_an_icmp_error(net: Network) -> None:
     net.ip(net.balancer, "link", "set", "public", "mtu", "1400")
-    with (
-        closing(started(net, SETTINGS4)) as dataplane,
-        net.listen(WEB_ON_NODES) as listening,
-        net.connect(WEB) as client,
-    ):
-        with listening.accept()[0] as node:
-            node.sendall(DATA[:10_000])
-            assert receive(client, 10_000) == DATA[:10_000]
+    with closing(started(net, SETTINGS4)) as dataplane, connections(net) as ((client, node),):
+        node.sendall(DATA[:10_000])
+        assert receive(client, 10_000) == DATA[:10_000]
         assert dataplane.verdicts()["too_big"] > 0
 
 

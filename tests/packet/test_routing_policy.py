@@ -11,10 +11,7 @@ import pytest
 from gale.linux.netlink.client import NetlinkSocket
 from gale.linux.netlink.policy import read_policy
 from gale.linux.netlink.routes import route_request
-from tests.packet import needs
 from tests.packet.network import namespace, namespaces
-
-pytestmark = needs.NAMESPACES
 
 RTA_GATEWAY = 5
 OWN = {4: "198.51.100.{}", 6: "2001:db8:1::{}"}

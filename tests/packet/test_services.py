@@ -1,7 +1,5 @@
 """Test adding, changing and removing services in running programs, while real connections stay open."""
 
-import asyncio
-import threading
 from contextlib import suppress
 from dataclasses import replace
 
@@ -13,8 +11,6 @@ from gale.core.config.keys import from_table
 from gale.core.config.service import FloatingAddress, Service
 from gale.core.flows.flow_rules import FlowRules
 from gale.dataplane import manager
-from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.bpf.test_run import run_program
 from gale.types import FlowChoice
@@ -22,8 +18,7 @@ from tests.packet import needs
 from tests.packet.live import WEB
 from tests.packet.machine import MAIL, NAMES, SITE, Machine, on_a_machine, run_scenario
 from tests.packet.network import CLIENT, PUBLIC, PUBLIC6, Network
-from tests.packet.restarts import WITHIN_S, OpenConnections, until
-from tests.support.timeouts import WAIT_S
+from tests.packet.restarts import OpenConnections, until
 
 pytestmark = [pytest.mark.thorough("it loads the programs many times"), needs.NAMESPACES, needs.ETHTOOL]
 
@@ -105,33 +100,6 @@ async def test_a_change_that_fails_is_reported_and_stops_nothing_else(machine: M
     OpenConnections(machine.net, machine.stack, [PUBLIC6], udp=False)
     check_alive()
     assert await machine.flows() == {"web": 2, "dns": 1, "mail": 1, "imap": 1}
-
-
-@pytest.mark.release("CI lets a service return in test_swaps.py")
-@on_a_machine
-async def test_a_service_that_returns_while_programs_without_it_load_is_served_throughout(machine: Machine) -> None:
-    loading, may_finish = threading.Event(), threading.Event()
-
-    def load_slowly(settings: DataplaneSettings, old: BpfDataplane, may_wait: bool) -> BpfDataplane:
-        loading.set()
-        may_finish.wait(WAIT_S)
-        return BpfDataplane(settings, old, may_wait)
-
-    both_versions = replace(SITE, addresses=(PUBLIC, PUBLIC6))  # This needs new programs.
-    machine.commit(SITE, NAMES, MAIL)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(manager, "BpfDataplane", load_slowly)
-        machine.commit(both_versions, NAMES)
-        await until(machine.plane, loading.is_set)
-        machine.commit(both_versions, NAMES, MAIL)
-        check_alive = machine.connect(25, 2525)
-        may_finish.set()
-        async with asyncio.timeout(WITHIN_S):
-            while not machine.plane.settled:
-                check_alive()
-                await asyncio.sleep(0)
-    check_alive()
-    OpenConnections(machine.net, machine.stack, [PUBLIC6], udp=False)
 
 
 @on_a_machine

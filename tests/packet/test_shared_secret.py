@@ -14,6 +14,7 @@ from gale.dataplane.programs.pins import REUSED_MAPS
 from gale.dataplane.programs.program import Secrets
 from gale.dataplane.replacing import attachment_monitor
 from gale.dataplane.replacing.takeover import BUCKET_COLLISION
+from gale.dataplane.settings import DataplaneSettings
 from tests.packet import needs
 from tests.packet.balancer import Balancer, hold_for_ever
 from tests.packet.floating import FLOATING
@@ -26,12 +27,7 @@ SECRET = bytes(range(32))
 OWN = replace(SETTINGS, flows=1 << 16)  # The table is so large that ports seldom collide.
 SHARED = replace(OWN, secret=SECRET)
 
-pytestmark = [
-    pytest.mark.thorough("it loads programs of its own"),
-    needs.NAMESPACES,
-    needs.ETHTOOL,
-    pytest.mark.timeout(240),
-]
+pytestmark = [pytest.mark.thorough("it loads programs of its own"), needs.ETHTOOL, pytest.mark.timeout(240)]
 
 
 def test_a_flow_has_the_same_indexes_at_every_load_balancer(bpf: None) -> None:
@@ -77,10 +73,9 @@ def test_open_flows_survive_a_start_with_the_shared_secret(net: Network) -> None
         third.close()
 
 
-def test_the_secret_is_adopted_while_gale_lb_runs(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_secret_is_adopted_while_gale_lb_runs(net: Network) -> None:
     agreed = [b""]
-
-    async def scenario(stack: ExitStack) -> None:
+    with namespace(net.balancer), ExitStack() as stack:
         dataplane = following(stack, agreed)
         await until(dataplane, lambda: not dataplane.inspection.missing_preparation(()))
         connections = await asyncio.to_thread(OpenConnections, net, stack, [PUBLIC, PUBLIC6])
@@ -100,30 +95,23 @@ def test_the_secret_is_adopted_while_gale_lb_runs(net: Network, monkeypatch: pyt
         assert again._current is present
         await asyncio.to_thread(connections.assert_alive)
 
-    with namespace(net.balancer), ExitStack() as stack:
-        asyncio.run(scenario(stack))
 
-
-def following(stack: ExitStack, agreed: list[bytes]) -> DataplaneManager:
-    dataplane = DataplaneManager(OWN, lambda settings: settings, shared_secret=lambda: agreed[0])
+def following(stack: ExitStack, agreed: list[bytes], settings: DataplaneSettings = OWN) -> DataplaneManager:
+    dataplane = DataplaneManager(settings, lambda settings: settings, shared_secret=lambda: agreed[0])
     stack.callback(dataplane.close)
     add_node(dataplane)
     dataplane.attach()
     return dataplane
 
 
-def test_no_flow_is_given_up_for_the_secret(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_flow_is_given_up_for_the_secret(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a small table, IPv4 and IPv6 flows collide under the new secret. It is tried again once they are gone."""
     monkeypatch.setattr(manager, "SECRET_RETRY_S", 0.0)
     monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
     small = replace(SETTINGS, flows=1 << 6)
-
-    async def scenario(stack: ExitStack) -> None:
+    with namespace(net.balancer), ExitStack() as stack:
         agreed = [b""]
-        dataplane = DataplaneManager(small, lambda settings: settings, shared_secret=lambda: agreed[0])
-        stack.callback(dataplane.close)
-        add_node(dataplane)
-        dataplane.attach()
+        dataplane = following(stack, agreed, small)
         await until(dataplane, lambda: not dataplane.inspection.missing_preparation(()))
         connection_sets = [
             await asyncio.to_thread(OpenConnections, net, stack, [PUBLIC, PUBLIC6], udp=False) for _ in range(30)
@@ -138,6 +126,3 @@ def test_no_flow_is_given_up_for_the_secret(net: Network, monkeypatch: pytest.Mo
         for name in ("flows", "returns"):
             dataplane._current._program.maps[name].clear()
         await until(dataplane, lambda: dataplane.settings.secret == SECRET)
-
-    with namespace(net.balancer), ExitStack() as stack:
-        asyncio.run(scenario(stack))

@@ -1,7 +1,6 @@
 """Test with real sockets that spliced connections survive restarts and failovers, or else are reset at both ends."""
 
 import asyncio
-import json
 import shutil
 import socket
 import struct
@@ -9,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from unittest.mock import patch
 
 import pytest
@@ -39,7 +39,7 @@ from tests.packet.live import (
 from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually, namespace, run
 from tests.packet.packets import ROUTER_MAC
 from tests.packet.restarts import restarted
-from tests.packet.sockets import assert_reset
+from tests.packet.sockets import Ends, assert_reset
 from tests.packet.spliced import client_hello, firewall
 from tests.packet.two_balancers import (
     FIRST,
@@ -64,7 +64,7 @@ HELLO = client_hello(SERVER_NAME)
 NAMED_PORT, OTHER_ON_NODES = 443, 8443
 OTHER_NODE = "10.0.0.12"
 DATA = bytes(range(256)) * 200
-Ends = tuple[socket.socket, socket.socket]
+Cluster = tuple[Pair, BpfDataplane, BpfDataplane]
 
 
 def spliced(settings: DataplaneSettings) -> DataplaneSettings:
@@ -94,17 +94,16 @@ def start(net: Network, settings: DataplaneSettings) -> BpfDataplane:
 def connect(net: Network, stack: ExitStack, addresses: tuple[str, ...], ports: tuple[int, ...]) -> list[Ends]:
     """Open a connection to each address and port, and send a ClientHello and an answer."""
     connections = []
-    for address in addresses:
-        with net.listen(WEB_ON_NODES, address="::" if ":" in address else "0.0.0.0") as listening:
-            for port in ports:
-                client = stack.enter_context(net.connect(port, address=address))
-                client.sendall(HELLO)
-                node = stack.enter_context(listening.accept()[0])
-                node.settimeout(WAIT_S)
-                assert receive(node, len(HELLO)) == HELLO
-                node.sendall(b"answer")
-                assert client.recv(9) == b"answer"
-                connections.append((client, node))
+    with net.listen_anywhere(WEB_ON_NODES) as listening:
+        for address, port in product(addresses, ports):
+            client = stack.enter_context(net.connect(port, address=address))
+            client.sendall(HELLO)
+            node = stack.enter_context(listening.accept()[0])
+            node.settimeout(WAIT_S)
+            assert receive(node, len(HELLO)) == HELLO
+            node.sendall(b"answer")
+            assert client.recv(9) == b"answer"
+            connections.append((client, node))
     return connections
 
 
@@ -133,8 +132,7 @@ def test_connections_survive_restarts_and_new_tables(net: Network, stack: ExitSt
 
 
 async def test_flows_are_listed_and_both_of_their_ends_are_reset(net: Network, stack: ExitStack) -> None:
-    with namespace(net.balancer):
-        dataplane = start(net, spliced(SETTINGS))
+    with namespace(net.balancer), closing(start(net, spliced(SETTINGS))) as dataplane:
         dataplane.flows.follow(FlowRules())
         connections = connect(net, stack, (PUBLIC, PUBLIC6), (WEB, NAMED_PORT))
         # Neither end of this one has sent a byte, so its client's ACK still has a valid cookie.
@@ -144,7 +142,6 @@ async def test_flows_are_listed_and_both_of_their_ends_are_reset(net: Network, s
         assert sorted((flow.service, flow.port) for flow in flows) == 2 * [("shop", NAMED_PORT)] + 3 * [("web", WEB)]
         assert await dataplane.flows.kill(FlowChoice()) == len(connections)
         await assert_reset(*(end for ends in connections for end in ends))
-        dataplane.close()
 
 
 @pytest.mark.release
@@ -165,45 +162,36 @@ def test_the_programs_splice_until_the_last_spliced_connection_has_ended(net: Ne
     dataplane.close()
 
 
+async def assert_greeted(client: socket.socket, listening: socket.socket, dataplane: BpfDataplane) -> None:
+    """Do gale-lb's regular work until the server has accepted the client, and let it speak first."""
+    await timeouts.eventually(lambda: (dataplane.refresh_neighbours(), is_readable(listening))[1])
+    with listening.accept()[0] as server:
+        server.sendall(b"220")
+        assert client.recv(3) == b"220"
+
+
 @pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
 async def test_a_client_that_waits_for_a_greeting_survives_a_lost_syn(net: Network, stack: ExitStack) -> None:
-    def nft(rules: str) -> None:
-        run("ip", "netns", "exec", net.node, "nft", "-f", "-", text=rules)
-
-    with namespace(net.balancer):
-        dataplane = start(net, spliced(SETTINGS))
-        stack.callback(dataplane.close)
+    with namespace(net.balancer), closing(start(net, spliced(SETTINGS))) as dataplane:
         listening = stack.enter_context(net.listen(WEB_ON_NODES))
-        nft("table ip lose { chain in { type filter hook input priority 0; tcp flags syn counter drop; }; }")
-        client = stack.enter_context(net.connect(WEB))
-        eventually(lambda: "packets 1" in run("ip", "netns", "exec", net.node, "nft", "list", "ruleset"))
-        nft("delete table ip lose")
-        accepting = asyncio.create_task(asyncio.to_thread(listening.accept))
-        await timeouts.eventually(lambda: (dataplane.refresh_neighbours(), accepting.done())[1])
-        stack.enter_context(accepting.result()[0]).sendall(b"220")
-        assert client.recv(3) == b"220"
+        with firewall(net.node, "tcp flags syn counter drop"):
+            client = stack.enter_context(net.connect(WEB))
+            eventually(lambda: "packets 1" in run("ip", "netns", "exec", net.node, "nft", "list", "ruleset"))
+        await assert_greeted(client, listening, dataplane)
 
 
 @pytest.mark.parametrize("address", [PUBLIC, PUBLIC6])
-async def test_a_client_that_waits_for_a_greeting_is_served_once_there_is_a_member(
-    net: Network, stack: ExitStack, address: str
-) -> None:
-    with namespace(net.balancer):
-        dataplane = start(net, spliced(SETTINGS))
-        stack.callback(dataplane.close)
-        listening = stack.enter_context(net.listen(WEB_ON_NODES, address="::" if ":" in address else "0.0.0.0"))
+async def test_a_client_that_waits_for_a_greeting_is_served_once_there_is_a_member(net: Network, address: str) -> None:
+    with namespace(net.balancer), closing(start(net, spliced(SETTINGS))) as dataplane:
         dataplane.perform(SetSlots("web", bytes(2 * SLOTS)))
-        client = stack.enter_context(net.connect(WEB, address=address))
-        eventually(lambda: dataplane.verdicts()["no_node"])
-        dataplane.perform(SetSlots("web", b"\1\0" * SLOTS))
-        accepting = asyncio.create_task(asyncio.to_thread(listening.accept))
-        await timeouts.eventually(lambda: (dataplane.refresh_neighbours(), accepting.done())[1])
-        stack.enter_context(accepting.result()[0]).sendall(b"220")
-        assert client.recv(3) == b"220"
+        with net.listen_anywhere(WEB_ON_NODES) as listening, net.connect(WEB, address=address) as client:
+            eventually(lambda: dataplane.verdicts()["no_node"])
+            dataplane.perform(SetSlots("web", b"\1\0" * SLOTS))
+            await assert_greeted(client, listening, dataplane)
 
 
 @pytest.fixture(scope="module")
-def cluster(bpf: None) -> Iterator[tuple[Pair, BpfDataplane, BpfDataplane]]:
+def cluster(bpf: None) -> Iterator[Cluster]:
     """Provide two load balancers whose listeners have different numbers."""
     settings = spliced(FIRST)
     others = replace(
@@ -211,13 +199,12 @@ def cluster(bpf: None) -> Iterator[tuple[Pair, BpfDataplane, BpfDataplane]]:
     )
     with switched() as pair:
         first, second = start(pair.first, settings), start(pair.second, others)
-        yield pair, first, second
-        first.close()
-        second.close()
+        with closing(first), closing(second):
+            yield pair, first, second
 
 
 @pytest.fixture
-def held(cluster: tuple[Pair, BpfDataplane, BpfDataplane]) -> tuple[Pair, BpfDataplane, BpfDataplane]:
+def held(cluster: Cluster) -> Cluster:
     """Give the address to the first load balancer, and empty the flow tables."""
     pair, first, second = cluster
     for dataplane in (first, second):
@@ -231,16 +218,12 @@ def held(cluster: tuple[Pair, BpfDataplane, BpfDataplane]) -> tuple[Pair, BpfDat
 
 
 def sent_by(dataplane: BpfDataplane) -> list[SharedFlows]:
-    assert dataplane.sharing
     parts = (part for part in dataplane.sharing.everything() if part.entries)
     return [flows_from_batch(flow_batch(FlowSyncMessage(part, True))).flows for part in parts]
 
 
-def test_replicated_connections_survive_a_failover_and_younger_ones_are_reset(
-    held: tuple[Pair, BpfDataplane, BpfDataplane], stack: ExitStack
-) -> None:
+def test_replicated_connections_survive_a_failover_and_younger_ones_are_reset(held: Cluster, stack: ExitStack) -> None:
     pair, first, second = held
-    assert second.sharing
     replicated = connect(pair.first, stack, (FLOATING, FLOATING6), (WEB, NAMED_PORT))
     parts = sent_by(first)
     assert sum(part.count for part in parts) == len(replicated)
@@ -257,9 +240,7 @@ def test_replicated_connections_survive_a_failover_and_younger_ones_are_reset(
     assert sorted(flow.service for flow in flows) == ["shop", "shop", "web", "web"]
 
 
-def test_connections_that_only_the_kernel_has_replicated_survive_a_failover(
-    held: tuple[Pair, BpfDataplane, BpfDataplane], stack: ExitStack
-) -> None:
+def test_connections_that_only_the_kernel_has_replicated_survive_a_failover(held: Cluster, stack: ExitStack) -> None:
     pair, first, second = held
     mirror_between(first, second)
     young = connect(pair.first, stack, (FLOATING, FLOATING6), (WEB, NAMED_PORT))
@@ -271,14 +252,13 @@ def test_connections_that_only_the_kernel_has_replicated_survive_a_failover(
 
 
 def test_the_new_holder_does_not_open_a_connection_that_a_node_has_accepted_a_second_time(
-    held: tuple[Pair, BpfDataplane, BpfDataplane], stack: ExitStack
+    held: Cluster, stack: ExitStack
 ) -> None:
     """The flow is gone, as after the death of its node, but the client's cookie is still valid."""
     pair, first, second = held
     mirror_between(first, second)
     listening = stack.enter_context(pair.first.listen(WEB_ON_NODES, address="0.0.0.0"))
-    with namespace(pair.first.client):
-        client = stack.enter_context(socket.create_connection((FLOATING, WEB), WAIT_S))
+    client = stack.enter_context(pair.first.connect(WEB, address=FLOATING))
     stack.enter_context(listening.accept()[0])
     moves(pair, first, second)
     for name in ("flows", "returns"):
@@ -289,7 +269,7 @@ def test_the_new_holder_does_not_open_a_connection_that_a_node_has_accepted_a_se
 
 
 def test_a_request_is_not_repeated_if_the_message_and_the_nodes_acknowledgement_are_lost(
-    held: tuple[Pair, BpfDataplane, BpfDataplane], stack: ExitStack
+    held: Cluster, stack: ExitStack
 ) -> None:
     pair, first, second = held
     listening = stack.enter_context(pair.first.listen(WEB_ON_NODES, address="0.0.0.0"))
@@ -336,11 +316,7 @@ LOST_REQUEST = f"ip daddr {OTHER_NODE} tcp dport {WEB_ON_NODES} tcp flags & syn 
     ids=["mirrored", "not replicated", "the request is lost"],
 )
 def test_a_former_holder_does_not_finish_opening_a_connection_that_another_one_has_served(
-    held: tuple[Pair, BpfDataplane, BpfDataplane],
-    stack: ExitStack,
-    service: str,
-    loss: tuple[str, str],
-    is_mirrored: bool,
+    held: Cluster, stack: ExitStack, service: str, loss: tuple[str, str], is_mirrored: bool
 ) -> None:
     """The address moves while a node's handshake is incomplete. It is back when that node repeats its SYN/ACK."""
     pair, first, second = held
@@ -371,12 +347,9 @@ def test_a_former_holder_does_not_finish_opening_a_connection_that_another_one_h
         assert_transfers([(client, node)])
 
 
-def test_a_port_that_was_reused_for_another_name_survives_a_failover(
-    held: tuple[Pair, BpfDataplane, BpfDataplane], stack: ExitStack
-) -> None:
+def test_a_port_that_was_reused_for_another_name_survives_a_failover(held: Cluster, stack: ExitStack) -> None:
     """The first connection's entry is replaced before its end has been replicated."""
     pair, first, second = held
-    assert second.sharing
     port = 0
     for hello, target in ((client_hello("other.example"), OTHER_ON_NODES), (HELLO, WEB_ON_NODES)):
         stack.close()
@@ -396,11 +369,8 @@ def test_a_port_that_was_reused_for_another_name_survives_a_failover(
     assert_transfers([(client, node)])
 
 
-def test_no_spliced_flow_is_taken_without_its_splice(
-    held: tuple[Pair, BpfDataplane, BpfDataplane], stack: ExitStack
-) -> None:
+def test_no_spliced_flow_is_taken_without_its_splice(held: Cluster, stack: ExitStack) -> None:
     pair, first, second = held
-    assert second.sharing
     connect(pair.first, stack, (FLOATING,), (WEB, NAMED_PORT))
     parts = sent_by(first)
     # Releases without splicing drop the flows of listeners that they do not have, and all of theirs are TCP or UDP.
@@ -413,12 +383,10 @@ def test_no_spliced_flow_is_taken_without_its_splice(
     assert sent_by(second) == []
 
 
-def test_cookies_follow_a_step_of_the_clock(net: Network, stack: ExitStack) -> None:
+def test_cookies_follow_a_step_of_the_clock(net: Network) -> None:
     """Other load balancers accept a cookie only if its epoch, whose lowest bit it shows, fits the time of day."""
-    with namespace(net.balancer):
-        dataplane = start(net, spliced(SETTINGS))
-        stack.callback(dataplane.close)
-        own_mac = json.loads(run("ip", "-n", net.balancer, "-json", "link", "show", "public"))[0]["address"]
+    with namespace(net.balancer), closing(start(net, spliced(SETTINGS))) as dataplane:
+        own_mac = net.mac(net.balancer, "public")
         syn = bytes(Ether(src=ROUTER_MAC, dst=own_mac) / IP(src="192.0.2.7", dst=PUBLIC) / TCP(dport=WEB))
         for epoch in (50_000_000, 60_000_001):
             with patch("time.time_ns", return_value=(epoch << 35) + 10**9):

@@ -3,7 +3,6 @@
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -15,15 +14,10 @@ from gale.dataplane.host.setup import detach
 from gale.linux.netlink.cards import card_of
 from gale.linux.netlink.ethtool import features
 from gale.linux.netlink.offloads import check_interfaces, read_interface_stack
-from tests.packet import needs
 from tests.packet.live import SETTINGS4, exchange, started
-from tests.packet.network import PRIVATE, PUBLIC, Network, namespace, network
+from tests.packet.network import PRIVATE, PUBLIC, Network, namespace
 
-pytestmark = [
-    pytest.mark.thorough("many networks"),
-    needs.NAMESPACES,
-    pytest.mark.usefixtures("bpf"),
-]
+pytestmark = pytest.mark.thorough("many networks")
 
 LINUX = tuple(map(int, os.uname().release.split(".")[:2]))
 KINDS = {
@@ -33,10 +27,9 @@ KINDS = {
 
 
 @pytest.fixture
-def net() -> Iterator[Network]:
-    with network() as net:
-        net.offload(net.balancer, "gro", "on", interface="public")
-        yield net
+def net(net: Network) -> Network:
+    net.offload(net.balancer, "gro", "on", interface="public")
+    return net
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -49,8 +42,7 @@ def test_segments_are_not_merged_below(net: Network, kind: str) -> None:
     if kind == "bridge":
         net.ip(net.balancer, "link", "set", "public", "master", "over")
     net.address(net.balancer, "over", (PUBLIC,))
-    lower_mac = net.ip(net.balancer, "link", "show", "public").split("link/ether ")[1].split()[0]
-    learned = ("neighbour", "replace", PUBLIC, "lladdr", lower_mac, "dev", "eth0", "nud", "stale")
+    learned = ("neighbour", "replace", PUBLIC, "lladdr", net.mac(net.balancer, "public"), "dev", "eth0", "nud", "stale")
     net.ip(net.client, *learned)
     dataplane = started(net, replace(SETTINGS4, public_interface="over"))
     with namespace(net.balancer):

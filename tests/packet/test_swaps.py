@@ -24,7 +24,7 @@ from gale.types import FlowChoice
 from tests.packet import needs
 from tests.packet.machine import MAIL, NAMES, SITE, Machine, on_a_machine, run_scenario
 from tests.packet.network import PUBLIC, PUBLIC6, Network
-from tests.packet.restarts import until
+from tests.packet.restarts import WITHIN_S, OpenConnections, until
 from tests.packet.two_balancers import FLOATING, FOR_EVER_MS, SOURCE
 
 pytestmark = [pytest.mark.thorough("it loads the programs many times"), needs.NAMESPACES, needs.ETHTOOL]
@@ -153,6 +153,28 @@ def test_changes_in_every_phase_of_a_swap_harm_no_wanted_service(
 
     monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
     run_scenario(net, scenario)
+
+
+@pytest.mark.release("CI lets a service return in the test above")
+@on_a_machine
+async def test_a_service_that_returns_while_programs_without_it_load_is_served_throughout(machine: Machine) -> None:
+    both_versions, checks = replace(SITE, addresses=(PUBLIC, PUBLIC6)), []  # This needs new programs.
+
+    def bring_back(phase: str) -> None:
+        if phase == "BpfDataplane" and not checks:
+            machine.commit(both_versions, NAMES, MAIL)
+            checks.append(machine.connect(25, 2525))
+
+    machine.commit(SITE, NAMES, MAIL)
+    with in_each_phase(bring_back):
+        machine.commit(both_versions, NAMES)
+        await until(machine.plane, lambda: checks)
+        async with asyncio.timeout(WITHIN_S):
+            while not machine.plane.settled:
+                checks[0]()
+                await asyncio.sleep(0)
+    checks[0]()
+    OpenConnections(machine.net, machine.stack, [PUBLIC6], udp=False)
 
 
 @pytest.mark.parametrize("floats", [pytest.param(False, marks=pytest.mark.release), True])

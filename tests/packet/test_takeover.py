@@ -21,9 +21,9 @@ from gale.dataplane.hairpin.pair import VethPair
 from gale.dataplane.host.interface_lock import lock_interfaces
 from gale.dataplane.host.setup import detach
 from gale.dataplane.programs.pins import REUSED_MAPS, Pins, PreviousInstance
-from gale.dataplane.programs.program import load_source
+from gale.dataplane.programs.program import PRIVATE_PROGRAM, PUBLIC_PROGRAM, load_source
 from gale.dataplane.replacing.state import Need
-from gale.dataplane.settings import DataplaneSettings, Listener
+from gale.dataplane.settings import Listener
 from gale.errors import DataplaneError
 from gale.linux.bpf import compiler, jiffies
 from gale.linux.bpf.headers import BPF_DIRECTORY, verdicts
@@ -31,22 +31,11 @@ from gale.linux.bpf.syscall import map_info, pin, pinned, program_info
 from gale.linux.netlink import attach
 from tests.packet import needs
 from tests.packet.attached import detach_filter, xdp_program
-from tests.packet.live import SETTINGS, SLOTS, WEB, loaded, started
+from tests.packet.live import SETTINGS, SETTINGS4, SLOTS, WEB, WEB_ON_NODES, loaded, started
 from tests.packet.network import PUBLIC, PUBLIC6, UNIT_RIGHTS, Network, namespace, one_arm, run
 from tests.packet.restarts import OpenConnections, assert_new_connections_work, ids, killed_at, restarted, start_of
 
-BOTH_VERSIONS = SETTINGS
-IPV4 = replace(SETTINGS, listeners=tuple(listener for listener in SETTINGS.listeners if ":" not in listener.address))
-"""These settings compile in half the time."""
-
-PUBLIC_PROGRAM, PRIVATE_PROGRAM = "gale_public", "gale_private"
-
-pytestmark = [
-    pytest.mark.thorough("many programs"),
-    needs.NAMESPACES,
-    needs.ETHTOOL,
-    pytest.mark.timeout(240),
-]
+pytestmark = [pytest.mark.thorough("many programs"), needs.ETHTOOL, pytest.mark.timeout(240)]
 
 
 @pytest.fixture
@@ -62,6 +51,12 @@ def find_previous(net: Network) -> PreviousInstance:
     return old
 
 
+def remove_programs(net: Network) -> None:
+    with namespace(net.balancer):
+        attach.detach_xdp("public", PUBLIC_PROGRAM)
+        detach_filter("private", PRIVATE_PROGRAM)
+
+
 # Restarts
 
 
@@ -70,11 +65,11 @@ def test_flows_outlive_gale_lb(net: Network, stack: ExitStack) -> None:
     """Flows and listener numbers survive a restart.
 
     They also survive if no program is attached any more, as after a driver reload. The maps are then found by their
-    pins.
+    pins. If those are removed too, the running gale-lb restores both.
     """
-    first = started(net, BOTH_VERSIONS)
+    first = started(net, SETTINGS)
     connections = OpenConnections(net, stack, [PUBLIC, PUBLIC6])
-    second = loaded(net, BOTH_VERSIONS)
+    second = loaded(net, SETTINGS)
     connections.assert_alive()
     assert_new_connections_work(net)
     with namespace(net.balancer):
@@ -89,20 +84,29 @@ def test_flows_outlive_gale_lb(net: Network, stack: ExitStack) -> None:
     connections.assert_alive()
     assert_new_connections_work(net)
 
-    with namespace(net.balancer):
-        attach.detach_xdp("public", PUBLIC_PROGRAM)
-        detach_filter("private", PRIVATE_PROGRAM)
-    third = restarted(net, second, BOTH_VERSIONS)
+    remove_programs(net)
+    third = restarted(net, second, SETTINGS)
     assert ids(start_of(third), "flows", "returns") == ids(start_of(first), "flows", "returns")
+    connections.assert_alive()
+
+    remove_programs(net)
+    with namespace(net.balancer):
+        shutil.rmtree(Pins("public").folder / "maps")
+        assert [line.split(": ", 1)[1] for line in third.verify()] == [
+            "gale's XDP program was not attached",
+            "the filter gale_private was not attached",
+            "other maps than those in use were pinned there",
+        ]
+        assert third.verify() == ()
     connections.assert_alive()
     first.close()
     third.close()
 
 
 def test_a_start_may_be_killed_at_every_step(net: Network, stack: ExitStack) -> None:
-    first = started(net, IPV4)
+    first = started(net, SETTINGS4)
     connections = OpenConnections(net, stack)
-    second = loaded(net, IPV4)
+    second = loaded(net, SETTINGS4)
     tables = ids(start_of(first), "flows", "returns")
     for steps in range(len(start_of(second).steps()) + 1):
         killed_at(net, start_of(second), steps)
@@ -111,7 +115,7 @@ def test_a_start_may_be_killed_at_every_step(net: Network, stack: ExitStack) -> 
         assert ids(find_previous(net), "flows", "returns") == tables, f"after {steps} steps"
     second.close()
     killed_at(net, start_of(second), 4)
-    third = restarted(net, first, IPV4)
+    third = restarted(net, first, SETTINGS4)
     connections.assert_alive()
     with namespace(net.balancer):
         assert third.verify() == ()
@@ -141,8 +145,8 @@ def find_unprivileged(net: Network) -> dict[str, Any]:
 
 def test_the_running_maps_are_found_without_cap_sys_admin(net: Network, stack: ExitStack) -> None:
     """This holds wherever the previous start was killed, even while the pins belong to two different starts."""
-    first = started(net, IPV4)
-    second = loaded(net, IPV4)
+    first = started(net, SETTINGS4)
+    second = loaded(net, SETTINGS4)
     steps = len(start_of(second).steps())
     for taken in (0, 1, 4, 7, steps):
         killed_at(net, start_of(second), taken)
@@ -180,9 +184,9 @@ def _pin_again(source: str, target: str) -> None:
 def test_slots_that_move_while_there_is_no_gale_lb(net: Network) -> None:
     """The slots are compared with those that the previous start left, whatever numbers their services had."""
     near = Listener("near", PUBLIC, 81, "tcp", 81, "l2")
-    first = started(net, replace(IPV4, listeners=(*IPV4.listeners, near)))
+    first = started(net, replace(SETTINGS4, listeners=(*SETTINGS4.listeners, near)))
     first.perform(SetSlots("near", b"\1\0" * SLOTS))
-    dataplane, settings = first, replace(IPV4, listeners=(near, *IPV4.listeners))
+    dataplane, settings = first, replace(SETTINGS4, listeners=(near, *SETTINGS4.listeners))
     for owner, moved in ((1, 0), (2, SLOTS), (2, SLOTS)):
         dataplane = restarted(net, dataplane, settings)
         tables = start_of(dataplane).maps.slots.tables
@@ -203,8 +207,8 @@ def test_slots_that_move_while_there_is_no_gale_lb(net: Network) -> None:
 def test_learning_begins_at_the_swap_however_long_the_start_takes(net: Network, in_place: bool) -> None:
     """The previous programs know of neither the new mode nor the moved slots, so they pin no connections."""
     near = Listener("near", PUBLIC, 81, "tcp", 81, "l2")
-    before = replace(IPV4, listeners=(*IPV4.listeners, near), learning_s=0.1)
-    after = replace(before, listeners=(*IPV4.listeners, replace(near, mode="l4")))
+    before = replace(SETTINGS4, listeners=(*SETTINGS4.listeners, near), learning_s=0.1)
+    after = replace(before, listeners=(*SETTINGS4.listeners, replace(near, mode="l4")))
     first = started(net, before)
     first.perform(SetSlots("near", b"\1\0" * SLOTS))
     first.close()
@@ -255,9 +259,9 @@ def test_tables_of_another_layout_are_migrated_and_a_start_may_be_killed_at_ever
     net: Network, stack: ExitStack, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     with older_build(monkeypatch, tmp_path):
-        first = started(net, IPV4)
+        first = started(net, SETTINGS4)
     connections = OpenConnections(net, stack)
-    second = loaded(net, IPV4)
+    second = loaded(net, SETTINGS4)
     start = start_of(second)
     assert start.program.adopted == set(REUSED_MAPS) - {"flows", "returns"}
     swapped = [step.__name__ for step in start.steps()].index("_swap")
@@ -277,10 +281,10 @@ def test_tables_of_another_layout_are_migrated_and_a_start_may_be_killed_at_ever
 
 @pytest.mark.release("CI migrates tables in test_table_migration.py")
 def test_tables_of_another_size_are_migrated(net: Network, stack: ExitStack) -> None:
-    dataplane = started(net, IPV4)
+    dataplane = started(net, SETTINGS4)
     connection_sets = [OpenConnections(net, stack), *(OpenConnections(net, stack, udp=False) for _ in range(50))]
-    for flows in (IPV4.flows << 4, IPV4.flows >> 2):
-        dataplane = restarted(net, dataplane, replace(IPV4, flows=flows))
+    for flows in (SETTINGS4.flows << 4, SETTINGS4.flows >> 2):
+        dataplane = restarted(net, dataplane, replace(SETTINGS4, flows=flows))
         assert start_of(dataplane).program.adopted == set(REUSED_MAPS) - {"flows", "returns", "sequences"}
         for connections in connection_sets:
             connections.assert_alive()
@@ -294,12 +298,12 @@ def test_counts_keep_their_names_if_the_previous_version_has_other_verdicts(net:
     names = [verdict.name for verdict in verdicts()]
     previous = {"fewer": names[:-8], "reversed": names[::-1], "renamed": ["gone", *names[1:], "newer"]}[change]
     with patch("gale.dataplane.programs.pins._verdicts", return_value=previous):
-        first = started(net, IPV4)
+        first = started(net, SETTINGS4)
     counters = start_of(first).program.maps["verdicts"]
     for index in range(len(previous)):  # The lower half of each count is left to real packets.
         counters.update(index, ((index + 1) << 32).to_bytes(counters.value_size, sys.byteorder))
     previous_id = counters.id
-    second = restarted(net, first, IPV4)
+    second = restarted(net, first, SETTINGS4)
     assert {name: count >> 32 for name, count in second.verdicts().items()} == {
         name: previous.index(name) + 1 if name in previous else 0 for name in names
     }
@@ -310,33 +314,22 @@ def test_counts_keep_their_names_if_the_previous_version_has_other_verdicts(net:
 # Other settings
 
 
-def changed(**changes: Any) -> DataplaneSettings:
-    """Return settings with changes to the listener of "web"."""
-    web, *others = IPV4.listeners
-    return replace(IPV4, listeners=(replace(web, **changes), *others))
-
-
 def test_flows_continue_as_they_began(net: Network, stack: ExitStack) -> None:
     """They survive another target port, an additional service, another mode, and the return to the original
     settings."""
-    dataplane = started(net, IPV4)
+    web, dns = SETTINGS4.listeners
+    dataplane = started(net, SETTINGS4)
     connections = OpenConnections(net, stack)
-
-    dataplane = restarted(net, dataplane, changed(target_port=9090))
-    connections.assert_alive()
-    assert_new_connections_work(net, 9090)
-
-    more = Listener("more", PUBLIC, 8000, "tcp", 8000)
-    dataplane = restarted(net, dataplane, replace(IPV4, listeners=(more, *IPV4.listeners)))
-    connections.assert_alive()
-    assert_new_connections_work(net)
-
-    dataplane = restarted(net, dataplane, changed(mode="l2", target_port=WEB))
-    connections.assert_alive()
-
-    dataplane = restarted(net, dataplane, IPV4)
-    connections.assert_alive()
-    assert_new_connections_work(net)
+    for listeners, target_port in (
+        ((replace(web, target_port=9090), dns), 9090),
+        ((Listener("more", PUBLIC, 8000, "tcp", 8000), web, dns), WEB_ON_NODES),
+        ((replace(web, mode="l2", target_port=WEB), dns), None),  # The node is not prepared for new connections in l2.
+        ((web, dns), WEB_ON_NODES),
+    ):
+        dataplane = restarted(net, dataplane, replace(SETTINGS4, listeners=listeners))
+        connections.assert_alive()
+        if target_port:
+            assert_new_connections_work(net, target_port)
     dataplane.close()
 
 
@@ -348,27 +341,13 @@ def programs_on(net: Network) -> str:
         return run("tc", "filter", "show", "dev", "private", "ingress") + run("tc", "qdisc", "show", "dev", "private")
 
 
-def test_nothing_is_left(net: Network) -> None:
-    before = programs_on(net)
-    started(net, IPV4).close()
-    assert_pins_are_ignored_elsewhere(net)
-    with namespace(net.balancer):
-        folder = Pins("public").folder
-        assert folder.is_dir()
-        detach("public", "private")
-        detach("public", "private")
-        assert xdp_program("public") is None
-        assert Pins("public").find() is None
-    assert programs_on(net) == before
-    assert not folder.exists()
-
-
 def test_another_public_interface(net: Network) -> None:
     """gale detaches from the previous interface, unless another gale-lb runs there. Nothing remains in the end."""
     before = programs_on(net)
-    settings = replace(IPV4, public_interface="other")
+    settings = replace(SETTINGS4, public_interface="other")
     net.add_link("other", ("203.0.113.1",), net.client, "eth1", ("203.0.113.7",))
-    started(net, IPV4).close()
+    started(net, SETTINGS4).close()
+    assert_pins_are_ignored_elsewhere(net)
     with namespace(net.balancer):
         folder = Pins("public").folder
         with lock_interfaces("public"):
@@ -379,7 +358,10 @@ def test_another_public_interface(net: Network) -> None:
         assert attach.interfaces_with(PUBLIC_PROGRAM) == ["other", VethPair("other").far]
         assert not folder.exists()
         assert len(attach.filters("private", PRIVATE_PROGRAM)) == 1
-        detach("other", "private")
+        for _ in range(2):  # A second time does no harm.
+            detach("other", "private")
+        assert Pins("other").find() is None
+        assert not Pins("other").folder.exists()
         assert not attach.interfaces_with(PUBLIC_PROGRAM)
     assert programs_on(net) == before
 
@@ -391,7 +373,7 @@ def test_foreign_programs_and_qdiscs_stay(net: Network) -> None:
     with namespace(net.balancer):
         run("tc", "qdisc", "add", "dev", "private", "clsact")
         before = programs_on(net)
-        dataplane = loaded(net, IPV4)
+        dataplane = loaded(net, SETTINGS4)
         attach.attach_xdp("public", foreign.fds["foreign"], "foreign")
         with pytest.raises(DataplaneError, match="another XDP program is attached, 'foreign'"):
             dataplane.attach()
@@ -405,28 +387,8 @@ def test_foreign_programs_and_qdiscs_stay(net: Network) -> None:
     assert programs_on(net) == before
 
 
-@pytest.mark.release("CI removes them in test_attachment_monitor.py")
-def test_programs_and_pins_that_others_remove_are_restored(net: Network, stack: ExitStack) -> None:
-    dataplane = started(net, IPV4)
-    connections = OpenConnections(net, stack)
-    with namespace(net.balancer):
-        assert dataplane.verify() == ()
-        attach.detach_xdp("public", PUBLIC_PROGRAM)
-        detach_filter("private", PRIVATE_PROGRAM)
-        shutil.rmtree(Pins("public").folder / "maps")
-        repairs = dataplane.verify()
-        assert [line.split(": ", 1)[1] for line in repairs] == [
-            "gale's XDP program was not attached",
-            "the filter gale_private was not attached",
-            "other maps than those in use were pinned there",
-        ]
-        assert dataplane.verify() == ()
-    connections.assert_alive()
-    dataplane.close()
-
-
 def test_one_interface_for_both_sides(bpf: None, stack: ExitStack) -> None:
-    settings = replace(IPV4, public_interface="arm", private_interface="arm")
+    settings = replace(SETTINGS4, public_interface="arm", private_interface="arm")
     with one_arm() as net:
         first = started(net, settings)
         assert first.attachments == {"arm": "native, tc"}

@@ -158,7 +158,6 @@ def test_server_names_and_the_hairpin(net: Network) -> None:
 
 
 def test_a_client_and_a_server_on_the_load_balancer(net: Network) -> None:
-    net.ip(net.balancer, "link", "set", "lo", "up")
     with closing(started(net)) as dataplane:
         here = replace(net, client=net.balancer)
         _, samples = watched(dataplane, lambda: exchange(here, DATA))

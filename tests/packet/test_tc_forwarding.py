@@ -45,10 +45,10 @@ from tests.packet.network import (
     eventually,
     namespace,
     one_arm,
+    raw_socket,
 )
-from tests.packet.oracle.proxy import header
 from tests.packet.restarts import start_of
-from tests.packet.spliced import ADDRESSES, Site, firewall, statistic, sysctl
+from tests.packet.spliced import ADDRESSES, Site, firewall, header_for, statistic, sysctl
 from tests.packet.two_balancers import FLOATING, FLOATING6, FOR_EVER_MS, mac_of, resolve_mac
 from tests.support.timeouts import WAIT_S, is_readable
 
@@ -104,10 +104,7 @@ def packets_through(net: Network, pair: VethPair) -> int:
 def connection(
     client_host: str, server_host: str, address: str, port: int, server_port: int = WEB_ON_NODES
 ) -> Iterator[tuple[socket.socket, socket.socket]]:
-    with namespace(server_host):
-        listening = socket.create_server(("::", server_port), family=socket.AF_INET6, dualstack_ipv6=True)
-    listening.settimeout(WAIT_S)
-    with listening, namespace(client_host):
+    with Network(client_host, "", server_host).listen_anywhere(server_port) as listening, namespace(client_host):
         client = socket.create_connection((address, port), WAIT_S)
         server = listening.accept()[0]
     server.settimeout(WAIT_S)
@@ -123,10 +120,8 @@ def assert_stays_whole(net: Network, client: socket.socket, server: socket.socke
     assert packets_through(net, pair) - before < SEGMENTS / 10
 
 
-def expect_header(client: socket.socket, server: socket.socket, client_address: str = "") -> None:
-    ends = [(client_address or client.getsockname()[0], client.getsockname()[1]), client.getpeername()[:2]]
-    packed = [(socket.inet_pton(client.family, address), port) for address, port in ends]
-    expected = header(*packed, 2)
+def expect_header(client: socket.socket, server: socket.socket) -> None:
+    expected = header_for(client)
     assert receive(server, len(expected)) == expected
 
 
@@ -320,29 +315,15 @@ def test_the_machine_keeps_its_own_traffic_and_unknown_flows_get_a_reset(site: S
     before = site.dataplane.verdicts()
     with raw_socket(net.client) as raw:
         segment = IP(src=CLIENT, dst=PUBLIC) / TCP(sport=999, dport=ORDINARY["plain"].port, flags="A", ack=7)
-        raw.send(bytes(Ether(src=client_mac(net), dst=mac_of(net)) / segment))
+        raw.send(bytes(Ether(src=net.mac(net.client), dst=mac_of(net)) / segment))
         reset, _ = next_frame(raw, TCP, 999)
     assert (reset[TCP].flags, reset[TCP].seq) == ("R", 7)
     assert verdicts_since(site.dataplane, before)["no_flow"] == 1
 
 
-def client_mac(net: Network) -> str:
-    return net.ip(net.client, "-br", "link", "show", "eth0").split()[2]
-
-
-@contextmanager
-def raw_socket(host: str) -> Iterator[socket.socket]:
-    with namespace(host):
-        raw = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
-        raw.bind(("eth0", 0))
-    with raw:
-        raw.setsockopt(SOL_PACKET, PACKET_AUXDATA, 1)
-        raw.settimeout(WAIT_S)
-        yield raw
-
-
 def next_frame(raw: socket.socket, protocol: type, port: int) -> tuple[Ether, int]:
     """Return the next frame to this port, and the VLAN that the kernel has taken out of it."""
+    raw.setsockopt(SOL_PACKET, PACKET_AUXDATA, 1)
     while True:
         data, ((_, _, details),), *_ = raw.recvmsg(1 << 16, 100)
         frame = Ether(data)
@@ -352,7 +333,7 @@ def next_frame(raw: socket.socket, protocol: type, port: int) -> tuple[Ether, in
 
 def test_replies_follow_the_vlan_of_a_client(site: Site) -> None:
     """XDP learns the first tag, and TC the second one, when it next refreshes the flow."""
-    net, link = site.net, Ether(src=client_mac(site.net), dst=mac_of(site.net))
+    net, link = site.net, Ether(src=site.net.mac(site.net.client), dst=mac_of(site.net))
     with raw_socket(net.client) as raw, net.datagrams(net.node, NODE, DNS_ON_NODES) as node:
         for vlan in (7, 8):
             raw.send(bytes(link / Dot1Q(vlan=vlan) / IP(src="192.0.2.7", dst=PUBLIC) / UDP(sport=998, dport=DNS)))

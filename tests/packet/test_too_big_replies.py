@@ -9,9 +9,9 @@ import pytest
 
 from gale.dataplane.dataplane import BpfDataplane
 from tests.packet import needs
-from tests.packet.live import DNS, DNS_ON_NODES, SIDES, WEB, WEB_ON_NODES, receive, verdicts_since
-from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually, namespace
-from tests.support.timeouts import WAIT_S
+from tests.packet.live import DNS, DNS_ON_NODES, SIDES, receive, verdicts_since
+from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually
+from tests.packet.sockets import connections
 
 CARRIED = 1400
 """This is the public interface's MTU. The client assumes 1500."""
@@ -25,8 +25,7 @@ pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETH
 
 @pytest.fixture(scope="module")
 def narrow(shared_net: Network, shared: BpfDataplane) -> BpfDataplane:
-    net = shared_net
-    net.ip(net.balancer, "link", "set", "public", "mtu", str(CARRIED))
+    shared_net.ip(shared_net.balancer, "link", "set", "public", "mtu", str(CARRIED))
     return shared
 
 
@@ -70,13 +69,9 @@ def test_a_connection(shared_net: Network, narrow: BpfDataplane, service: str, m
     net, before = shared_net, narrow.verdicts()
     forget_path_mtu(net)
     net.offload(net.node, "tx", tx)
-    with namespace(net.balancer):
-        net.offload(net.balancer, "gro", merged, interface="private")
+    net.offload(net.balancer, "gro", merged, interface="private")
     data = os.urandom(BYTES)
-    with net.listen(WEB_ON_NODES, address=SIDES[service][0]) as listening, net.connect(WEB, address=service) as client:
-        node, _ = listening.accept()
-        node.settimeout(WAIT_S)
-        with node, ThreadPoolExecutor() as threads:
-            threads.submit(node.sendall, data)
-            assert receive(client, BYTES) == data
+    with connections(net, service=service) as ((client, node),), ThreadPoolExecutor() as threads:
+        threads.submit(node.sendall, data)
+        assert receive(client, BYTES) == data
     assert 0 < verdicts_since(narrow, before)["too_big"] < 50

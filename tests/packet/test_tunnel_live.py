@@ -1,7 +1,6 @@
 """Test, with real sockets, a private interface that is a tunnel without Ethernet headers, like WireGuard."""
 
 import os
-import socket
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -27,9 +26,9 @@ from tests.packet.network import (
     Network,
     eventually,
     namespace,
+    raw_socket,
 )
 from tests.packet.tun import NAME, Tunnel, tunnel
-from tests.support.timeouts import WAIT_S
 
 pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETHTOOL]
 SIZE, SECRET = 1 << 20, b"of a client"
@@ -65,7 +64,7 @@ def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, m
     net.ip(net.balancer, "route", "add", "default", "via", "10.9.0.2")
     dataplane = started(net, replace(SETTINGS4, private_interface=NAME))
     assert exchange(net, b"hello")[0] == b"hello"
-    with raw_socket(net) as frames_seen, net.datagrams(net.client, CLIENT) as client:
+    with raw_socket(net.node) as frames_seen, net.datagrams(net.client, CLIENT) as client:
         tun.lose()
         with namespace(net.balancer):
             eventually(lambda: not reachable(dataplane))
@@ -89,15 +88,6 @@ def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, m
         eventually(lambda: reachable(dataplane))
     assert exchange(net, b"hello")[0] == b"hello"
     dataplane.close()
-
-
-def raw_socket(net: Network) -> socket.socket:
-    """Return a socket for the frames that reach the node outside the tunnel."""
-    with namespace(net.node):
-        listening = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0003))
-    listening.bind(("eth0", 0x0003))
-    listening.settimeout(WAIT_S)
-    return listening
 
 
 @pytest.mark.parametrize("outer", [4, 6])

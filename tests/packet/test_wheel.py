@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support.about import ROOT
+
 COMPILE_SCRIPT = """
 from gale.linux.bpf.compiler import compile_text, source
 from gale.node.prepare.programs import CLAMP, DECAP

@@ -183,8 +183,6 @@ def there_port(net: Network, tunnel: TunnelInterface) -> int:
 def arrives(net: Network, to: str, source: str) -> bool:
     """Return whether a datagram from the node reaches the load balancer, and its echo returns."""
     with net.datagrams(net.balancer, to) as here, net.datagrams(net.node, source) as there:
-        here.settimeout(WAIT_S)
-        there.settimeout(WAIT_S)
         there.sendto(DATA, here.getsockname()[:2])
         data, sender = here.recvfrom(100)
         here.sendto(data, sender)
