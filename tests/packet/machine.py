@@ -5,6 +5,7 @@ import struct
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 
 from gale.core.config.service import Service
 from gale.core.config.shared_config import FloatingAddress
@@ -15,6 +16,7 @@ from gale.dataplane.settings import DataplaneSettings, Listener
 from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS4, WEB, WEB_ON_NODES
 from tests.packet.network import NODE, NODE6, PUBLIC, Network, namespace
 from tests.packet.restarts import OpenConnections, until
+from tests.packet.two_balancers import assert_alive
 from tests.support.client_hello import client_hello
 from tests.support.timeouts import WAIT_S
 
@@ -63,14 +65,8 @@ class Machine:
         node.settimeout(WAIT_S)
         while hello:
             hello = hello[len(node.recv(len(hello))) or len(hello) :]
-
-        def check_alive() -> None:
-            for sender, receiver in ((node, client), (client, node)):
-                sender.sendall(b"hello")
-                assert receiver.recv(100) == b"hello"
-
-        check_alive()
-        return check_alive
+        assert_alive(node, client)
+        return partial(assert_alive, node, client)
 
     async def flows(self) -> dict[str, int]:
         return {name: traffic.flows for name, traffic in (await self.plane.inspection.counters()).services.items()}

@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from gale.core.changes.validation import FLOATING_MAX
 from gale.core.config.config_change import SERVICES_MAX
 from gale.core.config.endpoints import LISTENERS_MAX
@@ -16,33 +18,24 @@ def test_every_verdict_is_read_from_the_header() -> None:
     names = re.findall(r"VERDICT\((\w+),", (BPF_DIRECTORY / "verdict.h").read_text().split("#define VERDICTS")[1])
     assert [verdict.name for verdict in verdicts()] == [name.lower() for name in names]
     assert len(names) == len(set(names))
+    assert {verdict.action for verdict in verdicts()} == set(Action)
 
 
 def test_the_verdict_map_has_a_counter_for_every_verdict(balancer: Balancer) -> None:
     assert len(balancer.table("verdicts")) == VERDICT_SLOTS >= len(verdicts())
 
 
-def test_each_action_is_used() -> None:
-    assert {verdict.action for verdict in verdicts()} == set(Action)
-
-
-def test_the_limit_of_a_listener_chain_is_the_same_in_c_and_python() -> None:
-    text = (BPF_DIRECTORY / "lookup/listeners.c").read_text()
-    assert f"#define CHAIN_MAX {CHAIN_MAX} " in text
-
-
-def test_the_size_of_a_batch_of_flows_is_the_same_in_c_and_python() -> None:
-    assert f"#define BATCH_FLOWS {BATCH_FLOWS} " in (BPF_DIRECTORY / "failover/flow_batch.h").read_text()
-
-
-def test_the_maps_have_capacity_for_everything_that_the_cluster_accepts() -> None:
-    """Number 0 means none, and a new service never reuses the number of one that the same change removes."""
-    text = (BPF_DIRECTORY / "abi.h").read_text()
-
-    def defined(name: str) -> list[int]:
-        return [int(value) for value in re.findall(rf"#define {name} (\d+)", text)]
-
-    assert defined("FLOATING_ADDRESSES") == [FLOATING_NUMBERS]
+@pytest.mark.parametrize(
+    ("file", "name", "value"),
+    [
+        ("lookup/listeners.c", "CHAIN_MAX", CHAIN_MAX),
+        ("failover/flow_batch.h", "BATCH_FLOWS", BATCH_FLOWS),
+        # Number 0 means none, and a new service never reuses the number of one that the same change removes.
+        ("abi.h", "FLOATING_ADDRESSES", FLOATING_NUMBERS),
+        ("abi.h", "LISTENERS", LISTENERS_MAX + 1),
+        ("abi.h", "SERVICES", 2 * SERVICES_MAX),
+    ],
+)
+def test_the_packet_path_has_room_for_everything_that_python_accepts(file: str, name: str, value: int) -> None:
+    assert re.findall(rf"#define {name} (\d+)", (BPF_DIRECTORY / file).read_text()) == [str(value)]
     assert FLOATING_NUMBERS > FLOATING_MAX
-    assert defined("LISTENERS") == [LISTENERS_MAX + 1]
-    assert defined("SERVICES") == [2 * SERVICES_MAX]

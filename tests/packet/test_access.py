@@ -1,7 +1,6 @@
 """Test `allow`, `deny` and bans in the packet path, and the maps that hold them."""
 
 from collections.abc import Iterator
-from dataclasses import replace
 from ipaddress import ip_network
 from random import Random
 from typing import Any
@@ -17,23 +16,12 @@ from gale.dataplane.listening import access
 from gale.dataplane.listening.listeners import with_changed_services
 from gale.dataplane.listening.local_addresses import set_macs
 from gale.dataplane.listening.services import without_reload
-from tests.packet.balancer import IN, SETTINGS, Balancer, clear_globals
-from tests.packet.packets import (
-    BUILDER,
-    BUILDERS,
-    CLIENT,
-    NEIGHBOUR,
-    PUBLIC_MAC,
-    SIX,
-    TLS,
-    VIP,
-    FrameBuilder,
-    builder_id,
-)
+from tests.packet.balancer import IN, SETTINGS, Balancer, clear_globals, mac, with_listeners
+from tests.packet.cases import every_builder
+from tests.packet.packets import BUILDER, CLIENT, NEIGHBOUR, PUBLIC_MAC, SIX, TLS, VIP, FrameBuilder
 
 BOTH = (CLIENT, SIX[CLIENT])
 NETWORKS = ("198.51.100.0/24", "2001:db8:c::/48")
-every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 each_mode = pytest.mark.parametrize("mode", ["l2", "l3", "l4"])
 
 
@@ -47,10 +35,7 @@ def lb(balancer: Balancer) -> Iterator[Balancer]:
 
 def change(lb: Balancer, loads: bool = True, **keys: Any) -> None:
     """Change the listeners of the service "web" without a reload. `loads` says whether to load its access list."""
-    listeners = tuple(
-        replace(listener, **keys) if listener.service == "web" else listener for listener in SETTINGS.listeners
-    )
-    settings = replace(SETTINGS, listeners=listeners)
+    settings = with_listeners(SETTINGS, "web", **keys)
     if loads:
         lb.maps.load_lists(settings)
     lb.maps.write_directory(with_changed_services(lb.maps.directory, settings, ["web"], lb.jiffies(0), 0))
@@ -60,10 +45,6 @@ def fate(lb: Balancer, builder: FrameBuilder = BUILDER, flags: str = "S", **more
     """Send a client's packet, and return "served" if it reaches a node, or else its verdict."""
     verdict = lb.public(builder.from_client(flags, **more)).verdict
     return "served" if verdict in IN else verdict
-
-
-def settle(lb: Balancer) -> None:
-    at_once(lb.maps.access.clean_up())
 
 
 @each_mode
@@ -97,10 +78,10 @@ def test_lists_and_bans_apply_to_open_flows_and_fragments(lb: Balancer, builder:
 @every_builder
 def test_frames_that_the_kernel_would_accept_do_not_get_past_a_ban(lb: Balancer, builder: FrameBuilder) -> None:
     """gale does not forward these. If it passed them, they would reach a server on the load balancer."""
-    set_macs(lb.program.maps, [bytes.fromhex(PUBLIC_MAC.replace(":", ""))], ())
-    for mac in ("ff:ff:ff:ff:ff:ff", "01:00:5e:00:00:01"):
+    set_macs(lb.program.maps, [mac(PUBLIC_MAC)], ())
+    for group in ("ff:ff:ff:ff:ff:ff", "01:00:5e:00:00:01"):
         frame = builder.from_client("S")
-        frame.dst = mac
+        frame.dst = group
         assert lb.public(frame).verdict == "other_host"
         lb.maps.access.set_bans(0, set(BOTH))
         assert lb.public(frame).verdict == "banned"
@@ -158,12 +139,8 @@ def test_a_ban_ends_where_its_network_does(lb: Balancer, version: int, lengths: 
         banned = ip_network(("100.201.77.9" if version == 4 else "2a01:4f8:c0c:9e5b::9", length), strict=False)
         lb.maps.access.set_bans(0, {str(banned)})
         clients = [str(address) for address in (banned[0] - 1, banned[0], banned[-1], banned[-1] + 1)]
-        assert [fate(lb, FrameBuilder(version), client=client) for client in clients] == [
-            "served",
-            "banned",
-            "banned",
-            "served",
-        ]
+        fates = [fate(lb, FrameBuilder(version), client=client) for client in clients]
+        assert fates == ["served", "banned", "banned", "served"]
         assert [lb.maps.access.admits(packed(client), 0) for client in clients] == [True, False, False, True]
 
 
@@ -182,7 +159,7 @@ def test_maps_are_repaired_and_cleaned_up(lb: Balancer, monkeypatch: pytest.Monk
     assert (table.items(), fate(lb, client=NEIGHBOUR)) == (intact, "banned")
     rules.set_bans(0, set())
     rules.keep_only(set())
-    settle(lb)
+    at_once(lb.maps.access.clean_up())
     assert (rules.verify(), table.items()) == ([], [])
     assert not bytes(lb.table("globals").field("ban_filter")).strip(b"\0")
 
@@ -196,7 +173,7 @@ def test_the_largest_number_of_networks_fits(lb: Balancer) -> None:
     lb.table("access_rules").delete(lb.table("access_rules").items()[-9][0])
     assert lb.maps.access.verify() == []
     lb.maps.access.set_bans(0, set(many[NETWORKS_MAX + 500 :]))
-    settle(lb)
+    at_once(lb.maps.access.clean_up())
     assert lb.maps.access.verify() == ["map access_rules: 1 rules were missing, wrong or unknown"]
     asked = many[NETWORKS_MAX - 1], many[NETWORKS_MAX], many[-1]
     assert [fate(lb, client=client) for client in asked] == ["denied", "served", "banned"]
@@ -204,8 +181,6 @@ def test_the_largest_number_of_networks_fits(lb: Balancer) -> None:
 
 def test_a_list_does_not_wait_for_the_programs_of_a_new_mode() -> None:
     listed = AccessList.of(NETWORKS)
-    wanted = replace(
-        SETTINGS, listeners=tuple(replace(listener, mode="l3", access=listed) for listener in SETTINGS.listeners)
-    )
+    wanted = with_listeners(SETTINGS, mode="l3", access=listed)
     meanwhile = without_reload(SETTINGS, wanted, {"l4", "IPv6"})
     assert {(listener.mode, listener.access) for listener in meanwhile.listeners} == {("l4", listed)}

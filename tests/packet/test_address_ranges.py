@@ -51,7 +51,6 @@ def listeners(addresses: list[str]) -> tuple[Listener, ...]:
 def serve(net: Network, dataplane: BpfDataplane, addresses: list[str]) -> None:
     with namespace(net.balancer):
         assert dataplane.update_services(replace(dataplane._settings, listeners=listeners(addresses))) is Need.NOTHING
-        assert dataplane.floating
         at_once(dataplane.floating._prepare())
 
 
@@ -109,8 +108,6 @@ def test_flows_from_one_port_to_several_addresses_stay_apart_and_move(both: Both
             pairs.append((client, stack.enter_context(node), address.encode()))
         for connection in pairs:
             assert_alive(*connection)
-        assert first.sharing
-        assert second.sharing
         for part in first.sharing.everything():
             assert not second.sharing.adopt(part)
         assert sorted(chain(*active_addresses(second._program.maps["returns"], second._maps.directory))) == used[:3]
@@ -121,7 +118,6 @@ def test_flows_from_one_port_to_several_addresses_stay_apart_and_move(both: Both
         mac = mac_of(pair.second)
 
         def all_are_announced() -> bool:
-            assert second.floating
             second.floating.begin()  # No event loop runs here, so announcements are sent only when this is called.
             learned = [line.split()[0] for line in net.ip(net.client, "neigh").splitlines() if mac in line]
             return set(used) <= set(learned)

@@ -1,6 +1,5 @@
 """Test that a client with affinity stays with the member that has its open l4 flows, wherever its slot goes."""
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -11,7 +10,7 @@ from gale.dataplane.balancing.affinity import CLOSING_AFTER_S, ClientAffinity
 from gale.dataplane.counters import ConnectionCounts
 from gale.dataplane.settings import ListenerOption
 from gale.linux.bpf.test_run import run_program
-from tests.packet.balancer import SETTINGS, Balancer
+from tests.packet.balancer import SETTINGS, Balancer, with_listeners
 from tests.packet.member_selection import eject, serve
 from tests.packet.packets import NODE_A, NODE_B, SECOND_VIP, TLS, FrameBuilder
 
@@ -62,7 +61,7 @@ class Site:
 
 @pytest.fixture(scope="module")
 def with_affinity(bpf: None) -> Balancer:
-    return Balancer(replace(SETTINGS, listeners=tuple(replace(entry, affinity=True) for entry in SETTINGS.listeners)))
+    return Balancer(with_listeners(SETTINGS, affinity=True))
 
 
 @pytest.fixture(params=[4, pytest.param(6, marks=pytest.mark.release)])

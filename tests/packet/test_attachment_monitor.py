@@ -17,20 +17,15 @@ from gale.dataplane.replacing import attachment_monitor
 from gale.errors import DataplaneError
 from gale.linux.netlink import attach
 from tests.packet import needs
-from tests.packet.live import SETTINGS4, exchange, started
-from tests.packet.network import Network, namespace, network, one_arm, run
+from tests.packet.live import SETTINGS4, exchange, inside_balancer, started
+from tests.packet.network import Network, namespace, one_arm, run
 from tests.support.foreign_programs import NO_TCX
 
 pytestmark = [pytest.mark.thorough("many networks"), needs.ETHTOOL, pytest.mark.timeout(240)]
 
 FOREIGN = b"int other(struct xdp_md *ctx) { return XDP_PASS; }"
 
-
-@pytest.fixture
-def net() -> Iterator[Network]:
-    """The test runs in the namespace of the load balancer."""
-    with network() as net, namespace(net.balancer):
-        yield net
+net = pytest.fixture(inside_balancer, name="net")
 
 
 @pytest.fixture

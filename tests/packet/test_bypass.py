@@ -1,32 +1,29 @@
 """Test that a bypassed service leaves new connections to the machine, and keeps forwarding its open ones."""
 
 import socket
-from dataclasses import replace
 
 import pytest
 
 from gale.dataplane.replacing.state import Need
 from tests.packet import spliced
-from tests.packet.balancer import SETTINGS
+from tests.packet.balancer import with_listeners
+from tests.packet.cases import every_builder
 from tests.packet.network import namespace
-from tests.packet.packets import BUILDERS, SPORT, builder_id
+from tests.packet.packets import SPORT
+from tests.packet.two_balancers import assert_alive
 from tests.support.timeouts import WAIT_S
-
-
-def bypassed(settings):
-    return replace(settings, listeners=tuple(replace(listener, bypass=True) for listener in settings.listeners))
 
 
 def must_pass(balancer, packet):
     balancer.public(packet).must_be("no_flow", packet)
 
 
-@pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+@every_builder
 def test_only_open_flows_are_forwarded(balancer, builder):
     balancer.public(builder.from_client("S"))
     balancer.private(builder.from_node("SA"))
     balancer.public(builder.from_client())
-    balancer.begin(bypassed(SETTINGS))
+    balancer.change_listeners(bypass=True)
     for flags in ("S", "A"):
         must_pass(balancer, builder.from_client(flags, sport=SPORT + 1))
         balancer.public(builder.from_client(flags)).must_be("forwarded", builder.to_node(flags))
@@ -43,21 +40,19 @@ def test_only_open_flows_are_forwarded(balancer, builder):
 @pytest.mark.parametrize("service", ["named", "cookies"])
 @pytest.mark.parametrize("address", spliced.ADDRESSES)
 def test_ports_whose_handshakes_gale_answers(net, service, address):
-    port = spliced.SERVICES[service].port
+    port, bypassed = spliced.SERVICES[service].port, with_listeners(spliced.SETTINGS, bypass=True)
     with namespace(net.balancer):
         proxy = socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True)
     proxy.settimeout(WAIT_S)
     with proxy, spliced.spliced_site(net) as site, site.connection(service, address) as through_gale:
         with namespace(net.balancer):
-            assert site.dataplane.update_services(bypassed(spliced.SETTINGS)) is Need.NOTHING
+            assert site.dataplane.update_services(bypassed) is Need.NOTHING
         with net.connect(port, address=address) as client, proxy.accept()[0] as accepted:
-            for settings in (bypassed(spliced.SETTINGS), spliced.SETTINGS):
+            for settings in (bypassed, spliced.SETTINGS):
                 with namespace(net.balancer):
                     assert site.dataplane.update_services(settings) is Need.NOTHING
                 for near, far in (through_gale, (client, accepted)):
                     far.settimeout(WAIT_S)
-                    near.sendall(b"?")
-                    far.sendall(far.recv(1))
-                    assert near.recv(1) == b"?"
+                    assert_alive(near, far)
         with site.connection(service, address):
             pass

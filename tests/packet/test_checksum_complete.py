@@ -12,12 +12,11 @@ from scapy.packet import Packet
 
 from gale.linux.bpf.test_run import run_program
 from tests.packet.balancer import Balancer
-from tests.packet.packets import BUILDERS, NODE_A, SOURCE, FrameBuilder, builder_id, packet_of
+from tests.packet.cases import every_builder
+from tests.packet.packets import NODE_A, NODE_MACS, PRIVATE_MAC, SOURCE, FrameBuilder, packet_of
 
 CHECKSUM_COMPLETE = 1 << 2
 """This is BPF_F_TEST_SKB_CHECKSUM_COMPLETE of linux/bpf.h."""
-
-every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 
 
 def must_agree(balancer: Balancer, packet: Packet | bytes, verdict: str) -> None:
@@ -32,34 +31,15 @@ def must_agree(balancer: Balancer, packet: Packet | bytes, verdict: str) -> None
     assert balancer.counters()[verdict] == before + 1
 
 
-@pytest.fixture
-def flow(balancer: Balancer, builder: FrameBuilder) -> Balancer:
+@every_builder
+def test_replies_fragments_and_errors(balancer: Balancer, builder: FrameBuilder) -> None:
     balancer.public(builder.from_client("S"))
-    return balancer
-
-
-@every_builder
-def test_a_reply(flow: Balancer, builder: FrameBuilder) -> None:
-    for payload in (b"", b"odd", bytes(range(64))):
-        must_agree(flow, builder.from_node(payload=payload), "returned")
-
-
-@every_builder
-def test_fragments(flow: Balancer, builder: FrameBuilder) -> None:
-    for fragment in builder.fragments(builder.from_node(payload=bytes(range(64)))):
-        must_agree(flow, fragment, "returned")
-
-
-@pytest.mark.parametrize("builder", [builder for builder in BUILDERS if not builder.tcp], ids=builder_id)
-def test_a_datagram_without_a_checksum(flow: Balancer, builder: FrameBuilder) -> None:
-    reply = builder.from_node(payload=b"data")
-    reply[UDP].chksum = 0
-    must_agree(flow, reply, "returned")
-
-
-@every_builder
-def test_an_error(flow: Balancer, builder: FrameBuilder) -> None:
+    replies = [builder.from_node(payload=payload) for payload in (b"", b"odd", bytes(range(64)))]
+    replies += builder.fragments(replies[-1])
+    if not builder.tcp:
+        replies.append(builder.from_node(payload=b"without a checksum"))
+        replies[-1][UDP].chksum = 0
+    for reply in replies:
+        must_agree(balancer, reply, "returned")
     quoted = bytes(packet_of(builder.to_node(payload=b"data")))
-    must_agree(
-        flow, builder.error(("02:00:00:00:02:11", "02:00:00:00:02:01"), (NODE_A, SOURCE), quoted), "error_returned"
-    )
+    must_agree(balancer, builder.error((NODE_MACS[NODE_A], PRIVATE_MAC), (NODE_A, SOURCE), quoted), "error_returned")

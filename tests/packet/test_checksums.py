@@ -2,7 +2,9 @@
 
 import struct
 import sys
+from functools import partial
 from ipaddress import IPv4Address
+from itertools import product
 from typing import Any
 
 import pytest
@@ -13,17 +15,9 @@ from scapy.layers.l2 import Ether
 from scapy.packet import Packet
 
 from tests.packet.balancer import Balancer
+from tests.packet.cases import every_builder
 from tests.packet.oracle import ones_complement_sum
-from tests.packet.packets import (
-    BUILDERS,
-    CLIENT,
-    NODE_A,
-    SOURCE,
-    FrameBuilder,
-    builder_id,
-    from_client,
-    to_node,
-)
+from tests.packet.packets import CLIENT, NODE_A, SOURCE, FrameBuilder, from_client, to_node
 
 pytestmark = pytest.mark.thorough("many packets")
 
@@ -36,7 +30,6 @@ WORDS = st.integers(0, 65535)
 
 many = settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
 either = pytest.mark.parametrize("verified", [False, True], ids=["unknown", "verified by the NIC"])
-every_builder = pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
 
 
 @either
@@ -97,21 +90,26 @@ def recomputed(frame: bytes) -> bytes:
 @pytest.mark.release("it tries every checksum")
 @every_builder
 @many
-@given(before=st.integers(0, 0xFFFE))
-@example(before=0x0000)
-@example(before=0x0001)
-@example(before=0xFFFE)
-def test_every_incoming_checksum(balancer: Balancer, builder: FrameBuilder, before: int) -> None:
-    """0xffff is left out, because no header sums to zero. In UDP, it is how a checksum of zero is sent."""
+@given(checksum=st.integers(0, 0xFFFE))
+@example(checksum=0x0000)
+@example(checksum=0x0001)
+@example(checksum=0xFFFE)
+def test_every_incoming_and_outgoing_checksum(balancer: Balancer, builder: FrameBuilder, checksum: int) -> None:
+    """0xffff is left out, because no header sums to zero.
+
+    In UDP, zero would mean that there is no checksum, so it is sent as 0xffff (RFC 768).
+    """
     balancer.public(builder.from_client("S"))
-    for layer in layers(builder):
-        request = balancer.public(tuned(builder.from_client(), layer, before))
-        assert request.verdict == "forwarded"
-        assert request.packet == recomputed(request.packet)
-        for verified in (False, True):
-            reply = balancer.private(tuned(builder.from_node(), layer, before), verified)
-            assert reply.verdict == "returned"
-            assert reply.packet == recomputed(reply.packet)
+    directions = (
+        (balancer.public, builder.from_client(), builder.to_node(), "forwarded"),
+        (balancer.private, builder.from_node(), builder.to_client(), "returned"),
+        (partial(balancer.private, verified=True), builder.from_node(), builder.to_client(), "returned"),
+    )
+    for layer, (send, incoming, outgoing, verdict) in product(layers(builder), directions):
+        outcome = send(tuned(incoming, layer, checksum))
+        outcome.must_be(verdict, recomputed(outcome.packet))
+        outcome = send(with_free(incoming, layer, (checksum_with(outgoing, layer, 0) - checksum) % 0xFFFF))
+        assert Ether(outcome.packet)[layer].chksum == (checksum or (0xFFFF if layer is UDP else 0))
 
 
 def test_a_sum_that_has_to_be_folded_three_times(balancer: Balancer) -> None:
@@ -142,25 +140,6 @@ def carries_twice(header: bytes, client: IPv4Address) -> bool:
 
 def native(word: bytes) -> int:
     return int.from_bytes(word, sys.byteorder)
-
-
-@pytest.mark.release("it tries every checksum")
-@every_builder
-@many
-@given(after=st.integers(0, 0xFFFE))
-@example(after=0x0000)
-@example(after=0xFFFE)
-def test_every_outgoing_checksum(balancer: Balancer, builder: FrameBuilder, after: int) -> None:
-    """In UDP, zero would mean that there is no checksum, so it is sent as 0xffff (RFC 768)."""
-    balancer.public(builder.from_client("S"))
-    for layer in layers(builder):
-        free = (checksum_with(builder.to_node(), layer, 0) - after) % 0xFFFF
-        outcome = balancer.public(with_free(builder.from_client(), layer, free))
-        assert Ether(outcome.packet)[layer].chksum == (after or (0xFFFF if layer is UDP else 0))
-        free = (checksum_with(builder.to_client(), layer, 0) - after) % 0xFFFF
-        for verified in (False, True):
-            outcome = balancer.private(with_free(builder.from_node(), layer, free), verified)
-            assert Ether(outcome.packet)[layer].chksum == (after or (0xFFFF if layer is UDP else 0))
 
 
 @many

@@ -13,72 +13,49 @@ from scapy.utils import checksum as scapy_checksum
 from gale.dataplane.encoding.address import packed
 from gale.dataplane.encoding.packets import checksum
 from gale.dataplane.flows.client_resets import Destination, stale_acks
-from gale.dataplane.flows.entry_state import flags
+from gale.dataplane.flows.entry_state import FLAGS_SHIFT, flags
 from gale.dataplane.flows.table import forget
-from gale.dataplane.programs.program import Program, load
-from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.linux.bpf.bpf_map import BpfMap
+from tests.packet.balancer import Balancer, mac
 
 CLIENT_MAC, OWN_MAC = "02:00:00:00:00:01", "02:00:00:00:00:02"
 CLIENT, CLIENT6, SERVICE, SERVICE6 = "198.51.100.7", "2001:db8:1::7", "192.0.2.80", "2001:db8::80"
 PORT, SERVICE_PORT, FIRST = 40_000, 80, 1_000_000
-SETTINGS = DataplaneSettings("lo", "lo", "10.0.0.1", None, (Listener("web", SERVICE, 80, "tcp", 80),), 64, 1 << 15)
-USED_SHIFT = 40
-
-
-@pytest.fixture(scope="module")
-def program(bpf: None) -> Program:
-    return load(SETTINGS)
+FOUR, SIX = IP(src=SERVICE, dst=CLIENT, id=0, flags="DF"), IPv6(src=SERVICE6, dst=CLIENT6, hlim=64)
 
 
 def entry(returns: BpfMap, client: str, tags: int = 0, vlan: tuple[int, ...] = ()) -> Any:
     path = returns.Leaf()
     path.client.bytes[:] = packed(client)
     path.client_port = socket.htons(PORT)
-    path.macs[:] = bytes.fromhex((CLIENT_MAC + OWN_MAC).replace(":", ""))
+    path.macs[:] = mac(CLIENT_MAC + OWN_MAC)
     path.tags = tags
     for index, control in enumerate(vlan):
         path.vlan[index] = socket.htons(control)
     return path
 
 
-def segment() -> Packet:
-    return TCP(sport=SERVICE_PORT, dport=PORT, flags="A", seq=FIRST - 1, ack=0, window=0xFFFF)
-
-
-ETHERNET = Ether(dst=CLIENT_MAC, src=OWN_MAC)
-FOUR = IP(src=SERVICE, dst=CLIENT, id=0, flags="DF")
-
-
 @pytest.mark.parametrize(
-    ("fields", "service", "frame"),
+    ("fields", "service", "headers"),
     [
-        ({"client": CLIENT}, SERVICE, ETHERNET / FOUR / segment()),
-        ({"client": CLIENT6}, SERVICE6, ETHERNET / IPv6(src=SERVICE6, dst=CLIENT6, hlim=64) / segment()),
-        (
-            {"client": CLIENT, "tags": 1, "vlan": (0x6007,)},
-            SERVICE,
-            ETHERNET / Dot1Q(vlan=7, prio=3) / FOUR / segment(),
-        ),
-        (
-            {"client": CLIENT, "tags": 2 | 4, "vlan": (8, 7)},
-            SERVICE,
-            ETHERNET / Dot1AD(vlan=8) / Dot1Q(vlan=7) / FOUR / segment(),
-        ),
+        ({"client": CLIENT}, SERVICE, FOUR),
+        ({"client": CLIENT6}, SERVICE6, SIX),
+        ({"client": CLIENT, "tags": 1, "vlan": (0x6007,)}, SERVICE, Dot1Q(vlan=7, prio=3) / FOUR),
+        ({"client": CLIENT, "tags": 2 | 4, "vlan": (8, 7)}, SERVICE, Dot1AD(vlan=8) / Dot1Q(vlan=7) / FOUR),
     ],
     ids=["IPv4", "IPv6", "VLAN", "two VLANs"],
 )
 def test_the_stale_ack_is_built_from_the_return_entry(
-    program: Program, fields: dict[str, Any], service: str, frame: Packet
+    loaded: Balancer, fields: dict, service: str, headers: Packet
 ) -> None:
-    returns = program.maps["returns"]
-    sent = stale_acks(entry(returns, **fields), Destination(packed(service), SERVICE_PORT), (FIRST - 1, 0))
-    assert sent == (bytes(frame),)
+    sent = stale_acks(entry(loaded.returns.map, **fields), Destination(packed(service), SERVICE_PORT), (FIRST - 1, 0))
+    segment = TCP(sport=SERVICE_PORT, dport=PORT, flags="A", seq=FIRST - 1, ack=0, window=0xFFFF)
+    assert sent == (bytes(Ether(dst=CLIENT_MAC, src=OWN_MAC) / headers / segment),)
 
 
-def test_flows_of_listeners_that_are_gone_are_removed_and_no_others(program: Program) -> None:
-    tables = [program.maps[name] for name in ("flows", "returns")]
-    used, last = flags()["used"] << USED_SHIFT, min(table.max_entries for table in tables) - 1
+def test_flows_of_listeners_that_are_gone_are_removed_and_no_others(balancer: Balancer) -> None:
+    tables = [balancer.flows.map, balancer.returns.map]
+    used, last = flags()["used"] << FLAGS_SHIFT, min(table.max_entries for table in tables) - 1
     indexes = {3: 5, 4: 6, last: 5}
     for table in tables:
         for index, listener in indexes.items():

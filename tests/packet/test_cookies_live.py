@@ -5,7 +5,7 @@ import struct
 import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from ipaddress import ip_address
 from itertools import product
 from pathlib import Path
@@ -14,6 +14,7 @@ import pytest
 
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.settings import ListenerOption
+from tests.packet.balancer import with_listeners
 from tests.packet.live import SETTINGS, WEB, WEB_ON_NODES, receive, started
 from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually, namespace, run
 from tests.packet.oracle.parse import ACK, RST
@@ -21,14 +22,7 @@ from tests.packet.oracle.proxy import header
 from tests.packet.raw_client import PORTS, RawClient, hide_ports_from_kernel
 from tests.support.timeouts import WAIT_S
 
-PROXIED = replace(
-    SETTINGS,
-    listeners=tuple(
-        replace(listener, options=ListenerOption.PROXY_PROTOCOL)
-        for listener in SETTINGS.listeners
-        if listener.protocol == "tcp"
-    ),
-)
+PROXIED = with_listeners(SETTINGS, "web", options=ListenerOption.PROXY_PROTOCOL)
 FIRST = 1_000_000
 LOSE_RESETS = "table inet lose { chain out { type filter hook output priority 0; tcp flags & rst == rst drop; }; }"
 SERVICES, ENDINGS, FORMS = (PUBLIC, PUBLIC6), ("client resets", "server resets"), ("at once", "after an ACK", "byte")

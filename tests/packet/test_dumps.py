@@ -3,7 +3,6 @@
 import socket
 import struct
 import threading
-from collections.abc import Iterator
 from unittest import mock
 
 import pytest
@@ -11,8 +10,7 @@ import pytest
 from gale.linux.netlink import dumps, interfaces
 from gale.linux.netlink.client import NetlinkSocket
 from gale.node.prepare.survey import survey
-from tests.packet import needs
-from tests.packet.network import Network, namespace, network, run
+from tests.packet.network import Network, namespace, run
 from tests.support.timeouts import WAIT_S
 
 HEADER = struct.Struct("=IHHII")
@@ -47,13 +45,6 @@ def test_dumps_that_are_always_interrupted_are_merged() -> None:
     assert set(dumped(*turns)) == {b"one!", b"two!"}
 
 
-@pytest.fixture
-def net() -> Iterator[Network]:
-    with network() as net:
-        yield net
-
-
-@needs.NAMESPACES
 def test_lasting_interfaces_are_listed_while_others_come_and_go(net: Network) -> None:
     """This happens on a machine where containers start and stop. gale-node's survey is checked too."""
     over = threading.Event()
@@ -81,7 +72,6 @@ def test_lasting_interfaces_are_listed_while_others_come_and_go(net: Network) ->
         thread.join()
 
 
-@needs.NAMESPACES
 def test_deprecated_addresses_come_last(net: Network) -> None:
     """A deprecated address is chosen only if there is no other."""
     net.ip(net.balancer, "address", "add", "fd00::5/64", "dev", "private", "preferred_lft", "0")
@@ -91,7 +81,6 @@ def test_deprecated_addresses_come_last(net: Network) -> None:
         assert interfaces.interface_addresses("private", 6) == ("fd00::5",)
 
 
-@needs.NAMESPACES
 def test_one_interface_is_found_by_its_name(net: Network) -> None:
     with namespace(net.balancer):
         kernel = NetlinkSocket()

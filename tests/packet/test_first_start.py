@@ -17,7 +17,8 @@ from gale.core.machine.installation import Installation
 from gale.linux.netlink import attach
 from gale.raft.disk import Disk
 from tests.packet import needs
-from tests.packet.network import CLIENT, PUBLIC, Network, namespace, network
+from tests.packet.live import inside_balancer
+from tests.packet.network import CLIENT, PUBLIC, Network, namespace
 from tests.packet.network import NODE as NODE_IP
 from tests.support.waiting import STARTS_WITHIN_S, until
 
@@ -29,11 +30,7 @@ EMPTY_FOLDERS = 'mount -t tmpfs none /var/lib && mount -t tmpfs none /run && mou
 ON_NEW_MACHINE = ["unshare", "--mount", "sh", "-c", EMPTY_FOLDERS, "sh"]
 ADVICE = "To run a single one"
 
-
-@pytest.fixture
-def net() -> Iterator[Network]:
-    with network() as net, namespace(net.balancer):
-        yield net
+net = pytest.fixture(inside_balancer, name="net")
 
 
 def run(*command: str) -> subprocess.CompletedProcess[str]:
@@ -122,6 +119,7 @@ def test_an_agent_logs_the_obstacles_and_keeps_trying(tmp_path: Path) -> None:
 
 
 QUICK_START = """
+if [ -d /etc/gale ]; then mount -t tmpfs none /etc/gale; fi
 "$1" -m gale.cli.lb --config lb.toml 2>log &
 until grep -q event=forwarding log || ! kill -0 $!; do sleep 0.1; done
 kill -INT $! && wait $! && cd / && echo stopped && read -r command && PATH=/usr/sbin:/usr/bin sh -c "$command"
@@ -144,17 +142,7 @@ def test_the_forwarding_of_the_quick_start_can_be_ended(net: Network, tmp_path: 
             client.settimeout(2)
             return client.connect_ex((PUBLIC, 80)) == 0
 
-    hide_etc = "if [ -d /etc/gale ]; then mount -t tmpfs none /etc/gale; fi;"
-    script = [
-        *ON_NEW_MACHINE,
-        "timeout",
-        str(3 * STARTS_WITHIN_S),
-        "sh",
-        "-c",
-        hide_etc + QUICK_START,
-        "sh",
-        sys.executable,
-    ]
+    script = [*ON_NEW_MACHINE, "timeout", str(3 * STARTS_WITHIN_S), "sh", "-c", QUICK_START, "sh", sys.executable]
     with (
         server,
         subprocess.Popen(script, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as shell,

@@ -43,25 +43,20 @@ every_tcp = each_of(builder for builder in BUILDERS if builder.tcp)
 
 
 @pytest.fixture(scope="module")
-def flooding(loaded: Balancer) -> Flood:
+def flood(loaded: Balancer) -> Flood:
     return Flood(loaded)
 
 
 @pytest.fixture
-def flood(balancer: Balancer, flooding: Flood) -> Flood:
-    return flooding
-
-
-@pytest.fixture
-def nodes(balancer: Balancer) -> Mapping[int, str]:
-    """Provide sixteen nodes that share the slots."""
+def lb(balancer: Balancer) -> Balancer:
+    """Provide a load balancer whose slots belong to the sixteen NODES."""
     for number, address in NODES.items():
         balancer.set_node(number, address)
     balancer.set_owners(1 + slot % len(NODES) for slot in range(SLOTS))
-    return NODES
+    return balancer
 
 
-def establish_flows(flood: Flood, builder: FrameBuilder, nodes: Mapping[int, str]) -> None:
+def establish_flows(flood: Flood, builder: FrameBuilder, nodes: Mapping[int, str] = NODES) -> None:
     assert flood.send(builder, "S", ESTABLISHED_CLIENTS) == {"opened": len(ESTABLISHED_CLIENTS)}
     flood.answer(builder, nodes)
     assert flood.send(builder, "A", ESTABLISHED_CLIENTS, ack=1) == {"forwarded": len(ESTABLISHED_CLIENTS)}
@@ -82,45 +77,39 @@ def must_be_consistent(balancer: Balancer) -> None:
 
 
 @every_builder
-def test_a_flood_leaves_established_flows_alone(
-    balancer: Balancer, flood: Flood, nodes: Mapping[int, str], builder: FrameBuilder
-) -> None:
+def test_a_flood_leaves_established_flows_alone(lb: Balancer, flood: Flood, builder: FrameBuilder) -> None:
     """Random clients send ten times as many first packets as the table has entries."""
-    establish_flows(flood, builder, nodes)
+    establish_flows(flood, builder)
     verdicts = flood.send(builder, "S", TENFOLD)
     assert verdicts["opened"] > FLOW_ENTRIES
     again = flood.send(builder, "A", ESTABLISHED_CLIENTS, ack=1)
     assert again == {"forwarded": len(ESTABLISHED_CLIENTS)}
     if builder == BUILDERS[0]:
-        must_be_consistent(balancer)
+        must_be_consistent(lb)
 
 
 @pytest.mark.release
 @every_tcp
-def test_forged_acknowledgements_make_a_flood_no_stronger(
-    balancer: Balancer, flood: Flood, nodes: Mapping[int, str], builder: FrameBuilder
-) -> None:
+def test_forged_acknowledgements_make_a_flood_no_stronger(lb: Balancer, flood: Flood, builder: FrameBuilder) -> None:
     """This holds even if the nodes reply to every SYN."""
-    establish_flows(flood, builder, nodes)
+    establish_flows(flood, builder)
     for first in TENFOLD[::FLOW_ENTRIES]:
         forged = range(first, first + FLOW_ENTRIES)
         flood.send(builder, "S", forged)
-        balancer.set_flag("answered")
+        lb.set_flag("answered")
         flood.send(builder, "A", forged, ack=0x12345678)
     again = flood.send(builder, "A", ESTABLISHED_CLIENTS, ack=1)
     assert again == {"forwarded": len(ESTABLISHED_CLIENTS)}
-    established = [entry for entry in balancer.returns.entries() if "established" in entry.flags]
+    established = [entry for entry in lb.returns.entries() if "established" in entry.flags]
     assert len(established) <= len(ESTABLISHED_CLIENTS)
 
 
 @each_of(builder for builder in BUILDERS if not builder.tcp)
-def test_unanswered_datagrams_do_not_establish(
-    balancer: Balancer, flood: Flood, nodes: Mapping[int, str], builder: FrameBuilder
-) -> None:
-    establish_flows(flood, builder, nodes)
+def test_unanswered_datagrams_do_not_establish(lb: Balancer, flood: Flood, builder: FrameBuilder) -> None:
+    establish_flows(flood, builder)
     for _ in range(2):
         flood.send(builder, "A", range(TENFOLD.start, TENFOLD.start + FLOW_ENTRIES))
-    established = [entry for entry in balancer.flows.entries() if "established" in entry.flags]
+    established = [entry for entry in lb.flows.entries() if "established" in entry.flags]
     assert len(established) <= len(ESTABLISHED_CLIENTS)
 
 
@@ -140,28 +129,24 @@ def test_a_flood_on_one_node_takes_its_ports_for_a_moment(
 
 
 @every_tcp
-def test_the_table_holds_as_many_flows_as_configured(
-    balancer: Balancer, flood: Flood, nodes: Mapping[int, str], builder: FrameBuilder
-) -> None:
+def test_the_table_holds_as_many_flows_as_configured(lb: Balancer, flood: Flood, builder: FrameBuilder) -> None:
     """The clients are random, so a few flows are lost: if too many hash to the same set, one is
     evicted."""
     everybody = range(1 << 20, (1 << 20) + FLOWS)
     for first in everybody[:: FLOWS // PORTIONS]:
         flood.send(builder, "S", range(first, first + FLOWS // PORTIONS))
-        balancer.set_flag("established")
+        lb.set_flag("established")
     again = flood.send(builder, "A", everybody)
     assert again["forwarded"] >= 0.99 * FLOWS, again
 
 
 @every_tcp
-def test_the_flow_that_has_been_idle_longest_is_evicted(
-    balancer: Balancer, flood: Flood, nodes: Mapping[int, str], builder: FrameBuilder
-) -> None:
+def test_the_flow_that_has_been_idle_longest_is_evicted(lb: Balancer, flood: Flood, builder: FrameBuilder) -> None:
     """Every entry belongs to an established flow. A random choice would often evict an active one."""
     active = FULL[-FLOWS:]
     flood.send(builder, "S", FULL)
-    balancer.set_flag("established")
-    balancer.idle(100)
+    lb.set_flag("established")
+    lb.idle(100)
     before = flood.send(builder, "A", active)["forwarded"]
     assert before > FLOWS / 2
     assert flood.send(builder, "S", range(NEW))["opened"] > 0.95 * NEW
@@ -169,17 +154,15 @@ def test_the_flow_that_has_been_idle_longest_is_evicted(
 
 
 @every_tcp
-def test_active_flows_are_never_evicted(
-    balancer: Balancer, flood: Flood, nodes: Mapping[int, str], builder: FrameBuilder
-) -> None:
+def test_active_flows_are_never_evicted(lb: Balancer, flood: Flood, builder: FrameBuilder) -> None:
     """If all the entries that a new flow could use belong to active flows, the new flow is refused."""
     flood.send(builder, "S", FULL)
-    balancer.set_flag("established")
+    lb.set_flag("established")
     before = flood.send(builder, "A", FULL)["forwarded"]
     verdicts = flood.send(builder, "S", TENFOLD)
     assert verdicts["no_room"] + verdicts["no_port"] > 0.9 * len(TENFOLD)
     assert flood.send(builder, "A", FULL)["forwarded"] == before
-    balancer.idle(ACTIVE_S)
+    lb.idle(ACTIVE_S)
     assert flood.send(builder, "S", range(NEW)) == {"opened": NEW}
 
 

@@ -31,12 +31,7 @@ from tests.packet.restarts import OpenConnections, assert_new_connections_work, 
 from tests.support.foreign_programs import ACCEPT, NAME, PASS_ON, ForeignProgram, hide_tcx
 from tests.support.waiting import until
 
-pytestmark = [
-    pytest.mark.thorough("it loads programs of its own"),
-    needs.NAMESPACES,
-    needs.ETHTOOL,
-    pytest.mark.usefixtures("bpf"),
-]
+pytestmark = [pytest.mark.thorough("it loads programs of its own"), needs.ETHTOOL]
 
 TC = replace(SETTINGS4, hook="tc")
 INTERFACES = ("lo", "public", "private")
@@ -259,15 +254,8 @@ def test_a_program_that_somebody_detaches_from_tcx_is_attached_again(net: Networ
 @needs.TCX
 def test_two_load_balancers_share_lo_without_overtaking_each_other(net: Network) -> None:
     net.add_link("second", ("203.0.113.1",), net.client, "eth1", ("203.0.113.7",))
-    settings = DataplaneSettings(
-        public_interface="second",
-        private_interface="second",
-        source_address="203.0.113.1",
-        source_address6=None,
-        listeners=(Listener("web", "203.0.113.1", 80, "tcp", 8080),),
-        slots=SETTINGS4.slots,
-        flows=SETTINGS4.flows,
-    )
+    listeners = (Listener("web", "203.0.113.1", 80, "tcp", 8080),)
+    settings = DataplaneSettings("second", "second", "203.0.113.1", None, listeners, SETTINGS4.slots, SETTINGS4.flows)
     with closing(started(net, SETTINGS4)) as first, closing(BpfDataplane(settings)) as second:
         with lock_interfaces("public"):
             second.attach()

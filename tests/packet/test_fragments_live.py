@@ -1,14 +1,15 @@
-"""Test, with real sockets, datagrams that exceed the MTU towards their node and may be fragmented."""
+"""Test, with real sockets, packets that exceed the MTU towards their node."""
 
 import os
 import socket
+from dataclasses import replace
 
 import pytest
+from structlog.testing import capture_logs
 
-from gale.linux.netlink import attach
 from tests.packet import needs
-from tests.packet.live import DNS, DNS_ON_NODES, started
-from tests.packet.network import PUBLIC, Network, namespace
+from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS, loaded, started
+from tests.packet.network import NODE, PUBLIC, Network
 
 IP_MTU_DISCOVER, NEVER = 10, 0
 CARRIED = 1300
@@ -32,8 +33,13 @@ def test_oversized_datagrams_arrive(net: Network) -> None:
     dataplane.close()
 
 
-def test_no_handover_filter_is_attached_if_everything_fits(net: Network) -> None:
-    dataplane = started(net)
-    with namespace(net.balancer):
-        assert not attach.filters("public", "gale_handover")
-    dataplane.close()
+def test_the_log_names_a_node_whose_path_cannot_carry_the_smallest_packets_of_ipv6(net: Network) -> None:
+    six = tuple(replace(listener, mode="l3") for listener in SETTINGS.listeners if ":" in listener.address)
+    net.ip(net.balancer, "link", "set", "private", "mtu", "1290")
+    with capture_logs() as logs:
+        loaded(net, replace(SETTINGS, listeners=six)).close()
+    lines = [line["event"] for line in logs if "too_narrow" in line["event"]]
+    assert lines == [
+        f"node 1, {NODE}: the path MTU is 1290 bytes, but IPv6 packets may need 1300: larger ones are dropped"
+        " (too_narrow)"
+    ]

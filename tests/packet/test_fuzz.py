@@ -4,7 +4,6 @@ import random
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 
 import pytest
 
@@ -34,13 +33,7 @@ RARE |= {"flow_mirrored", "mirror_refused", "probe_answered", "client_probed", "
 pytestmark = [pytest.mark.thorough("the fuzzer has its own build"), pytest.mark.timeout(WITHIN_S)]
 
 
-@pytest.fixture
-def one_cpu() -> Iterator[None]:
-    """Pin the test to one CPU, because the harness replaces the per-CPU verdict counters by a single array."""
-    with on_one_cpu():
-        yield
-
-
+@on_one_cpu()  # The harness replaces the per-CPU verdict counters by a single array.
 def fuzzed(scenario: str, epochs: int, part: int = 0) -> Fuzzer:
     """Run epochs of a scenario, fail on any difference from the oracle, and return the fuzzer.
 
@@ -57,13 +50,11 @@ def fuzzed(scenario: str, epochs: int, part: int = 0) -> Fuzzer:
     return fuzzer
 
 
-@pytest.mark.usefixtures("bpf", "one_cpu")
 def test_a_few_frames_agree_with_the_model() -> None:
     assert {"opened", "forwarded", "returned", "bridged", "tunnelled"} <= fuzzed("all", 50).verdicts.keys()
 
 
 @pytest.mark.release("it takes this many frames to reach every verdict")
-@pytest.mark.usefixtures("bpf", "one_cpu")
 @pytest.mark.parametrize("part", range(PARTS))
 def test_the_packet_path_agrees_with_the_model(part: int) -> None:
     reached = fuzzed("all", EPOCHS_OF_A_PART, part).verdicts.keys()
@@ -72,31 +63,19 @@ def test_the_packet_path_agrees_with_the_model(part: int) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.usefixtures("bpf", "one_cpu")
-@pytest.mark.parametrize(
-    ("name", "epochs"),
-    [
-        *((name, 10) for name in ("affinity", "crowded", "ranges")),
-        *(
-            pytest.param(name, EPOCHS, marks=pytest.mark.release)
-            for name in sorted(SCENARIOS.keys() - {"all", "floating", "routed", "splicing"})
-        ),
-    ],
-)
-def test_smaller_configurations_agree_with_the_model(name: str, epochs: int) -> None:
+@pytest.mark.parametrize("name", sorted(SCENARIOS.keys() - {"all", "floating", "routed", "splicing"}))
+def test_smaller_configurations_agree_with_the_model(name: str) -> None:
     """The load-time constants differ, and the tables may be too small for all flows."""
-    fuzzed(name, epochs)
+    fuzzed(name, EPOCHS)
 
 
 @pytest.mark.release("each needs another build of the fuzzer")
-@pytest.mark.usefixtures("bpf", "one_cpu")
 @pytest.mark.parametrize(("name", "never"), [("floating", set()), ("routed", {"to_holder"})])
 def test_moving_floating_addresses_agree_with_the_model(name: str, never: set[str]) -> None:
     random.seed(name)
     assert FLOATING - fuzzed(name, EPOCHS).verdicts.keys() == never
 
 
-@pytest.mark.usefixtures("bpf", "one_cpu")
 @pytest.mark.parametrize("epochs", [8, pytest.param(60, marks=pytest.mark.release)])
 def test_spliced_connections_agree_with_the_model(epochs: int) -> None:
     """Only a full store displaces connections, which test_hellos.py covers."""
@@ -105,7 +84,6 @@ def test_spliced_connections_agree_with_the_model(epochs: int) -> None:
 
 
 @pytest.mark.release("it tests the fuzzer, not gale")
-@pytest.mark.usefixtures("bpf")
 def test_processes_share_the_epochs() -> None:
     command = [sys.executable, "-m", "tests.packet.fuzz", "--inputs", "20000", "--jobs", "2"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=WITHIN_S, check=False)
@@ -114,8 +92,8 @@ def test_processes_share_the_epochs() -> None:
 
 
 @pytest.mark.release("each mutant is compiled")
-@pytest.mark.usefixtures("bpf", "one_cpu")
 @pytest.mark.parametrize("name", MUTANTS)
+@on_one_cpu()
 def test_a_mutant_is_detected(name: str) -> None:
     """This holds for any seed. The failing sequence can be shrunk, because the same frames give the same result."""
     text = patched_source(source(), MUTANTS[name])
@@ -127,8 +105,8 @@ def test_a_mutant_is_detected(name: str) -> None:
 
 
 @pytest.mark.release("each mutant is compiled")
-@pytest.mark.usefixtures("bpf", "one_cpu")
 @pytest.mark.parametrize("name", SPLICING_MUTANTS)
+@on_one_cpu()
 def test_a_mutant_of_splicing_is_detected(name: str) -> None:
     scenario = SCENARIOS["splicing"]
     harness = Harness(scenario.settings, patched_source(source(), SPLICING_MUTANTS[name]), explain=False)

@@ -3,8 +3,7 @@
 import struct
 
 import pytest
-from scapy.layers.inet import IP, TCP, IPOption_NOP
-from scapy.layers.l2 import Ether
+from scapy.layers.inet import IP, IPOption_NOP
 from scapy.packet import Packet
 
 from gale.dataplane.encoding.links import PUBLIC_LINK, VIA_TC
@@ -13,18 +12,15 @@ from gale.dataplane.listening.local_addresses import mac_number
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.test_run import ProgramRun, run_program
 from gale.types import PacketQuery
-from tests.packet.balancer import LO, SETTINGS, Balancer
-from tests.packet.packets import CLIENT, NODE_A, NODE_MACS, PRIVATE_MAC, PUBLIC_MAC, VIP, WEB
+from tests.packet.balancer import LO, SETTINGS, Balancer, mac
+from tests.packet.packets import CLIENT, NODE_A, NODE_MACS, PRIVATE_MAC, PUBLIC_MAC, SPORT, VIP, WEB, from_client
 
 XDP_PASS, XDP_TX, TC_ACT_UNSPEC, TC_ACT_REDIRECT = 2, 3, 0xFFFFFFFF, 7
 
 
-def packet(flags: str, port: int = 1024) -> Packet:
-    return (
-        Ether(dst=PUBLIC_MAC, src="02:00:00:00:00:77")
-        / IP(src=CLIENT, dst=VIP)
-        / TCP(sport=port, dport=WEB, flags=flags)
-    )
+@pytest.fixture(autouse=True)
+def flow(balancer: Balancer) -> None:
+    balancer.public(from_client("S"))
 
 
 def handover(balancer: Balancer, frame: bytes) -> ProgramRun:
@@ -33,12 +29,11 @@ def handover(balancer: Balancer, frame: bytes) -> ProgramRun:
 
 def marked(balancer: Balancer) -> ProgramRun:
     balancer.set_node(1, NODE_A, link=VIA_TC, ifindex=LO)
-    return run_program(balancer.program.public_fd, bytes(packet("A")))
+    return run_program(balancer.program.public_fd, bytes(from_client()))
 
 
 def test_tc_sends_the_same_frame_as_a_redirect(balancer: Balancer) -> None:
-    balancer.public(packet("S"))
-    redirected = balancer.public(packet("A"))
+    redirected = balancer.public(from_client())
     passed = marked(balancer)
     assert redirected.verdict == "forwarded"
     assert passed.returned == XDP_PASS
@@ -46,23 +41,22 @@ def test_tc_sends_the_same_frame_as_a_redirect(balancer: Balancer) -> None:
     assert not passed.packet[0] & 1, "the mark must not look like a multicast address"
     sent = handover(balancer, passed.packet)
     assert (sent.returned, sent.packet) == (TC_ACT_REDIRECT, redirected.packet)
+    balancer.maps.clear_node(1)
+    assert handover(balancer, passed.packet).returned == TC_ACT_REDIRECT, "its node may be removed meanwhile"
 
 
 @pytest.mark.parametrize("options", [[], [IPOption_NOP()] * 4], ids=["fast path", "full path"])
 def test_a_frame_for_the_public_interface_leaves_by_xdp_tx(balancer: Balancer, options: list[Packet]) -> None:
-    balancer.public(packet("S"))
-    frame = packet("A")
-    frame[IP].options = options
+    frame = from_client(options=options)
     redirected = balancer.public(frame).packet
     balancer.set_node(1, NODE_A, link=PUBLIC_LINK)
     sent = run_program(balancer.program.public_fd, bytes(frame))
     assert (sent.returned, sent.packet) == (XDP_TX, redirected)
-    assert run_program(balancer.program.public_fd, bytes(packet("S", port=1025))).returned == XDP_TX
+    assert run_program(balancer.program.public_fd, bytes(from_client("S", sport=SPORT + 1))).returned == XDP_TX
 
 
 def test_tc_sends_the_same_reply_as_xdp_tx(balancer: Balancer) -> None:
-    balancer.public(packet("S"))
-    too_big = packet("A") / bytes(1500)
+    too_big = from_client() / bytes(1500)
     too_big[IP].flags = "DF"
     reply, uplink = balancer.public(too_big), balancer.program.maps["uplink"]
     assert reply.verdict == "too_big"
@@ -79,22 +73,14 @@ def test_tc_sends_the_same_reply_as_xdp_tx(balancer: Balancer) -> None:
     assert handover(balancer, sent.packet).returned == TC_ACT_UNSPEC
 
 
-def test_a_marked_frame_is_sent_although_its_node_is_removed_meanwhile(balancer: Balancer) -> None:
-    balancer.public(packet("S"))
-    frame = marked(balancer).packet
-    balancer.maps.clear_node(1)
-    assert handover(balancer, frame).returned == TC_ACT_REDIRECT
-
-
 def test_frames_are_sent_after_each_write_while_a_hop_moves_between_xdp_and_tc(
     balancer: Balancer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    balancer.public(packet("S"))
-    expected, sent, update = balancer.public(packet("A")).packet, [], BpfMap.update
+    expected, sent, update = balancer.public(from_client()).packet, [], BpfMap.update
 
     def update_and_send(*arguments) -> None:
         update(*arguments)
-        result = run_program(balancer.program.public_fd, bytes(packet("A")))
+        result = run_program(balancer.program.public_fd, bytes(from_client()))
         sent.append((handover(balancer, result.packet) if result.returned == XDP_PASS else result).packet)
 
     with monkeypatch.context() as patch:
@@ -106,24 +92,22 @@ def test_frames_are_sent_after_each_write_while_a_hop_moves_between_xdp_and_tc(
 
 @pytest.mark.parametrize("index", [7, 1 << 15, 0xFFFFFFFF])
 def test_frames_without_the_mark_or_with_an_unknown_index_are_left_alone(balancer: Balancer, index: int) -> None:
-    balancer.public(packet("S"))
     frame = marked(balancer).packet
-    for other in (bytes(packet("A")), bytes(8) + frame[8:], frame[:8] + struct.pack("=I", index) + frame[12:]):
+    for other in (bytes(from_client()), bytes(8) + frame[8:], frame[:8] + struct.pack("=I", index) + frame[12:]):
         result = handover(balancer, other)
         assert (result.returned, result.packet) == (TC_ACT_UNSPEC, other)
 
 
 @pytest.mark.thorough("compiles")
 def test_an_explanation_does_not_show_the_mark(balancer: Balancer) -> None:
-    balancer.public(packet("S"))
     marked(balancer)
     programs = explainers(balancer.program)
-    macs = bytes.fromhex(PUBLIC_MAC.replace(":", "")) + bytes(6)
-    explanation = explain(programs, SETTINGS, PacketQuery(CLIENT, 1024, VIP, WEB), macs)
+    macs = mac(PUBLIC_MAC) + bytes(6)
+    explanation = explain(programs, SETTINGS, PacketQuery(CLIENT, SPORT, VIP, WEB), macs)
     assert (explanation.verdict, explanation.headers[0].fields) == (
         "forwarded",
         {"source": PRIVATE_MAC, "destination": NODE_MACS[NODE_A]},
     )
     balancer.set_node(1, NODE_A, link=VIA_TC, ifindex=LO, macs=bytes(12))
-    explanation = explain(programs, SETTINGS, PacketQuery(CLIENT, 1024, VIP, WEB), macs)
+    explanation = explain(programs, SETTINGS, PacketQuery(CLIENT, SPORT, VIP, WEB), macs)
     assert [header.name for header in explanation.headers] == ["ipv4", "tcp"]

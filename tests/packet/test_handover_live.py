@@ -29,7 +29,10 @@ def bridge(net: Network) -> str:
 
 
 def macvlan(net: Network) -> str:
-    return above(net, "macvlan0", "type", "macvlan", "mode", "bridge")
+    net.ip(net.balancer, "address", "flush", "dev", "private")
+    net.ip(net.balancer, "link", "add", "link", "private", "name", "macvlan0", "type", "macvlan", "mode", "bridge")
+    net.address(net.balancer, "macvlan0", (PRIVATE, PRIVATE6))
+    return "macvlan0"
 
 
 def vlan_of_a_bridge(net: Network) -> str:
@@ -50,14 +53,6 @@ def made(net: Network, kind: Callable[[Network], str]) -> str:
         if "Unknown device type" in error.stderr or "not supported" in error.stderr:
             pytest.skip(f"this kernel has no such interface: {error.stderr.strip()}")
         raise
-
-
-def above(net: Network, name: str, *kind: str) -> str:
-    """Create an interface on top of the private one, move the addresses to it, and return its name."""
-    net.ip(net.balancer, "address", "flush", "dev", "private")
-    net.ip(net.balancer, "link", "add", "link", "private", "name", name, *kind)
-    net.address(net.balancer, name, (PRIVATE, PRIVATE6))
-    return name
 
 
 @pytest.mark.parametrize("kind", [veth, bridge, macvlan, vlan_of_a_bridge])

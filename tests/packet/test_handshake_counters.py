@@ -11,10 +11,11 @@ from gale.core.steps import at_once
 from gale.dataplane.counters import KINDS, HandshakeCounters
 from gale.dataplane.flows.followed import HANDSHAKE_S, FollowedConnections
 from tests.packet.balancer import NUMBERS, Balancer, clear_globals
+from tests.packet.cases import TCP4, UDP4, every_builder, every_tcp
 from tests.packet.dsr import METHODS, NODE, DsrBalancer, from_client, ip, tcp
-from tests.packet.packets import BUILDERS, NEIGHBOUR, NODE_A, NODE_B, SPORT, FrameBuilder, builder_id
+from tests.packet.packets import NEIGHBOUR, NODE_A, NODE_B, SPORT, FrameBuilder
 
-TCP4, KIND = next(builder for builder in BUILDERS if builder.tcp), KINDS[0]
+KIND = KINDS[0]
 A, B = NUMBERS[NODE_A], NUMBERS[NODE_B]
 
 
@@ -27,12 +28,6 @@ def counters(balancer: Balancer) -> HandshakeCounters:
     return counters
 
 
-def establish(balancer: Balancer, builder: FrameBuilder) -> None:
-    balancer.public(builder.from_client("S"))
-    balancer.private(builder.from_node("SA"))
-    balancer.public(builder.from_client())
-
-
 def by_member(counters: HandshakeCounters, kind: str = KIND) -> dict[int, dict[str, int]]:
     members = counters.take_members()["web", kind]
     return {
@@ -41,11 +36,11 @@ def by_member(counters: HandshakeCounters, kind: str = KIND) -> dict[int, dict[s
     }
 
 
-@pytest.mark.parametrize("builder", BUILDERS, ids=builder_id)
+@every_builder
 def test_each_member_counts_its_own_flows(
     balancer: Balancer, counters: HandshakeCounters, builder: FrameBuilder
 ) -> None:
-    establish(balancer, builder)
+    balancer.establish(builder)
     balancer.set_slots(NODE_B)
     for port in (1, 2, 2):
         balancer.public(builder.from_client("S", sport=SPORT + port))
@@ -73,7 +68,7 @@ def test_direct_server_return_counts_the_repeated_syns_of_a_member(dsr: DsrBalan
 
 
 def test_a_lack_of_ports_is_counted_for_its_member(balancer: Balancer, counters: HandshakeCounters) -> None:
-    establish(balancer, TCP4)
+    balancer.establish(TCP4)
     balancer.hold_every_port()
     assert balancer.public(TCP4.from_client("S", client=NEIGHBOUR)).verdict == "no_port"
     service, member = counters.take("web")[KIND], by_member(counters)[A]
@@ -86,7 +81,7 @@ def test_a_lack_of_ports_is_counted_for_its_member(balancer: Balancer, counters:
 def test_port_searches_estimate_what_is_in_use(
     balancer: Balancer, counters: HandshakeCounters, node: str, ports_share: float
 ) -> None:
-    establish(balancer, TCP4)
+    balancer.establish(TCP4)
     balancer.hold_every_port()
     table = balancer.returns.map
     for index in random.Random(1).sample(range(table.max_entries), round(0.4 * table.max_entries)):
@@ -104,14 +99,13 @@ def test_an_eviction_counts_for_the_victim_unless_it_is_half_open(
     balancer: Balancer, counters: HandshakeCounters, is_established: bool
 ) -> None:
     if is_established:
-        establish(balancer, TCP4)
+        balancer.establish(TCP4)
     else:
         balancer.public(TCP4.from_client("S"))
     balancer.idle(100 if is_established else 10)
     (index,), table, memory = balancer.flows.indexes(), balancer.flows.map, balancer.flows.memory
     memory[:] = bytes(memory[index * table.stride : (index + 1) * table.stride]) * table.max_entries
-    udp = next(builder for builder in BUILDERS if not builder.tcp)
-    assert balancer.public(udp.from_client(client=NEIGHBOUR)).verdict == "opened"
+    assert balancer.public(UDP4.from_client(client=NEIGHBOUR)).verdict == "opened"
     evicted = {kind: counts["evicted"] for kind, counts in counters.take("web").items() if counts["evicted"]}
     assert evicted == ({KIND: 1} if is_established else {})
 
@@ -126,7 +120,7 @@ HANDSHAKE = [("client", "S", 100, 0), ("node", "SA", 500, 101), ("client", "A", 
 OPEN = {"is_accepted": True, "is_established": True}
 
 
-@pytest.mark.parametrize("builder", [builder for builder in BUILDERS if builder.tcp], ids=builder_id)
+@every_tcp
 @pytest.mark.parametrize(
     ("segments", "state"),
     [

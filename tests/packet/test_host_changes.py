@@ -3,7 +3,6 @@
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -22,8 +21,8 @@ from gale.linux.host.sysctls import Sysctl, read_sysctl
 from gale.linux.netlink import attach
 from gale.linux.netlink.tc_hook import TcHook
 from tests.packet import needs
-from tests.packet.live import SETTINGS4, started
-from tests.packet.network import PRIVATE, PUBLIC, Network, namespace, network, run
+from tests.packet.live import SETTINGS4, inside_balancer, started
+from tests.packet.network import PRIVATE, PUBLIC, Network, run
 from tests.support import released
 from tests.support.foreign_programs import hide_tcx
 
@@ -46,12 +45,7 @@ os._exit(0)
 """
 DETACH_AS_RELEASED = "from gale.dataplane.programs.takeover import remove; remove('public', 'private')"
 
-
-@pytest.fixture
-def net() -> Iterator[Network]:
-    """The test runs in the namespace of the load balancer."""
-    with network() as net, namespace(net.balancer):
-        yield net
+net = pytest.fixture(inside_balancer, name="net")
 
 
 def host_configuration() -> dict[str, str]:

@@ -4,7 +4,6 @@ import shutil
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,23 +21,15 @@ from gale.errors import HostError
 from gale.lb.machine.findings import await_interfaces
 from gale.runtime.systemd import ServiceManager
 from tests.packet import needs
-from tests.packet.network import CLIENT, NODE, PRIVATE, PUBLIC, Network, namespace, network, run
+from tests.packet.live import inside_balancer
+from tests.packet.network import CLIENT, NODE, PRIVATE, PUBLIC, Network, run
 from tests.packet.two_balancers import FLOATING, SOURCE
 
-pytestmark = [
-    pytest.mark.thorough("it loads programs of its own"),
-    needs.NAMESPACES,
-    needs.ETHTOOL,
-    pytest.mark.usefixtures("bpf", "net"),
-]
+pytestmark = [pytest.mark.thorough("it loads programs of its own"), needs.ETHTOOL, pytest.mark.usefixtures("net")]
 TWO_INTERFACES = '[private_interface]\nnet_interface_private = "private"\n'
 FAILS = "warning: on this machine it will not work: "
 
-
-@pytest.fixture
-def net() -> Iterator[Network]:
-    with network() as net, namespace(net.balancer):
-        yield net
+net = pytest.fixture(inside_balancer, name="net")
 
 
 def written(folder: Path, more: str = TWO_INTERFACES, node: str = NODE) -> Path:

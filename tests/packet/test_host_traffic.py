@@ -4,7 +4,6 @@ import shutil
 import socket
 import struct
 import time
-from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
 
@@ -19,7 +18,7 @@ from gale.dataplane.settings import DataplaneSettings, Listener, Splicing
 from gale.linux.host.reconcile import HostState, reconcile
 from gale.linux.netlink import attach
 from tests.packet import needs
-from tests.packet.balancer import Table
+from tests.packet.balancer import Table, with_listeners
 from tests.packet.live import (
     DNS,
     DNS_ON_NODES,
@@ -29,6 +28,7 @@ from tests.packet.live import (
     WEB_ON_NODES,
     datagrams,
     exchange,
+    inside_balancer,
     remove_node,
     send_both_directions,
     started,
@@ -44,28 +44,17 @@ from tests.packet.network import (
     Network,
     eventually,
     namespace,
-    network,
     one_arm,
     run,
 )
 from tests.packet.restarts import start_of
 from tests.support.timeouts import WAIT_S
 
-pytestmark = [
-    needs.NAMESPACES,
-    needs.ETHTOOL,
-    pytest.mark.usefixtures("bpf"),
-    pytest.mark.thorough("each test builds a network"),
-]
+pytestmark = [needs.ETHTOOL, pytest.mark.thorough("each test builds a network")]
 DATA = bytes(range(256)) * 400
 TCP_REPAIR = 19
 
-
-@pytest.fixture
-def net() -> Iterator[Network]:
-    """The test runs on the load balancer."""
-    with network() as net, namespace(net.balancer):
-        yield net
+net = pytest.fixture(inside_balancer, name="net")
 
 
 @pytest.mark.release
@@ -157,9 +146,7 @@ def test_the_machine_keeps_its_connections_on_ports_of_services(net: Network, se
     with socket.create_server((service, WEB), family=socket.AF_INET6 if ":" in service else socket.AF_INET) as server:
         client, (accepted, _) = net.connect(WEB, address=service), server.accept()
     with client, accepted, net.datagrams(net.balancer, service, DNS) as own, closing(started(net)):
-        client.send(b"still")
-        accepted.settimeout(WAIT_S)
-        assert accepted.recv(9) == b"still"
+        assert send_both_directions(client, accepted, b"still") == (b"still", b"still")
         assert datagrams(net, service, 1, 8) == 1  # An unconnected socket takes no client away from the service.
         with net.datagrams(net.client, peer, 123) as far:
             own.connect((peer, 123))
@@ -173,9 +160,7 @@ def test_connections_of_the_kernels_nat_go_on(net: Network) -> None:
     run("nft", f"table ip t {{ chain c {{ type nat hook prerouting priority 0; tcp dport {WEB} dnat to {NODE}; }}; }}")
     net.ip(net.node, "route", "add", "default", "via", PRIVATE)
     with net.listen(WEB) as server, net.connect(WEB) as client, server.accept()[0] as node, closing(started(net)):
-        client.send(b"still")
-        node.settimeout(WAIT_S)
-        assert node.recv(9) == b"still"
+        assert send_both_directions(client, node, b"still") == (b"still", b"still")
 
 
 def test_the_machine_reaches_a_node_from_the_port_of_an_ended_flow(net: Network) -> None:
@@ -206,11 +191,7 @@ def test_on_one_interface_a_reply_may_arrive_at_the_port_of_a_service() -> None:
 
 
 FEW_PORTS = range(40_000, 40_020)
-COOKIES = replace(
-    SETTINGS,
-    listeners=tuple(replace(entry, cookies=Splicing.COOKIES_ALWAYS) for entry in SETTINGS.listeners[:2])
-    + SETTINGS.listeners[2:],
-)
+COOKIES = with_listeners(SETTINGS, "web", cookies=Splicing.COOKIES_ALWAYS)
 
 
 def hand_out(ports: range) -> None:

@@ -20,12 +20,6 @@ DAY_S = 86_400
 RIVAL = "198.51.100.99"
 
 
-def establish(balancer: Balancer, builder: FrameBuilder) -> None:
-    assert balancer.public(builder.from_client("S", seq=1)).verdict == "opened"
-    assert balancer.private(builder.from_node("SA", seq=9, ack=2)).verdict == "returned"
-    assert balancer.public(builder.from_client("A", seq=2, ack=10)).verdict == "forwarded"
-
-
 def is_listed_as_open(balancer: Balancer) -> bool:
     wanted = flow_filter(FlowChoice(), balancer.maps.directory, lambda _: None)
     parts = table_slices(balancer.returns.map)
@@ -47,7 +41,7 @@ TCP_CASES = pytest.mark.parametrize(
 @TCP_CASES
 def test_an_idle_connection_keeps_its_port(balancer: Balancer, timeout_s: int, idle_s: int, is_kept: bool) -> None:
     balancer.set_idle_timeout(timeout_s)
-    establish(balancer, TCP)
+    balancer.establish(TCP)
     balancer.idle(idle_s)
     assert is_listed_as_open(balancer) == is_kept
     assert balancer.public(TCP.from_client("S", client=RIVAL)).verdict == "opened"
@@ -65,7 +59,7 @@ def test_new_flows_prefer_free_entries_to_that_of_an_idle_connection(
     balancer.public(newcomer)
     (first_choice,) = balancer.flows.indexes()
     balancer.forget_flows()
-    establish(balancer, TCP)
+    balancer.establish(TCP)
     balancer.idle(idle_s)
     (index,) = balancer.flows.indexes()
     balancer.flows.map[first_choice] = balancer.flows.map[index]
@@ -90,7 +84,7 @@ def test_a_udp_flow_lasts_for_the_timeout(
     balancer: Balancer, is_answered: bool, timeout_s: int, idle_s: int, verdict: str
 ) -> None:
     if is_answered:
-        establish(balancer, UDP)
+        balancer.establish(UDP)
     else:
         assert balancer.public(UDP.from_client()).verdict == "opened"
     balancer.set_idle_timeout(timeout_s)  # It applies to open flows too.

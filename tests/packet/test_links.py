@@ -60,17 +60,11 @@ def facts() -> dict[int, EgressInterface]:
     return read_egress_interfaces(kernel, XdpFeatures(), [*LINKS_THERE, 99])
 
 
-def test_a_vlan_leads_out_of_the_interface_below(facts: dict[int, EgressInterface]) -> None:
+def test_only_a_vlan_leads_out_of_an_interface_below(facts: dict[int, EgressInterface]) -> None:
     assert (facts[3].parent, facts[3].vlan, facts[3].mtu, facts[3].mac) == (2, 7, 1496, MAC)
     assert (facts[2].parent, facts[2].vlan) == (0, 0)
-
-
-def test_the_other_end_of_a_veth_is_not_below_it(facts: dict[int, EgressInterface]) -> None:
-    assert facts[8].parent == 0
-
-
-def test_an_interface_that_is_gone_is_missing(facts: dict[int, EgressInterface]) -> None:
-    assert 99 not in facts
+    assert facts[8].parent == 0, "the other end of a veth is not below it"
+    assert 99 not in facts, "that interface is gone"
 
 
 @pytest.mark.parametrize(

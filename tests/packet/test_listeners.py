@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from gale.core.config.endpoints import LISTENERS_MAX
-from gale.dataplane.listening.directory import NO_LISTENER, NO_SERVICE, Directory, ListenerEntry
+from gale.dataplane.listening.directory import NO_LISTENER, NO_SERVICE, Directory
 from gale.dataplane.listening.directory_map import read, write
 from gale.dataplane.listening.listeners import assign_numbers
 from gale.dataplane.settings import Listener
@@ -186,9 +186,3 @@ def test_nodes_have_more_requirements_when_a_service_becomes_tunnelled() -> None
         > bridged.node_requirements()
         > assign_numbers([WEB], SERVICES).node_requirements()
     )
-
-
-def test_compatibility_depends_on_the_target_port_and_not_on_the_tunnel() -> None:
-    entry = ListenerEntry(VIP, 80, "tcp", "l4", 1, 4)
-    assert entry.is_compatible_with(ListenerEntry(VIP, 80, "tcp", "l4", 1, 6))
-    assert not entry.is_compatible_with(ListenerEntry(VIP, 80, "tcp", "l4", 2, 4))

@@ -11,6 +11,7 @@ from scapy.layers.inet import IP, TCP
 from scapy.layers.l2 import Dot1Q, Ether
 
 from gale.dataplane.dataplane import BpfDataplane
+from gale.linux.netlink import attach
 from gale.types import PacketQuery, Traffic
 from tests.packet import needs
 from tests.packet.live import (
@@ -39,6 +40,7 @@ from tests.packet.network import (
     network,
     one_arm,
 )
+from tests.packet.two_balancers import mac_of
 from tests.support.timeouts import WAIT_S
 
 MEGABYTES = 4
@@ -71,6 +73,8 @@ def test_megabytes_and_datagrams_in_both_directions(
     assert counted["returned"] < len(data) / MTU / 2, "large segments were cut"
     assert datagrams(net, service, count=1000, size=1024) == 1000
     assert verdicts_since(dataplane, before)["opened"] == 2
+    with namespace(net.balancer):
+        assert not attach.filters("public", "gale_handover"), "no frame needs TC, because everything fits"
 
 
 def test_traffic_is_counted_by_service_and_node(net: Network, dataplane: BpfDataplane) -> None:
@@ -122,7 +126,7 @@ def test_a_packet_without_a_flow_is_answered_with_a_reset(net: Network, dataplan
 def test_a_reply_out_of_a_vlan(net: Network, dataplane: BpfDataplane) -> None:
     """The kernel removes the tag before TC sees the frame. The client gets the reply untagged, like its own frames."""
     with net.listen(WEB_ON_NODES) as server, net.connect(WEB) as client, server.accept()[0] as node:
-        mac = net.ip(net.balancer, "-br", "link", "show", "private").split()[2]
+        mac = mac_of(net, "private")
         before = dataplane.verdicts()
         reply = IP(src=NODE, dst=PRIVATE) / TCP(sport=WEB_ON_NODES, dport=node.getpeername()[1], flags="A")
         with namespace(net.client), socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3)) as seen:
