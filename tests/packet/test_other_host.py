@@ -28,7 +28,7 @@ VIRTUAL, ANOTHER = "00:00:5e:00:01:33", "02:00:00:00:01:03"
 FOREIGN_MACS = (ANOTHER, "ff:ff:ff:ff:ff:ff", "01:00:5e:00:00:01", "33:33:00:00:00:01", "03:bf:c0:00:02:50")
 
 
-def to(address: str, frame: Packet) -> bytes:
+def to(address: str, frame: Packet | bytes) -> bytes:
     return mac(address) + bytes(frame)[6:]
 
 
@@ -49,6 +49,8 @@ def test_frames_for_other_hosts_are_passed(known: Balancer, builder: FrameBuilde
         known.public(frame).must_be("other_host", frame)
     frame = to(address, builder.from_node("SA"))
     known.private(frame).must_be("other_host", frame)
+    assert known.private_in_xdp(frame) is None
+    assert known.private_in_xdp(to(PRIVATE_MAC, frame))
     malformed = frame[:40]
     known.public(malformed).must_be("other_host", malformed)
 

@@ -10,7 +10,6 @@ from scapy.layers.l2 import Ether
 
 from gale.core.config.endpoints import LISTENERS_MAX
 from gale.dataplane.inspection.explain import explain, explainers
-from gale.dataplane.listening.directory import Directory
 from gale.dataplane.listening.directory_map import read
 from gale.dataplane.listening.listeners import assign_numbers
 from gale.dataplane.settings import DataplaneSettings, Listener
@@ -114,7 +113,6 @@ def test_the_largest_number_of_listeners(bpf: None) -> None:
     directory = read(most.program.maps["directory"][0])
     assert len(directory.entries) == LISTENERS_MAX
     after = assign_numbers(listeners[1:], ("web",), directory)
-    assert isinstance(after, Directory)
     assert after.entries[LISTENERS_MAX] == directory.entries[LISTENERS_MAX]
     sent = from_client(ip(4) / TCP(dport=LISTENERS_MAX, flags="S"))
     assert most.public(sent).verdict == "opened"

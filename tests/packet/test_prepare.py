@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 from scapy.layers.inet import IP, TCP, UDP
-from scapy.layers.inet6 import ICMPv6ND_NA, ICMPv6ND_NS, ICMPv6NDOptSrcLLAddr, IPv6
+from scapy.layers.inet6 import ICMPv6ND_NA, IPv6
 from scapy.layers.l2 import ARP, Dot1Q, Ether
 from scapy.packet import Packet
 
+from gale.dataplane.encoding.packets import solicitation
 from gale.dataplane.programs.program import load_source
 from gale.errors import HostError
 from gale.linux.host.plan import HostChange
@@ -23,6 +24,7 @@ from gale.node.prepare.programs import CLAMP, Attached
 from gale.node.prepare.requirements import ARP_ANNOUNCE, ARP_IGNORE, LoadBalancerConfig, OfferedService
 from gale.node.prepare.undo_log import UndoFile, exclusive_lock
 from tests.packet import needs
+from tests.packet.balancer import mac
 from tests.packet.network import namespace, raw_socket
 from tests.packet.node_host import CLIENT, CLIENT6, LB, LB6, MAC_CLIENT, NODE, NODE6, UNKNOWN_HOST, Net, machine
 from tests.support.foreign_programs import ACCEPT, ForeignProgram
@@ -31,7 +33,6 @@ from tests.support.timeouts import WAIT_S
 VIP, VIP6, PORT = "10.0.0.80", "fd00::80", 20080
 NAME = "10.0.0.2:7070"
 NATIVE, GENERIC = 1, 2  # These are the numbers that `ip link` gives the XDP modes.
-BROADCAST = "ff:ff:ff:ff:ff:ff"
 Configs = dict[str, LoadBalancerConfig]
 
 pytestmark = pytest.mark.thorough("each test builds a network")
@@ -66,15 +67,15 @@ def restored_afterwards(net: Net, folder: Path) -> Iterator[Preparer]:
     assert list(folder.iterdir()) == []
 
 
-def answered(net: Net, request: Packet, address: str) -> bool:
+def answered(net: Net, address: str) -> bool:
     """Return whether the node answers an ARP request or a solicitation for an address.
 
     A second request is for the node's own address. Its reply comes last, and ends the wait.
     """
-    own = NODE6 if ":" in address else NODE
+    sender, own = (LB6, NODE6) if ":" in address else (LB, NODE)
     with raw_socket(net.outside) as wire:
         for target in (address, own):
-            wire.send(bytes(about(request.copy(), target)))
+            wire.send(solicitation(mac(net.mac_outside), b"", sender, target))
         while True:
             frame = Ether(wire.recv(2048))
             announced = frame[ARP].psrc if ARP in frame and frame[ARP].op == 2 else None
@@ -83,40 +84,17 @@ def answered(net: Net, request: Packet, address: str) -> bool:
                 return bool(announced == address)
 
 
-def about(request: Packet, target: str) -> Packet:
-    """Set the target of an ARP request or a neighbour solicitation."""
-    if ARP in request:
-        request[ARP].pdst = target
-    else:
-        request[ICMPv6ND_NS].tgt = target
-        group = socket.inet_ntop(socket.AF_INET6, bytes.fromhex("ff0200000000000000000001ff") + ip(target)[-3:])
-        request[IPv6].dst = group
-        request[Ether].dst = "33:33:" + ":".join(f"{byte:02x}" for byte in ip(group)[-4:])
-    return request
-
-
-def ip(address: str) -> bytes:
-    return socket.inet_pton(socket.AF_INET6, address)
-
-
-def who_has(net: Net, sender: str) -> Packet:
-    if ":" not in sender:
-        return Ether(dst=BROADCAST, src=net.mac_outside) / ARP(hwsrc=net.mac_outside, psrc=sender)
-    source = ICMPv6NDOptSrcLLAddr(lladdr=net.mac_outside)
-    return Ether(src=net.mac_outside) / IPv6(src=sender, hlim=255) / ICMPv6ND_NS() / source
-
-
-@pytest.mark.parametrize(("address", "sender"), [(VIP, LB), (VIP6, LB6)])
-def test_no_request_for_the_services_address_is_answered(net: Net, tmp_path: Path, address: str, sender: str) -> None:
+@pytest.mark.parametrize("address", [VIP, VIP6])
+def test_no_request_for_the_services_address_is_answered(net: Net, tmp_path: Path, address: str) -> None:
     preparer(tmp_path).prepare(L2)
     assert address in net.inside("ip", "address", "show", "lo")
-    assert not answered(net, who_has(net, sender), address)
+    assert not answered(net, address)
 
 
 def test_without_the_settings_it_would_be_answered(net: Net) -> None:
     """This shows that the test above can fail."""
     net.inside("ip", "address", "add", f"{VIP}/32", "dev", "lo")
-    assert answered(net, who_has(net, LB), VIP)
+    assert answered(net, VIP)
 
 
 def test_no_arp_request_names_the_services_address(net: Net, tmp_path: Path) -> None:
@@ -224,11 +202,11 @@ def test_generic_xdp_is_used_if_the_driver_has_no_native_xdp(net: Net, tmp_path:
     net.inside("ip", "link", "add", "bridge", "type", "bridge")
     net.inside("ip", "link", "set", "eth0", "master", "bridge")
     net.move_to("bridge")
-    mac = net.inside("ip", "-br", "link", "show", "bridge").split()[2]
+    bridge_mac = net.inside("ip", "-br", "link", "show", "bridge").split()[2]
     with restored_afterwards(net, tmp_path) as instance:
         assert instance.prepare(L3).reasons == {NAME: ""}
         assert dict(net.programs())["bridge"] == GENERIC
-        assert reaches(net, Ether(dst=mac, src=net.mac_outside)) == 1440
+        assert reaches(net, Ether(dst=bridge_mac, src=net.mac_outside)) == 1440
 
 
 def test_a_vlans_frames_are_seen_by_the_device_below(net: Net, tmp_path: Path) -> None:

@@ -14,10 +14,9 @@ from scapy.packet import Packet
 from scapy.utils import checksum
 
 from gale.dataplane.host.reply_hook import ReplyCard
-from gale.dataplane.listening.local_addresses import set_macs
-from tests.packet.balancer import Balancer, mac
+from tests.packet.balancer import Balancer
 from tests.packet.cases import every_builder
-from tests.packet.packets import BUILDER, PRIVATE_MAC, PUBLIC_MAC, FrameBuilder, builder_id
+from tests.packet.packets import BUILDER, FrameBuilder, builder_id
 
 CARDS = ReplyCard.PUBLIC, ReplyCard.OTHER
 TAGS = {"untagged": (), "tagged": (Dot1Q(vlan=7, prio=3),)}
@@ -94,18 +93,6 @@ def test_a_private_vlan_takes_no_replies_from_other_vlans_of_its_card(balancer: 
     for tags in ((), (Dot1Q(vlan=21),), (Dot1AD(vlan=20),), (Dot1Q(vlan=20), Dot1Q(vlan=20))):
         assert balancer.private_in_xdp(BUILDER.from_node(seq=1, tags=tags), vlan=20) is None
     assert balancer.private_in_xdp(BUILDER.from_node(seq=1, tags=(Dot1Q(vlan=20, prio=1),)), vlan=20)
-
-
-def test_a_frame_that_a_switch_has_flooded_is_not_forwarded(balancer: Balancer) -> None:
-    established(balancer)
-    flooded = BUILDER.from_node(seq=1)
-    flooded.dst = "02:00:00:00:99:99"
-    set_macs(balancer.program.maps, [mac(PUBLIC_MAC)], [mac(PRIVATE_MAC)])
-    try:
-        assert balancer.private_in_xdp(flooded) is None
-        assert balancer.private_in_xdp(BUILDER.from_node(seq=1))
-    finally:
-        set_macs(balancer.program.maps, [], [])
 
 
 def with_partial_checksum(frame: Packet) -> Packet:

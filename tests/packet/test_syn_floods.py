@@ -14,23 +14,17 @@ from gale.dataplane.counters import FloodCounters
 from gale.dataplane.settings import ListenerOption, Splicing
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.test_run import run_program
-from tests.packet.balancer import NUMBERS, SETTINGS, Balancer
+from tests.packet.balancer import NUMBERS, SETTINGS, Balancer, with_listeners
+from tests.packet.cases import TCP4
 from tests.packet.flood import Flood
-from tests.packet.packets import NODE_A, TLS, FrameBuilder
+from tests.packet.packets import NODE_A, TLS
 from tests.support.tick_rate import tick_rate
 
 pytestmark = pytest.mark.thorough("it loads programs of its own")
 
-TCP4 = FrameBuilder(4, "tcp")
 LIMIT = 128
-AUTO = replace(
-    SETTINGS,
-    listeners=tuple(
-        replace(listener, cookies=Splicing.COOKIES_AUTO)
-        for listener in SETTINGS.listeners
-        if listener.protocol == "tcp"
-    ),
-)
+TCP_LISTENERS = tuple(listener for listener in SETTINGS.listeners if listener.protocol == "tcp")
+AUTO = with_listeners(replace(SETTINGS, listeners=TCP_LISTENERS), cookies=Splicing.COOKIES_AUTO)
 FUTURE = 1 << 62
 UNANSWERED_S = 0.004
 """A SYN without an answer counts for this long, rounded to the kernel's ticks."""
@@ -143,7 +137,7 @@ def test_a_dead_server_is_not_a_flood(site: Site) -> None:
 @pytest.mark.parametrize("options", [ListenerOption.NONE, ListenerOption.PROXY_PROTOCOL])
 def test_only_a_proven_handshake_counts_as_completed_and_only_once(site: Site, options: ListenerOption) -> None:
     balancer = site.balancer
-    balancer.begin(replace(AUTO, listeners=tuple(replace(listener, options=options) for listener in AUTO.listeners)))
+    balancer.change_listeners(options=options)
     syn = Ether(balancer.public(TCP4.from_client("S", seq=1_000)).packet)[TCP]
     for _ in range(2):
         balancer.private(TCP4.from_node("SA", seq=9, ack=syn.seq + 1))

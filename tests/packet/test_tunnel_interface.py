@@ -1,6 +1,5 @@
 """Test the addresses and the MTU that gale gives its WireGuard interface. A veth stands in for that interface."""
 
-from collections.abc import Iterator
 from ipaddress import IPv4Interface
 from pathlib import Path
 
@@ -9,15 +8,13 @@ import pytest
 from gale.core.wireguard.peers import address6
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.tunnel import OVERHEAD, TunnelInterface, path_mtu
-from tests.packet.network import NODE, NODE6, PRIVATE, Network, namespace
+from tests.packet.live import inside_balancer
+from tests.packet.network import NODE, NODE6, PRIVATE, Network
 
 OWN = IPv4Interface("10.99.0.17/24")
 
 
-@pytest.fixture
-def net(net: Network) -> Iterator[Network]:
-    with namespace(net.balancer):
-        yield net
+net = pytest.fixture(inside_balancer)
 
 
 def configured(mtu: int) -> str:

@@ -141,10 +141,10 @@ def test_keys_and_peers_are_set_read_and_changed(
         assert known.peer.endpoint.startswith(f"{NODE}:"), "learned from its packets"
         later = WireGuardPeer(public_key(third))
         here.change(PeerChanges(written=(later,)))
-    port = there_port(net, tunnels[1])
     with namespace(net.node):
+        port = there.read().port
         there.set_key(third)
-    assert there_port(net, tunnels[1]) == port, "a NAT on the way would need a new entry"
+        assert tunnels[1].open().read().port == port, "a NAT on the way would need a new entry"
     with namespace(net.node), socket.socket(type=socket.SOCK_DGRAM) as waking:
         waking.sendto(DATA, (HERE, PORT))
     with namespace(net.balancer):
@@ -173,11 +173,6 @@ def test_the_kernel_receives_in_threads(
             assert (sysfs / "class/net" / NAME / "threaded").read_text() == "1\n"
         finally:
             subprocess.run(["umount", sysfs], check=True)
-
-
-def there_port(net: Network, tunnel: TunnelInterface) -> int:
-    with namespace(net.node):
-        return tunnel.open().read().port
 
 
 def arrives(net: Network, to: str, source: str) -> bool:
