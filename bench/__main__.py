@@ -29,9 +29,9 @@ PARTS = {
 }
 """PARTS maps each benchmark's module to its usual duration in seconds on two cores.
 
-Every benchmark is a program that accepts `--json FILE` and `--quick`. growth.py, idle_growth.py, idle_failover.py,
-quiet_flows.py, table_occupancy.py and false_alarms.py are tools for tuning, whose results are not stored. The other
-modules of bench/ build labs, generate load, or turn the stored results into tables and a chart (page.py).
+Every benchmark is a program that accepts `--json FILE` and `--quick`. growth.py and table_occupancy.py are tools for
+tuning, whose results are not stored. The other modules of bench/ build labs, generate load, or turn the stored results
+into tables and a chart (page.py). e2e/comparison operates the products that are compared.
 """
 TRIALS = ROOT / "build/bench"
 STORED = "stored"
