@@ -49,7 +49,9 @@ def microseconds(product: str, programs: Path, seconds: int) -> float:
     workload = WORKLOADS[NAME]
     with on_load_core(), built_testbed(MACHINES[product], {NAME: workload}) as testbed:
         if product == GALE:
-            WatchedCluster(testbed, flows=0).start_all()
+            cluster = WatchedCluster(testbed)
+            cluster.start_all()
+            cluster.await_redundancy()
         else:
             start_nginx(testbed)
         tune_links(testbed.lab)

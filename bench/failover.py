@@ -13,12 +13,15 @@ from pathlib import Path
 import click
 
 from bench import packages
-from bench.clusters import GALE, HAPROXY, RECOMMENDED, Cluster, GaleCluster, HAProxyCluster, stopped_lab
+from bench.clusters import RECOMMENDED, GaleCluster, code_of, started_haproxy
 from bench.figures import report
-from gale_lab.cluster import Lab
+from e2e.comparison.gale_cluster import Gale
+from e2e.comparison.hosts import stopped_lab
+from e2e.comparison.product import Product
+from e2e.comparison.requests import Request, longest_pause_s
 from tests.support.clients import keep_flows
-from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
+from tests.support.released import COMMITS, PREVIOUS
 from tests.support.waiting import until
 
 FLOWS = {True: 100, False: 1_000}  # The key is `quick`.
@@ -44,12 +47,13 @@ def column(product: str, figure: str) -> str:
     return f"{product}: {figure}"
 
 
-def watch(lab: Lab, count: int, event: Callable[[], None]) -> Figures:
+def watch(cluster: Product, count: int, event: Callable[[], None]) -> Figures:
     """Cause an event while `count` connections send requests and new ones open, and return what the clients noticed.
 
-    The pause is the longest time that a request on an open connection waited, whether for its response or for a reset.
-    A connection that gets neither within ten seconds counts as lost, and has no pause.
+    The pause is that of the open connections. One that gets neither a response nor a reset within ten seconds counts
+    as lost, and has no pause.
     """
+    lab = cluster.lab
     (at,) = lab.topology.endpoints
     with (
         lab.measuring_pauses(),
@@ -65,53 +69,68 @@ def watch(lab: Lab, count: int, event: Callable[[], None]) -> Figures:
         until(lambda: None if flows.has_round_since(ended_s) else "one more round of requests", within_s=30)
         until(lambda: None if traffic.between(ended_s).ok else "a new connection after the event", within_s=30)
     assert traffic.final
+    # There are too many requests to record them all, so each round reports only how long its slowest one has waited.
+    slowest = (
+        Request(cluster.name, "open", f"round {one.number}", one.ended_s - one.longest_s, one.ended_s)
+        for one in flows.rounds
+        if one.ended_s > began_s
+    )
     return {
         BROKEN: 100 * len(flows.broken) / count,
-        PAUSE: max(round_.longest_s for round_ in flows.rounds if round_.ended_s > began_s),
+        PAUSE: longest_pause_s(slowest),
         FAILED: traffic.final.total.failed,
     }
 
 
-def measure(cluster: Cluster, quick: bool) -> Iterator[tuple[str, Figures]]:
+def measure(cluster: Product, quick: bool) -> Iterator[tuple[str, Figures]]:
     """Cause each event on a complete cluster. The upgrade comes first, because gale starts as its previous release."""
     faults = HostFaults(cluster.lab)
-    dead: list[str] = []
-
-    def lose(*names: str) -> None:
-        for name in names:
-            faults.isolate(name)
-        for name in names:
-            cluster.kill(name)
-        dead.extend(names)
-
     causes: dict[str, Callable[[str], None]] = {
-        UPGRADED: cluster.upgrade,
+        UPGRADED: partial(upgrade, cluster),
         RESTARTS: cluster.restart,
         CRASHES: cluster.crash,
         MOVED: cluster.hand_over,
         UNPLUGGED: lambda name: faults.unplug(name, "public"),
-        TWO_DIE: lambda name: lose(name, cluster.others(name)[0]),
-        DIES: lose,
+        TWO_DIE: lambda name: cluster.power_off(name, cluster.others(name)[0]),
+        DIES: cluster.power_off,
     }
-    if isinstance(cluster, GaleCluster):
-        causes[LEADER_DIES] = lose
-    if len(cluster.names) == 2:
-        causes = {PARTNER_DIES: lose}
+    if isinstance(cluster, Gale):
+        causes[LEADER_DIES] = cluster.power_off
+    if len(cluster.hosts) == 2:
+        causes = {PARTNER_DIES: cluster.power_off}
     for event, cause in causes.items():
-        for _ in range(DEATHS[quick] if cause is lose else 1):
-            active = cluster.start_all()
-            if isinstance(cluster, GaleCluster) and event in (DIES, LEADER_DIES):
+        for _ in range(DEATHS[quick] if cause == cluster.power_off else 1):
+            cluster.start_all()
+            cluster.await_redundancy()
+            active = cluster.await_holder()
+            if isinstance(cluster, Gale) and event in (DIES, LEADER_DIES):
                 settle_leader(cluster, active, on_holder=event == LEADER_DIES)
-            yield event, watch(cluster.lab, FLOWS[quick], partial(cause, active))
-            while dead:
-                cluster.remove(dead.pop())
+            yield event, watch(cluster, FLOWS[quick], partial(cause, active))
             faults.repair()
 
 
-def settle_leader(cluster: GaleCluster, holder: str, on_holder: bool) -> None:
+def upgrade(cluster: Product, active: str) -> None:
+    """Upgrade one machine after another.
+
+    For gale, follow docs/UPGRADING.md: the followers come first, and the leader hands over before its turn. HAProxy is
+    only reloaded, as by Debian's package, and its master executes the installed program again. keepalived stays.
+    """
+    if not isinstance(cluster, Gale):
+        for name in (*cluster.others(active), active):
+            cluster.restart(name)
+        return
+    leader = cluster.leader()
+    for name in (*cluster.others(leader), leader):
+        if name == leader:
+            cluster.hosts[name].api("cluster transfer")
+        cluster.upgrade(name)
+        cluster.await_redundancy()
+
+
+def settle_leader(cluster: Gale, holder: str, on_holder: bool) -> None:
     """Make the holder the leader as an operator would, or else wait until gale itself has separated the two."""
     if on_holder:
-        Ctl.of(cluster.lab, holder)("cluster transfer", str(cluster.lab.topology.instance(holder).private))
+        cluster.hosts[holder].api("cluster transfer", cluster.ip(holder))
     until(lambda: None if (cluster.leader() == holder) == on_holder else "the leader to settle", within_s=30)
 
 
@@ -119,20 +138,18 @@ def all_figures(quick: bool) -> dict[str, Figures]:
     """Return a row for each event, with the median pause of its tries, and the worst of the other figures."""
     tries: dict[str, dict[str, list[float]]] = {event: {} for event in EVENTS}
 
-    def add(product: str, cluster: Cluster) -> None:
+    def add(cluster: Product) -> None:
         for event, figures in measure(cluster, quick):
-            click.echo(f"{product}: {event}: {figures}")
+            click.echo(f"{cluster.name}: {event}: {figures}")
             for label, value in figures.items():
-                tries[event].setdefault(column(product, label), []).append(value)
+                tries[event].setdefault(column(cluster.name, label), []).append(value)
 
     pair = replace(RECOMMENDED, load_balancers=2)
-    with stopped_lab("gale-failover") as lab, (gale := GaleCluster(lab)).previous_release():
-        add(GALE, gale)
-    with stopped_lab("gale-failover", pair) as lab:
-        add(GALE, GaleCluster(lab))
-    for options in (RECOMMENDED, pair):
+    with code_of(COMMITS[PREVIOUS]) as release, stopped_lab("gale-failover", RECOMMENDED) as lab:
+        add(GaleCluster(lab, release))
+    for options, product in ((pair, GaleCluster), (RECOMMENDED, started_haproxy), (pair, started_haproxy)):
         with stopped_lab("gale-failover", options) as lab:
-            add(HAPROXY, HAProxyCluster(lab))
+            add(product(lab))
     return {
         event: {name: (statistics.median if name.endswith(PAUSE) else max)(values) for name, values in row.items()}
         for event, row in tries.items()

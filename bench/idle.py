@@ -18,12 +18,12 @@ from pathlib import Path
 import click
 
 from bench import packages
-from bench.check_costs import start_bare_daemon
-from bench.clusters import GALE, HAPROXY, WITHIN_S, Cluster, GaleCluster, HAProxyCluster, stopped_lab
+from bench.clusters import GALE, HAPROXY, RECOMMENDED, WITHIN_S, GaleCluster, started_haproxy
 from bench.ctl_costs import status_costs
 from bench.figures import report
 from bench.kernel_maps import map_bytes
-from bench.large_lab import TICKS_PER_S, usage, wait
+from bench.large_lab import NODE_PORT, TICKS_PER_S, usage, wait
+from e2e.comparison.hosts import Host, stopped_lab
 from gale.core.config.shared_config import HealthPolicy
 from gale.core.health.checks.tally import usual_interval_s
 from gale.errors import LabError
@@ -91,10 +91,9 @@ def measure(machines: Mapping[str, Sequence[int]], quick: bool) -> Rows:
     }
 
 
-def daemons(cluster: Cluster, name: str) -> list[int]:
+def daemons(host: Host) -> list[int]:
     """Return the pids of a machine's lasting processes, without a check of keepalived's that happens to run."""
-    programs = cluster.programs(name)
-    return [process.pid for process in processes.wait_gone(programs, 0.3)]
+    return [process.pid for process in processes.wait_gone(host.programs(), 0.3)]
 
 
 def start_gale(lab: Lab, machine: Instance) -> int:
@@ -135,7 +134,9 @@ def start_single(lab: Lab) -> dict[str, list[int]]:
     """Start the contestants that run alone, and return their pids."""
     proxy, machine = lab.topology.lbs
     servers = [f"{node.private}:{NODE_HTTP_PORT}" for node in lab.topology.node_instances]
-    bare = start_bare_daemon(lab, proxy, "--interval", str(usual_interval_s(HealthPolicy())), *servers)
+    command = [sys.executable, "-P", str(Path(__file__).with_name("bare_daemon.py"))]
+    command += ["--listen", f"{proxy.private}:{NODE_PORT}", "--interval", str(usual_interval_s(HealthPolicy()))]
+    bare = processes.spawn(proxy.namespace, [*command, *servers], lab.store.log(proxy.name))
     return {ALONE: [start_gale(lab, machine)], "HAProxy, alone": [start_haproxy(lab, proxy)], FLOOR: [bare.pid]}
 
 
@@ -146,12 +147,13 @@ def mean(rows: Sequence[Mapping[str, float]]) -> dict[str, float]:
 def parts(quick: bool) -> Iterator[Rows]:
     with (
         stopped_lab("gale-idle", SINGLE) as single_lab,
-        stopped_lab("gale-idle0") as gale_lab,
-        stopped_lab("gale-idle1") as haproxy_lab,
+        stopped_lab("gale-idle0", RECOMMENDED) as gale_lab,
+        stopped_lab("gale-idle1", RECOMMENDED) as haproxy_lab,
     ):
-        clusters = {GALE: GaleCluster(gale_lab), HAPROXY: HAProxyCluster(haproxy_lab)}
+        clusters = {GALE: GaleCluster(gale_lab), HAPROXY: started_haproxy(haproxy_lab)}
         for cluster in clusters.values():
             cluster.start_all()
+            cluster.await_redundancy()
         alone = start_single(single_lab)
         endpoints = [(single_lab, f"{lb.private}:{NODE_HTTP_PORT}") for lb in single_lab.topology.lbs]
         endpoints += [(lab, lab.topology.endpoints[0]) for lab in (gale_lab, haproxy_lab)]
@@ -159,16 +161,16 @@ def parts(quick: bool) -> Iterator[Rows]:
             wait_for_reply(lab, at)
         time.sleep(SETTLE_S[quick])
         machines = {
-            f"{product} {name}": daemons(cluster, name)
+            f"{product} {name}": daemons(host)
             for product, cluster in clusters.items()
-            for name in cluster.names
+            for name, host in cluster.hosts.items()
         }
         rows = measure(machines | alone, quick)
         for lab, at in endpoints:  # A contestant that has stopped working would look cheap.
             wait_for_reply(lab, at)
         if not all(processes.alive(processes.child(pid)) for pids in (machines | alone).values() for pid in pids):
             raise LabError("a contestant has exited")
-        three = {product: [rows[f"{product} {name}"] for name in clusters[product].names] for product in clusters}
+        three = {product: [rows[f"{product} {name}"] for name in clusters[product].hosts] for product in clusters}
         yield {label: mean(three[product]) for product, label in CLUSTER_ROWS.items()}
         yield {BUSIEST: max(three[GALE], key=lambda row: row[CPU])}
         yield {name: rows[name] for name in alone}

@@ -10,13 +10,14 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from e2e.comparison.programs import STREAM_MODULE
 from gale.errors import HostError
 
 PACKAGES = {
     "haproxy": "haproxy",
     "keepalived": "keepalived",
     "nginx": "nginx-light",
-    "/usr/lib/nginx/modules/ngx_stream_module.so": "libnginx-mod-stream",
+    str(STREAM_MODULE): "libnginx-mod-stream",
     "dnsmasq": "dnsmasq-base",
     "cc": "build-essential",
     "nft": "nftables",

@@ -17,7 +17,7 @@ from bench.capacity.lasting import measure_lasting
 from bench.capacity.reflector import CLIENTS
 from bench.capacity.testbed import built_testbed as capacity_testbed
 from bench.capacity.turns import measure_case
-from bench.clusters import GaleCluster, HAProxyCluster, stopped_lab
+from bench.clusters import RECOMMENDED, started_haproxy
 from bench.forwarder_lab import FORWARDER_CORE, LOAD_CORE, shell
 from bench.large_lab import SimulatedNodes, large_lab, pid_of
 from bench.node_simulator import name_of
@@ -26,6 +26,7 @@ from bench.sustained.outcomes import POWER_CUT, STEADY
 from bench.sustained.rivals import start_nftables
 from bench.sustained.testbed import built_testbed
 from bench.sustained.workloads import WORKLOADS
+from e2e.comparison.hosts import stopped_lab
 from gale_lab.options import LabOptions
 from tests.support.ctl import Ctl
 from tests.support.labs import lab_prefix
@@ -85,7 +86,7 @@ def test_the_capacity_benchmark_reports_that_gale_moved_its_address_and_refused_
     with capacity_testbed(lab_prefix("gale-bench"), [GALE]) as testbed:
         gale = testbed.contestants[GALE]
         assert isinstance(gale, Gale)
-        GaleCluster(testbed.lab).move(gale.standbys[0].name)
+        gale.cluster.move(gale.standbys[0].name)
         (moved,) = measure_case(testbed, CASES["requests"], rounds=1, seconds=0.3)[GALE]
         Ctl.of(testbed.lab)("client ban", CLIENTS[4])
         (refused,) = measure_case(testbed, CASES["connections"], rounds=1, seconds=0.3)[GALE]
@@ -99,11 +100,12 @@ def test_the_capacity_benchmark_reports_that_gale_moved_its_address_and_refused_
 @needs_two_cores
 def test_haproxy_keeps_its_connections_in_a_reload_but_not_in_a_crash() -> None:
     """The comparison must be fair to HAProxy, and must notice connections that are lost."""
-    with stopped_lab(lab_prefix("gale-bench")) as lab:
-        cluster = HAProxyCluster(lab)
-        active = cluster.start_all()
+    with stopped_lab(lab_prefix("gale-bench"), RECOMMENDED) as lab:
+        cluster = started_haproxy(lab)
+        cluster.await_redundancy()
+        active = cluster.await_holder()
         reloaded, crashed = (
-            failover.watch(lab, 10, partial(event, active)) for event in (cluster.restart, cluster.crash)
+            failover.watch(cluster, 10, partial(event, active)) for event in (cluster.restart, cluster.crash)
         )
     assert (reloaded[failover.BROKEN], crashed[failover.BROKEN]) == (0, 100)
 

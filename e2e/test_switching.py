@@ -8,8 +8,8 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from e2e.parity.pair import keepalived_command
-from gale_lab import processes
+from e2e.comparison.hosts import Host
+from e2e.comparison.programs import HAProxy, Keepalived
 from gale_lab.clients.feed import TrafficFeed
 from gale_lab.clients.traffic import TrafficPlan
 from tests.support import haproxy
@@ -40,7 +40,7 @@ def machines(lab, tmp_path):
     config = f"global\nmaxconn 99\nlisten web\nbind :::80 v4v6\n{timeouts}\nserver only {node(lab, 0)}:80\n"
     with empty_machines(lab, tmp_path) as made:
         for machine in made[:2]:
-            haproxy.start(lab, machine.name, config)
+            HAProxy(Host(lab, machine.name)).start(config)
             await_served_by(lab, (machine.ip, 80), "node-0")
         yield made[:2]
 
@@ -91,11 +91,10 @@ def test_haproxy_keeps_its_port_while_gales_check_is_wrong(lab, machines, hook):
         all_reach("node-0")
 
 
-def test_a_running_pair_adopts_keepaliveds_addresses_and_follows_them(lab, machines, tmp_path):
+def test_a_running_pair_adopts_keepaliveds_addresses_and_follows_them(lab, machines):
     standby, master = machines
     address, daemons = f"{master.ip.rpartition('.')[0]}.250", {}
-    file = tmp_path / "keepalived.conf"
-    file.write_text(
+    keepalived = (
         f"vrrp_instance entry {{\ninterface private\nvirtual_router_id 7\n@{master.name} priority 150\n"
         f"virtual_ipaddress {{\n{address}/24\n}}\nvirtual_ipaddress_excluded {{\n{ADDRESS6}/64\n}}\n}}\n"
     )
@@ -103,8 +102,8 @@ def test_a_running_pair_adopts_keepaliveds_addresses_and_follows_them(lab, machi
         run(lab, name, "sysctl net.ipv6.conf.all.disable_ipv6=0")
         run(lab, name, f"ip address add fd00:77::{number}/64 dev private nodad")
     for name in (master.name, standby.name):
-        namespace, log = lab.topology.instance(name).namespace, lab.store.log(f"{name}-keepalived")
-        daemons[name] = processes.spawn(namespace, keepalived_command(file, name), log)
+        daemons[name] = Keepalived(Host(lab, name))
+        daemons[name].start(keepalived)
         await_served_by(lab, (address, 80), "node-0")
     config = f"{HEAD}[load_balancer_quorum]\naddresses = {[standby.ip, master.ip]}\n"
     config += service(lab, f'addresses = ["{address}"]')
@@ -130,7 +129,7 @@ def test_a_running_pair_adopts_keepaliveds_addresses_and_follows_them(lab, machi
 
         floating = stack.enter_context(connect(lab, "client", (address, 80)))
         for machine in (master, standby):  # This is the wrong order, so keepalived fails over once more.
-            processes.end([daemons[machine.name]], grace_s=10)
+            daemons[machine.name].stop()
             await_holder(standby)
             assert node_of(floating) == "node-1"
         await_status(standby, "with no problems")

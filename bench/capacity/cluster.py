@@ -12,15 +12,12 @@ from bench.capacity.cases import Case
 from bench.capacity.contestant import Contestant
 from bench.capacity.machines import LINKS, Machine
 from bench.capacity.reflector import Reflector, Side
-from bench.clusters import WITHIN_S
+from bench.clusters import WITHIN_S, GaleCluster
 from gale.core.floating.flow_sharing import NEVER_MS
 from gale.errors import LabError
 from gale.linux.bpf.headers import Action, verdicts
 from gale.linux.netlink.attach import xdp_program_id
 from gale_lab import netns
-from gale_lab.cluster import Lab
-from gale_lab.faults import Faults
-from tests.support.ctl import Ctl
 
 MACHINES = 3
 SETTLED_WITHIN_S = 20.0
@@ -34,13 +31,12 @@ CURRENT_MS = 1_500
 class Gale(Contestant):
     """Gale is the whole cluster. Its `machine` is the one that held the floating address when that was last checked."""
 
-    def __init__(self, lab: Lab, reflector: Reflector) -> None:
-        self.lab = lab
-        instances = lab.topology.lbs[:MACHINES]
-        for instance in instances:
-            lab.start(instance.name)
+    def __init__(self, cluster: GaleCluster, reflector: Reflector) -> None:
+        self.cluster = cluster
+        self.lab = lab = cluster.lab
+        cluster.start_all()
         lab.wait_routing(WITHIN_S)
-        self.machines = [Machine(lab.topology, instance, reflector) for instance in instances]
+        self.machines = [Machine(lab.topology, host.instance, reflector) for host in cluster.hosts.values()]
         for machine in self.machines:
             machine.daemons = [lab.running(machine.name)["lb"].pid]
             machine.leave_test_core()
@@ -86,7 +82,7 @@ class Gale(Contestant):
 
     def cut_power(self) -> None:
         """Switch the holder off, and wait for its successor. Raises LabError if there is none."""
-        Faults(self.lab).power_off(self.machine.name)
+        self.cluster.power_off(self.machine.name)
         self.machines.remove(self.machine)
         self.machine.daemons = []
         self.machine = self.machines[0]
@@ -139,4 +135,4 @@ class Gale(Contestant):
         raise LabError(f"gale: {self.machine.name} does not report its counters")
 
     def _ask(self, command: str) -> Any:
-        return Ctl.of(self.lab, self.machine.name).json(command, code=None) or {}
+        return self.cluster.hosts[self.machine.name].api.json(command, code=None) or {}

@@ -1,7 +1,6 @@
 """Starts the load balancers that gale is compared with. Each runs alone, and checks no server's health."""
 
 import re
-import socket
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,9 +10,11 @@ from bench.capacity.contestant import Contestant
 from bench.capacity.machines import LINKS, Machine, add_neighbours, attach, ifindex
 from bench.capacity.reflector import Activity, Reflector, Side
 from bench.forwarder_lab import shell, wait_listening
+from e2e.comparison.programs import STREAM_MODULE
 from gale_lab import processes
 from gale_lab.cluster import Lab
 from gale_lab.topology import CLIENTS_PORT, NODE_HTTP_PORT, Instance
+from tests.support import haproxy
 
 BULK_PORT = CLIENTS_PORT + 1
 PROXY_WINDOW = 96
@@ -81,7 +82,10 @@ table {family} balancer {{
 
 
 class Proxy(Rival):
-    """A Proxy has one thread. Bulk transfers have a port of their own, with the settings that suit them."""
+    """A Proxy is one process with one thread, whose CPU time is measured. So it has no master, unlike a Program.
+
+    Bulk transfers have a port of their own, with the settings that suit them.
+    """
 
     def port(self, case: Case) -> int:
         return BULK_PORT if case.is_bulk else CLIENTS_PORT
@@ -146,11 +150,7 @@ defaults
 
     def _bytes_sent(self) -> tuple[int, int]:
         """Return how many bytes HAProxy has sent, and how many of them it has spliced."""
-        with socket.socket(socket.AF_UNIX) as connection:
-            connection.connect(str(self._socket))
-            connection.sendall(b"show info\n")
-            with connection.makefile() as answer:
-                sent, spliced = re.findall(r"^Total\w*BytesOut: (\d+)", answer.read(), re.MULTILINE)
+        sent, spliced = re.findall(r"^Total\w*BytesOut: (\d+)", haproxy.admin(self._socket, "show info"), re.MULTILINE)
         return int(sent), int(spliced)
 
 
@@ -159,7 +159,7 @@ class Nginx(Proxy):
         super().__init__(lab, instance, reflector)
         file = lab.store.config(instance.name).with_suffix(".conf")
         file.write_text(f"""\
-load_module /usr/lib/nginx/modules/ngx_stream_module.so;
+load_module {STREAM_MODULE};
 daemon off; master_process off; pid {file.with_suffix(".pid")}; error_log stderr warn;
 events {{ worker_connections 16000; multi_accept on; }}
 stream {{

@@ -1,10 +1,8 @@
 """Builds the lab in which the contestants take turns."""
 
-import compileall
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 from bench.capacity import cores
 from bench.capacity.cases import GALE, Case
@@ -14,9 +12,9 @@ from bench.capacity.cores import Priority
 from bench.capacity.machines import build_carousel, route_to_clients
 from bench.capacity.reflector import Activity, Reflector, Side
 from bench.capacity.rivals import RIVALS
-from bench.clusters import RECOMMENDED, stopped_lab
+from bench.clusters import RECOMMENDED, GaleCluster, code_of
 from bench.forwarder_lab import on_load_core
-from bench.growth import tree_of
+from e2e.comparison.hosts import stopped_lab
 from gale_lab.cluster import Lab
 
 SERVERS = 10
@@ -59,27 +57,14 @@ def built_testbed(prefix: str, names: Collection[str], hook: str = "xdp", source
     reflector = Reflector()
     with ExitStack() as stack:
         stack.enter_context(on_load_core())
-        tree = stack.enter_context(_tree(source)) if source else None
+        tree = stack.enter_context(code_of(source)) if source else None
         lab = stack.enter_context(stopped_lab(prefix, replace(OPTIONS, hook=hook)))
         topology = lab.topology
-        if tree:
-            with lab.edit_record() as record:
-                record.environments = {lb.name: {"PYTHONPATH": str(tree)} for lb in topology.lbs}
         for instance in topology.lbs:
             route_to_clients(topology, instance)
         build_carousel(topology.switch_namespace, reflector)
-        contestants: dict[str, Contestant] = {GALE: Gale(lab, reflector)} if GALE in names else {}
+        contestants: dict[str, Contestant] = {GALE: Gale(GaleCluster(lab, tree), reflector)} if GALE in names else {}
         for (name, rival), instance in zip(RIVALS.items(), topology.lbs[MACHINES:], strict=True):
             if name in names:
                 contestants[name] = rival(lab, instance, reflector)
         yield Testbed(lab, reflector, contestants)
-
-
-@contextmanager
-def _tree(source: str) -> Iterator[Path]:
-    if Path(source, "gale").is_dir():
-        yield Path(source).resolve()
-        return
-    with tree_of(source) as tree:
-        compileall.compile_dir(tree / "gale", quiet=1)
-        yield tree

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from bench.clusters import code_of
 from bench.sustained import foreign
 from bench.sustained.outcomes import MOVE, POWER_CUT, STEADY, Run, by_phase
 from bench.sustained.rivals import RIVALS
@@ -42,10 +43,10 @@ def measure(plan: Plan) -> Run:
         if plan.product in RIVALS:
             RIVALS[plan.product](testbed)
             return apply_load(plan, testbed)
-        cluster = WatchedCluster(testbed, plan.flows)
-        if plan.release:
-            stack.enter_context(cluster.previous_release(COMMITS[plan.release]))
+        release = stack.enter_context(code_of(COMMITS[plan.release])) if plan.release else None
+        cluster = WatchedCluster(testbed, plan.flows, release)
         cluster.start_all()
+        cluster.await_redundancy()
         return apply_load(plan, testbed, cluster) | {
             "release": plan.release,
             "flows": plan.flows,

@@ -8,9 +8,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from bench.clusters import RECOMMENDED, stopped_lab
+from bench.clusters import RECOMMENDED
 from bench.forwarder_lab import wait_listening
 from bench.sustained.workloads import Workload
+from e2e.comparison.hosts import stopped_lab
 from gale_lab import netns, processes
 from gale_lab.cluster import Lab
 from gale_lab.topology import Instance

@@ -4,41 +4,36 @@ import json
 import os
 import re
 from collections import Counter
-from contextlib import closing
-from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
 from bench.clusters import WITHIN_S, GaleCluster
 from bench.sustained.testbed import SERVICE_RANGE, Testbed
-from gale_lab import certificates, netns
-from gale_lab.faults import Faults
+from gale_lab import certificates
 from gale_lab.topology import NODE_HTTP_PORT, Instance
-from tests.support.ctl import Ctl
 from tests.support.floating import holder
 from tests.support.waiting import until
 
-WEB_PORT = 5556
 COUNTERS = re.compile(r"^gale_(packets_total\S+|flows?_\w+_total\S*) (\S+)$", re.MULTILINE)
 
 
 class WatchedCluster(GaleCluster):
     """A WatchedCluster has the default settings, unless `flows` sets the size of its table."""
 
-    def __init__(self, testbed: Testbed, flows: int) -> None:
-        super().__init__(testbed.lab)
+    def __init__(self, testbed: Testbed, flows: int = 0, release: Path | None = None) -> None:
+        super().__init__(testbed.lab, release)
         self.testbed = testbed
         self.problems: dict[str, dict[str, Any]] = {}
         self.unplanned_moves_s: list[int] = []
         self._holder = ""
-        self._counted: dict[str, Counter[str]] = {name: Counter() for name in self.names}
+        self._counted: dict[str, Counter[str]] = {name: Counter() for name in self.hosts}
         for lb in testbed.topology.lbs:
             self.lab.store.config(lb.name).write_text(self._configuration(lb, flows))
 
-    def wait_ready(self) -> str:
+    def await_redundancy(self) -> None:
         def missing() -> str | None:
             self.lab.check_running()
-            for name in self.names:
+            for name in self.hosts:
                 status = self._status(name)
                 if status["problems"] or not status["verdict"].startswith(f"Serving {len(self.testbed.services)} of"):
                     return f"{name} to serve without problems: {status['verdict']} {status['problems']}"
@@ -46,16 +41,15 @@ class WatchedCluster(GaleCluster):
             return None if self._holder else "a holder"
 
         until(missing, WITHIN_S, pause_s=1)
-        return self._holder
 
     def observe(self, at_s: int) -> None:
         """Note the status's problems and the holder. Problems that differ only in their numbers count as one."""
-        for problem in self._status(self.names[0])["problems"]:
+        for problem in self._status(self._first.name)["problems"]:
             text = problem["text"]
             kind = re.sub(r"(?<= )[\d,]+(\.\d+)?(?= )", "", text)
             self.problems.setdefault(kind, {"text": text, "at_s": []})["at_s"].append(at_s)
         current = holder(self.lab)
-        if current in self.names:
+        if current in self.hosts:
             if self._holder not in ("", current):
                 self.unplanned_moves_s.append(at_s)
             self._holder = current
@@ -65,25 +59,27 @@ class WatchedCluster(GaleCluster):
         self.move(self._holder)
 
     def cut_power(self) -> None:
-        Faults(self.lab).power_off(self._holder)
-        self.names.remove(self._holder)
+        self.power_off(self._holder)
+        del self.hosts[self._holder]
         self._holder = ""
 
     def new_counts(self) -> dict[str, Counter[str]]:
         """Return how much each daemon's CPU time, verdicts and flow counters have grown since the previous call."""
-        previous, self._counted = self._counted, {name: self._counts(name) for name in self.names}
+        previous, self._counted = self._counted, {name: self._counts(name) for name in self.hosts}
         return {name: counts - previous[name] for name, counts in self._counted.items()}
 
     def _counts(self, name: str) -> Counter[str]:
         stat = Path(f"/proc/{self.lab.running(name)['lb'].pid}/stat").read_text().rpartition(")")[2].split()
         counts = Counter(cpu_ms=1_000 * (int(stat[11]) + int(stat[12])) // os.sysconf("SC_CLK_TCK"))
-        for metric, value in COUNTERS.findall(netns.inside(self.testbed.topology.instance(name).namespace, _metrics)):
+        code, metrics = self.get(name, "/metrics")
+        assert code == 200, f"{name} gave no metrics: {metrics}"
+        for metric, value in COUNTERS.findall(metrics):
             verdict = re.search(r'verdict="(\w+)"', metric)
             counts[verdict[1] if verdict else metric] += int(float(value))
         return counts
 
     def _status(self, name: str) -> Any:
-        status = Ctl.of(self.lab, name).json("status", code=None) or {}
+        status = self.hosts[name].api.json("status", code=None) or {}
         return status if "problems" in status else {"verdict": "", "problems": [{"text": f"{name} gave no status."}]}
 
     def _configuration(self, lb: Instance, flows: int) -> str:
@@ -111,9 +107,3 @@ nodes = ["{service.server.private}"]
 check.tcp = {NODE_HTTP_PORT}
 """
         return text + certificates.toml(store.tls, lb.name)
-
-
-def _metrics() -> str:
-    with closing(HTTPConnection("127.0.0.1", WEB_PORT, timeout=30)) as connection:
-        connection.request("GET", "/metrics")
-        return connection.getresponse().read().decode()

@@ -1,20 +1,17 @@
-"""Lists the kinds of client, runs them in threads, and records each of their requests."""
+"""Lists the kinds of client, and runs their programs."""
 
-import threading
-import time
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
+from e2e.comparison.clients import Ask, Clients, Connection, side_by_side
+from e2e.comparison.requests import INTERVAL_S, Request
 from e2e.day import programs
 from e2e.day.programs import CURL, DOWNLOAD, PSQL, Program, Session, connect_and_ask, redis_cli
-from e2e.day.records import GUEST, LOCAL, Records, Request
-from e2e.day.rules import REQUEST_INTERVAL_S
+from e2e.day.records import GUEST, LOCAL, Records
 from e2e.day.servers import KEEP_PORT, LOCAL_PORT, STAY_PORT, Servers
 from e2e.day.site import Site
 from e2e.parity.backends import REDIS_PORT
-from gale_lab import netns
 
 
 class Kind(NamedTuple):
@@ -26,7 +23,7 @@ class Kind(NamedTuple):
 
     name: str
     machine: str
-    request: Callable[[], bytes | None] | None
+    request: Ask | None
     programs: Sequence[Program] = ()
 
 
@@ -55,99 +52,52 @@ def kinds(site: Site, servers: Servers) -> list[Kind]:
     ]
 
 
-class Clients:
-    """Clients are those of one kind at one site, from their start until `stop`."""
+class ProgramConnection(Connection):
+    """A ProgramConnection is that of a client program, whose start takes time that is no outage."""
+
+    session: Session | None
+
+    def _record(self, request: Request) -> None:
+        if request.connection:
+            super()._record(request)
+        elif request.error:
+            error = f"{self.name} cannot connect: {request.error}"
+            super()._record(request._replace(start_s=request.end_s, error=error))
+
+
+class SiteClients(Clients):
+    """SiteClients are those of one Kind at one site. They start at once."""
+
+    connections: list[ProgramConnection]
 
     def __init__(self, site: Site, product: str, kind: Kind, records: Records) -> None:
-        self.kind, self._product, self._records = kind, product, records
-        self.makes_new_requests = True
-        self._namespace = site.hosts[kind.machine].namespace
-        self._stopped = threading.Event()
-        self._sessions: dict[int, Session] = {}
-        self._served_s = dict.fromkeys(["", *map(self._label, range(len(kind.programs)))], 0.0)
+        super().__init__(product, kind.name, site.hosts[kind.machine].namespace, records.requests)
+        self.machine, self.is_idle = kind.machine, not kind.request
+        for number, program in enumerate(kind.programs):
+            name = f"{program.command.split()[0].rpartition('/')[2]} {number}"
+            connection = ProgramConnection(self, name, partial(Session, self.namespace, program))
+            if kind.request:
+                self.keep_busy(connection, pause_s=INTERVAL_S if program.question else 0, retry_s=1)
         if kind.request:
-            # Threads inherit the namespace of the thread that starts them.
-            netns.inside(self._namespace, partial(in_background, self._make_requests))
-            for number in range(len(kind.programs)):
-                in_background(self._keep_busy, number)
+            self.keep_requesting(kind.request)
         else:
             self.wake()
 
-    def stop(self) -> None:
-        self._stopped.set()
-        for session in list(self._sessions.values()):
-            session.close()
-
-    def are_served_since(self, since_s: float) -> bool:
-        """Return whether a new request and every busy connection have had an answer since this time."""
-        return not self.kind.request or min(self._served_s.values()) >= since_s
-
     def abandon_connections(self, unanswered_since_s: float) -> None:
         """Count busy connections without an answer as broken, instead of waiting until they have hung long enough."""
-        for number, session in list(self._sessions.items()) if self.kind.request else ():
-            if self._served_s[self._label(number)] < unanswered_since_s:
+        unserved = self.unserved_since(unanswered_since_s)
+        for connection in self.connections:
+            if connection.name in unserved and (session := connection.session):
                 session.kill()
 
     def wake(self) -> None:
         """Use each idle connection once, and replace those that are broken."""
-        with ThreadPoolExecutor(len(self.kind.programs)) as pool:
-            list(pool.map(lambda number: self._ask(number) or self._ask(number), range(len(self.kind.programs))))
+        side_by_side(lambda connection: connection.use() or connection.use(), self.connections)
 
     def transfer(self, question: str, within_s: float) -> None:
         """Ask for a long answer on the first connection. Its duration is no outage, so only a failure is recorded."""
         self.wake()
-        try:
-            self._sessions[0].ask(question, within_s)
-        except OSError as error:
-            self._record(self._label(0), time.time(), repr(error))
-
-    def _label(self, number: int) -> str:
-        return f"{self.kind.programs[number].command.split()[0].rpartition('/')[2]} {number}"
-
-    def _make_requests(self) -> None:
-        while not self._stopped.wait(REQUEST_INTERVAL_S):
-            if self.makes_new_requests:
-                in_background(self._make_request)
-
-    def _make_request(self) -> None:
-        request, start_s, answers = self.kind.request, time.time(), list[bytes | None]()
-        assert request
-        error = error_of(lambda: answers.append(request()))
-        self._record("", start_s, error, reached_backup=b"$6\r\nbackup\r\n+OK\r\n" in answers)
-
-    def _keep_busy(self, number: int) -> None:
-        pause_s = REQUEST_INTERVAL_S if self.kind.programs[number].question else 0
-        while not self._stopped.wait(pause_s if self._ask(number) else 1):
-            pass
-
-    def _ask(self, number: int) -> bool:
-        """Use a connection, or open it. Return whether that has worked."""
-        if number in self._sessions:
-            self._record(self._label(number), time.time(), error := error_of(self._sessions[number].ask))
-        else:
-            self._sessions[number] = Session(self._namespace, self.kind.programs[number])
-            if error := error_of(partial(self._sessions[number].ask, within_s=10)):
-                self._record("", time.time(), f"{self._label(number)} cannot connect: {error}")
-        if error or self._stopped.is_set():
-            self._sessions.pop(number).close()
-        return not error
-
-    def _record(self, connection: str, start_s: float, error: str, *, reached_backup: bool = False) -> None:
-        if not self._stopped.is_set():
-            times = round(start_s, 3), round(time.time(), 3)
-            request = Request(self._product, self.kind.name, connection, *times, error, reached_backup)
-            self._records.requests.append(request)
-            if not error:
-                self._served_s[connection] = max(start_s, self._served_s[connection])
-
-
-def error_of(request: Callable[[], None]) -> str:
-    try:
-        request()
-    except (OSError, ValueError) as error:  # A session that `stop` has closed raises ValueError.
-        return str(error) or repr(error)
-    return ""
-
-
-def in_background(work: Callable[..., None], *arguments: object) -> None:
-    threading.Thread(target=work, args=arguments, daemon=True).start()
+        connection = self.connections[0]
+        request = self.attempt(partial(connection.session.ask, question, within_s), connection.name)
+        if request.error:
+            self.record(request._replace(start_s=request.end_s))

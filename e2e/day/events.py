@@ -1,21 +1,21 @@
 """Implements the events of a day. Each happens at both sites at the same time, and returns its title for the table."""
 
-import os
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
-from e2e.day.products import SERVICES, STAGING
+from e2e.comparison.gale_cluster import Gale
+from e2e.day.products import services_at
 from e2e.day.records import GUEST, LOCAL, Partition, Records
 from e2e.day.servers import PARTS
 from e2e.day.sides import Side
 from e2e.day.site import BACKUP, BALANCERS, DATA_SERVER, WEB_SERVERS
-from gale_lab import processes, switch_ports
+from gale_lab import switch_ports
 from tests.support.waiting import until
 
-SNAPSHOT_S, DISK_STALL_S, DEAD_S, DEAD_PORT_S = 7, 10, 7, 25
+DISK_STALL_S, DEAD_S = 10, 7
 CUT_OFF_S, REUNITED_S = 12, 5
 QUIET = ("quiet", "night")
 
@@ -59,7 +59,7 @@ def night(scene: Scene) -> str:
     """Let only the local proxy have new clients, so that no handshake with a service shows that the address works."""
     everybody = [*scene.gale.clients.values(), *scene.peers.clients.values()]
     for clients in everybody:
-        clients.makes_new_requests = clients.kind.name == LOCAL
+        clients.makes_new_requests = clients.kind == LOCAL
     time.sleep(scene.seconds)
     for clients in everybody:
         clients.makes_new_requests = True
@@ -68,7 +68,7 @@ def night(scene: Scene) -> str:
 
 @event
 def wake(scene: Scene) -> str:
-    scene.on_both(lambda side: [clients.wake() for clients in side.clients.values() if not clients.kind.request])
+    scene.on_both(lambda side: [clients.wake() for clients in side.clients.values() if clients.is_idle])
     return "idle clients return"
 
 
@@ -96,8 +96,8 @@ def deployment(scene: Scene) -> str:
 @event
 def reload(scene: Scene) -> str:
     def change(side: Side) -> None:
-        side.product.services = SERVICES if STAGING in side.product.services else (*SERVICES, STAGING)
-        side.product.reload()
+        side.has_staging = not side.has_staging
+        side.product.reload(*services_at(side.site, with_staging=side.has_staging))
 
     scene.on_both(change)
     return "reload"
@@ -144,45 +144,41 @@ def standby_death(scene: Scene) -> str:
     return f"death of standby {scene.standby}"
 
 
-def _snapshot(scene: Scene, *names: str) -> None:
-    scene.on_both(lambda side: side.site.pause(names))
-    try:
-        time.sleep(SNAPSHOT_S)
-    finally:
-        scene.on_both(lambda side: side.site.resume(names))
-
-
 @event
 def server_snapshot(scene: Scene) -> str:
-    _snapshot(scene, DATA_SERVER)
+    scene.on_both(lambda side: side.site.snapshot(DATA_SERVER))
     return "snapshot of the only server"
 
 
 @event
 def holder_snapshot(scene: Scene) -> str:
-    _snapshot(scene, scene.holder)
+    scene.on_both(lambda side: side.site.snapshot(scene.holder))
     return f"snapshot of holder {scene.holder}"
 
 
 @event
 def standby_snapshot(scene: Scene) -> str:
-    _snapshot(scene, scene.standby)
+    scene.on_both(lambda side: side.site.snapshot(scene.standby))
     return f"snapshot of standby {scene.standby}"
 
 
 @event
 def pair_snapshot(scene: Scene) -> str:
-    _snapshot(scene, *BALANCERS)
+    scene.on_both(lambda side: side.site.snapshot(*BALANCERS))
     return "snapshot of both"
 
 
 @event
 def stalled_disks(scene: Scene) -> str:
     """Stop a web server, and freeze both load balancers' disks while gale records that. An idle gale writes nothing."""
-    gale = scene.gale.product
-    before = gale.journal_times()
+    journals = [scene.gale.site.hosts[name].root / "var/lib/gale/journal" for name in BALANCERS]
+
+    def write_times() -> set[int]:
+        return {journal.stat().st_mtime_ns for journal in journals}
+
+    before = write_times()
     scene.on_both(lambda side: side.servers.stop_nginx(WEB_SERVERS[0]))
-    until(lambda: "a write to both journals" if set(before) & set(gale.journal_times()) else None, 10)
+    until(lambda: "a write to both journals" if before & write_times() else None, 10)
     try:
         scene.on_both(lambda side: side.site.freeze_disks())
         time.sleep(DISK_STALL_S)
@@ -194,22 +190,20 @@ def stalled_disks(scene: Scene) -> str:
 
 @event
 def busy_neighbour(scene: Scene) -> str:
-    """Run two endless loops for each processor. Both sites feel them, because they share the processors."""
-    host, command = scene.gale.site.hosts[scene.holder], ["timeout", str(scene.seconds), "sha256sum", "/dev/zero"]
-    loops = [host.spawn("neighbour", *command) for _ in range(2 * len(os.sched_getaffinity(0)))]
-    for loop in loops:
-        processes.set_priority(loop.pid, 0)
-    processes.wait_gone(loops, 2 * scene.seconds)
+    scene.gale.site.load_processors(scene.seconds)
     return "busy neighbour"
 
 
 @event
 def dead_switch_port(scene: Scene) -> str:
     """Cut the holder off from the servers while its link stays up, so that only health checks can notice."""
-    scene.on_both(lambda side: side.site.faults.cut(scene.holder, "private"))
-    time.sleep(DEAD_PORT_S)
-    scene.on_both(lambda side: side.site.faults.repair())
+    scene.on_both(lambda side: side.site.cut_link(scene.holder, "private"))
     return f"dead switch port of holder {scene.holder}"
+
+
+def _lacks_quorum(gale: Gale) -> str | None:
+    answers = (gale.get(name, "/readyz") for name in BALANCERS)
+    return next((text for code, text in answers if code != 200 or "without a quorum" in text), None)
 
 
 @contextmanager
@@ -223,7 +217,7 @@ def _uplink_down(scene: Scene, balancer: str, *others: str) -> Iterator[None]:
         yield
         time.sleep(CUT_OFF_S)
         scene.records.partitions.append(Partition(balancer, balancer == scene.holder, start_s, time.time()))
-    until(scene.gale.product.lacks_quorum, 10, 0.2)
+    until(lambda: _lacks_quorum(scene.gale.product), 10, 0.2)
     time.sleep(REUNITED_S)
     scene.on_both(Side.start_clients)
 

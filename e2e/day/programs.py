@@ -9,14 +9,14 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
+from e2e.comparison.clients import HUNG_AFTER_S, REQUEST_TIMEOUT_S
 from e2e.day import download
 from e2e.day.servers import FILES_PORT
 from e2e.day.site import ADDRESS
 from e2e.parity.backends import POSTGRESQL
 from gale_lab import processes
 
-REQUEST_TIMEOUT_S = 3
-HUNG_AFTER_S = 35  # TCP retransmits after about 7, 13 and 27 seconds.
+CONNECTS_WITHIN_S = 10
 
 
 class Program(NamedTuple):
@@ -68,7 +68,7 @@ class Session:
         return self._lines.readline().strip()
 
     def ask(self, question: str = "", within_s: float = HUNG_AFTER_S) -> None:
-        self._pipe.settimeout(within_s)
+        self._pipe.settimeout(within_s if self._first_answer else CONNECTS_WITHIN_S)
         if self._program.question:
             self.send(question or self._program.question)
         answer = self.read()
@@ -88,14 +88,17 @@ class Session:
         self._pipe.close()
 
 
-def connect_and_ask(port: int, question: bytes, answer: bytes) -> bytes:
-    """Send a request on a new connection. Starting a program for each would overload a small machine."""
+def connect_and_ask(port: int, question: bytes, answer: bytes) -> str:
+    """Send a request on a new connection, and return the role with which a Redis has answered, if any.
+
+    Starting a program for each request would overload a small machine.
+    """
     with socket.create_connection((ADDRESS, port), REQUEST_TIMEOUT_S) as connection:
         connection.sendall(question)
         with connection.makefile("rb") as reader:
             if not (received := reader.read()).startswith(answer):
                 raise ConnectionError(f"the answer was {received[:40]!r}")
-            return received
+            return received.split()[1].decode() if received.startswith(b"$") else ""
 
 
 class Resolver:

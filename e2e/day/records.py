@@ -4,23 +4,17 @@ import json
 from dataclasses import dataclass, field
 from typing import ClassVar, NamedTuple, Self
 
+from e2e.comparison.requests import Request
+
 GALE, PEERS = PRODUCTS = ("gale", "peers")
 LOCAL = "local proxy"
 """This kind of client uses a program on the holder, so it loses its connections whenever the address moves."""
 GUEST = "guest"
 """The kinds of client whose names begin with this word exist only in events that cut them off with a load balancer."""
-
-
-class Request(NamedTuple):
-    """A Request was sent on the open `connection` with this name, or else on a new connection or as a datagram."""
-
-    product: str
-    kind: str
-    connection: str
-    start_s: float
-    end_s: float
-    error: str = ""
-    reached_backup: bool = False
+ON_BACKUP = "backup"
+"""This is the `server` of a request that the backup has answered."""
+DEAD_PORT_S = 25
+"""A dead switch port is repaired after this time."""
 
 
 class Period(NamedTuple):

@@ -1,8 +1,8 @@
 """Judges the records of a day, with pure functions.
 
 - No connection to a service of gale breaks. The local proxy loses no more connections than with keepalived.
-- New requests go unanswered for at most a second longer than at the other site, except in KNOWN_OUTAGES. Open
-  connections may stall for twice that time, because TCP backs off.
+- New requests go unanswered for at most a second longer than at the other site. Open connections may stall for
+  twice that time, because TCP backs off. In KNOWN_OUTAGES, KNOWN_OUTAGE_S takes the place of the other site's outage.
 - No client reaches the backup, because the primary never fails. A guest may while it is cut off with the backup.
 - The clients outside a group that is cut off notice nothing, and the address stays. If the group has the holder, this
   applies from the repair on. A guest in the group loses no more connections than with the peers, and is served again
@@ -12,68 +12,66 @@
 - In a day with at least four long quiet stretches, gale-lb's memory, descriptors, flows and log stay level.
 """
 
-from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from statistics import median
 from typing import NamedTuple
 
-from e2e.day.records import GALE, GUEST, LOCAL, PEERS, Partition, Period, Records, Request, Resources, Status
+from e2e.comparison.requests import INTERVAL_S, Request, longest_pause_s, pauses
+from e2e.day.records import (
+    DEAD_PORT_S,
+    GALE,
+    GUEST,
+    LOCAL,
+    ON_BACKUP,
+    PEERS,
+    Partition,
+    Period,
+    Records,
+    Resources,
+    Status,
+)
+from gale.core.floating.announcements import YIELD_MS
 
-REQUEST_INTERVAL_S = 0.2
 MARGIN_S = 1.0
 STATUS_LAG_S = 10.0  # With default checks, the status can be this far behind the clients.
-REUNION_S = 3.0  # A guest may wait, or reach its half's backup, for this long after a repair.
+REUNION_S = YIELD_MS / 1_000
+"""A load balancer that was cut off has found the holder, and has yielded to it, within this time after a repair.
+
+Until then, its own clients and a guest may wait, and the guest may reach the backup.
+"""
 LONG_STRETCH_S = 60.0
 LOG_LINES_PER_MINUTE = 2
 GROWTH = {"megabytes": 10, "descriptors": 10, "flows": 100}
 KNOWN_OUTAGES = {("dead switch port of holder lb-0", "container"), ("dead switch port of holder lb-1", "VPN")}
 """These clients reach the new holder only over the dead link. The table marks them, and their connections must last."""
+KNOWN_OUTAGE_S = DEAD_PORT_S + REUNION_S
+"""They are judged as if the peers' outage had lasted until the repair, and until their machine had found the holder."""
 
 
 class Cell(NamedTuple):
     """A Cell is what one kind of client has seen of one product during one period."""
 
     broken: int = 0  # open connections that were reset or hung; one that breaks again after reopening counts once
-    outage_s: float = 0.0  # the longest time from the start of a new request until it or a later one was answered
+    outage_s: float = 0.0  # the longest pause of new requests
     failed: int = 0  # new requests without an answer
-    stall_s: float = 0.0  # the longest wait for an answer on an open connection that survived
+    stall_s: float = 0.0  # the longest pause of an open connection that survived
     on_backup: int = 0  # new requests that the backup has answered
 
 
 def outages(requests: Iterable[Request]) -> Iterator[tuple[float, float]]:
-    """Yield the start of each new request, and when it or a later one was answered, or else the client gave up."""
-    served_s = next_start_s = float("inf")
-    for request in sorted((one for one in requests if not one.connection), key=lambda one: -one.start_s):
-        was_last = next_start_s > request.end_s + MARGIN_S
-        if was_last or not request.error:
-            served_s = min(served_s, request.end_s)
-        next_start_s = request.start_s
-        yield request.start_s, served_s
-
-
-def longest_outage_s(requests: Sequence[Request]) -> float:
-    """Count only the time in which the client kept trying, because a busy machine can stall the client itself."""
-    starts = sorted(one.start_s for one in requests if not one.connection)
-    gaps = [later - earlier for earlier, later in pairwise(starts)]
-    limit_s = 1.5 * max(REQUEST_INTERVAL_S, median(gaps or [0]))
-    tried = list(accumulate((min(gap, limit_s) for gap in gaps), initial=0.0))
-
-    def tried_until(at_s: float) -> float:
-        latest = bisect_right(starts, at_s) - 1
-        return tried[latest] + min(at_s - starts[latest], limit_s)
-
-    return max((tried_until(end_s) - tried_until(start_s) for start_s, end_s in outages(requests)), default=0.0)
+    """Yield the start and the end of the pause that each new request begins."""
+    return pauses(one for one in requests if not one.connection)
 
 
 def measure(requests: Sequence[Request]) -> Cell:
     return Cell(
         len({one.connection for one in requests if one.connection and one.error}),
-        longest_outage_s(requests),
+        longest_pause_s(one for one in requests if not one.connection),
         sum(bool(one.error) for one in requests if not one.connection),
-        max((one.end_s - one.start_s for one in requests if one.connection and not one.error), default=0.0),
-        sum(one.reached_backup for one in requests),
+        longest_pause_s(one for one in requests if one.connection and not one.error),
+        sum(one.server == ON_BACKUP for one in requests),
     )
 
 
@@ -100,7 +98,7 @@ def compare(kind: str, gale: Cell, peers: Cell, *, is_quiet: bool = False) -> It
         yield f"{gale.on_backup} requests reached the backup, and {peers.on_backup} with the peers"
     if gale.outage_s > peers.outage_s + MARGIN_S:
         yield f"the outage lasted {gale.outage_s:.1f} s, and {peers.outage_s:.1f} s with the peers"
-    elif gale.failed and (is_quiet or (not peers.failed and gale.failed * REQUEST_INTERVAL_S > MARGIN_S)):
+    elif gale.failed and (is_quiet or (not peers.failed and gale.failed * INTERVAL_S > MARGIN_S)):
         yield f"{gale.failed} new requests failed, and {peers.failed} with the peers"
     # TCP doubles its waiting time, so an open connection can stall for twice as long as the outage.
     elif gale.stall_s > 2 * (max(peers.stall_s, peers.outage_s) + MARGIN_S):
@@ -141,7 +139,7 @@ def noticed(records: Records, period: Period, partition: Partition) -> Iterator[
         yield f"the address moved {moves} times although its holder was serving"
     for kind, requests in requests_by_kind(records, GALE, period).items():
         if kind.startswith(GUEST):
-            if any(one.reached_backup and one.start_s > partition.end_s + REUNION_S for one in requests):
+            if any(one.server == ON_BACKUP and one.start_s > partition.end_s + REUNION_S for one in requests):
                 yield f"{kind}: requests still reached the backup long after the repair"
             if any(end_s > max(start_s, partition.end_s) + REUNION_S for start_s, end_s in outages(requests)):
                 yield f"{kind}: an outage lasted beyond the repair"
@@ -153,7 +151,9 @@ def noticed(records: Records, period: Period, partition: Partition) -> Iterator[
 
 def judge_period(records: Records, period: Period) -> Iterator[str]:
     for kind, (gale, peers) in cells(records, period).items():
-        if (period.title.partition(". ")[2], kind) in KNOWN_OUTAGES or kind.startswith(GUEST):
+        if (period.title.partition(". ")[2], kind) in KNOWN_OUTAGES:
+            peers = peers._replace(outage_s=KNOWN_OUTAGE_S, failed=gale.failed)
+        elif kind.startswith(GUEST):  # `noticed` limits its outage, and its time with the backup.
             gale = Cell(gale.broken)
         yield from (f"{kind}: {text}" for text in compare(kind, gale, peers, is_quiet=period.is_quiet))
     statuses = [status for status in records.statuses if period.has(status.at_s)]
@@ -195,9 +195,7 @@ def growth(measured: dict[Period, dict[str, float]]) -> Iterator[str]:
 
 def between_periods(records: Records) -> Iterator[str]:
     """Yield what went wrong with gale between two periods, as while the peers' address was moved to gale's holder."""
-    failures = [
-        request for request in records.requests if (request.error or request.reached_backup) and request.product == GALE
-    ]
+    failures = [one for one in records.requests if (one.error or one.server == ON_BACKUP) and one.product == GALE]
     for before, after in pairwise(records.periods):
         gap = Period(f"after {before.title}", before.end_s, after.start_s)
         if kinds := sorted({request.kind for request in failures if gap.has(request.start_s)}):

@@ -17,8 +17,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from e2e.comparison.clients import HUNG_AFTER_S
 from e2e.day.events import EVENTS, QUIET, Scene
-from e2e.day.programs import HUNG_AFTER_S
 from e2e.day.records import GALE, GUEST, LOCAL, PEERS, Period, Records
 from e2e.day.schedule import Step
 from e2e.day.sides import Side
@@ -98,7 +98,7 @@ class Recovery:
                 f"{kind} with {side.name}"
                 for side in (self._scene.gale, self._scene.peers)
                 for kind, clients in side.clients.items()
-                if not clients.are_served_since(since_s)
+                if clients.unserved_since(since_s)
             }
 
         wait_for(lambda: unserved() <= self._given_up, 2)
@@ -121,7 +121,8 @@ class Recovery:
     def align_holders(self) -> None:
         """Move the peers' address to the machine that has gale's, so that an event hits the same programs at both."""
         peers, former = self._scene.peers, self._scene.peers.holder
-        peers.product.restart_keepalived(former)
+        peers.product.hand_over(former)
+        peers.product.start(former)
         until(lambda: "a move of the peers' address" if peers.holder == former else None, 5, 0.1)
         peers.product.await_ready()
         self.await_clients("between two events")

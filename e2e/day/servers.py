@@ -6,9 +6,10 @@ import signal
 from contextlib import ExitStack
 from pathlib import Path
 
-from e2e.day.site import ADDRESS, BACKUP, BALANCERS, DATA_SERVER, PRIMARY, WEB_SERVERS, Host, Site
+from e2e.comparison.programs import Nginx
+from e2e.day.records import ON_BACKUP
+from e2e.day.site import ADDRESS, BACKUP, BALANCERS, DATA_SERVER, PRIMARY, WEB_SERVERS, Site, add_nat
 from e2e.parity.backends import REDIS_PORT, Database
-from e2e.parity.products import STREAM_MODULE
 from gale_lab import processes
 from tests.support.timeouts import WAIT_S
 
@@ -28,13 +29,6 @@ server:
 """
 
 
-def write_stream_config(host: Host, label: str, servers: str) -> list[str]:
-    """Configure an nginx that forwards TCP or UDP, and return its command."""
-    head = f"load_module {STREAM_MODULE}; daemon off; pid /run/{label}.pid; error_log stderr;"
-    host.write(f"etc/{label}.conf", f"{head} events {{ worker_connections 1000; }} stream {{ {servers} }}")
-    return ["nginx", "-c", f"/etc/{label}.conf", "-e", "stderr"]
-
-
 class Servers:
     """Servers starts and stops the programs that the clients of one site talk to."""
 
@@ -44,7 +38,7 @@ class Servers:
         self.ssh_key, self.syslog = self._data.root / "etc/guest", self._data.root / "var/log/user.log"
         database = Database(site, DATA_SERVER, site.store.directory / "postgresql", stack)
         self._data.spawn("redis", "redis-server", "--protected-mode", "no", "--dir", "/var/lib")
-        for name, role in ((PRIMARY, "primary"), (BACKUP, "backup")):
+        for name, role in ((PRIMARY, "primary"), (BACKUP, ON_BACKUP)):
             site.hosts[name].spawn("redis", "redis-server", "--protected-mode", "no", "--dir", "/var/lib")
             site.hosts[name].await_port(REDIS_PORT)
             site.hosts[name].shell(f"redis-cli set role {role}")
@@ -79,17 +73,15 @@ class Servers:
 
     def start_local_proxy(self, name: str) -> None:
         """Start a program that binds the floating address on a load balancer, and that the product does not know."""
-        host = self._site.hosts[name]
         server = f"server {{ listen {ADDRESS}:{LOCAL_PORT}; proxy_pass {self._data.ip}:{REDIS_PORT}; }}"
-        host.spawn("local", *write_stream_config(host, "local", server))
-        host.await_port(LOCAL_PORT)
+        Nginx(self._site.hosts[name], "local").start(f"events {{ worker_connections 1000; }} stream {{ {server} }}")
 
     def _start_file_server(self) -> None:
         """Serve the large download behind a translated port, as Docker publishes one."""
         self.start_nginx(DATA_SERVER, "keepalive_timeout 2h; keepalive_time 2h;")
         self._data.write("var/lib/nginx/part", "")
         os.truncate(self._data.root / "var/lib/nginx/part", PART_BYTES)
-        self._data.add_nat("prerouting", f"tcp dport {FILES_PORT} redirect to :80")
+        add_nat(self._data, "prerouting", f"tcp dport {FILES_PORT} redirect to :80")
 
     def _start_sshd(self) -> None:
         host = self._data

@@ -10,12 +10,11 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
-from e2e.day.clients import Clients, kinds
-from e2e.day.products import Gale, Peers
+from e2e.day.clients import SiteClients, kinds
+from e2e.day.products import product_at, services_at
 from e2e.day.records import GALE, GUEST, Move, Records, Resources, Status
 from e2e.day.servers import Servers
-from e2e.day.site import ADDRESS, BALANCERS, GATEWAYS, Site
-from gale_lab import netns
+from e2e.day.site import BALANCERS, GATEWAYS, Site
 from tests.support.evidence import LogFolder
 from tests.support.helpers import process_usage
 from tests.support.labs import lab_prefix
@@ -28,8 +27,8 @@ class Side(ExitStack):
         super().__init__()
         self.name, self._records, self._folder = name, records, folder
         self.site = site(lab_prefix(f"day-{name}"))
-        self.clients: dict[str, Clients] = {}
-        self.holder = ""
+        self.clients: dict[str, SiteClients] = {}
+        self.holder, self.has_staging = "", False
 
     def set_up(self, release: Path | None) -> None:
         """Start everything but the clients. gale-lb runs the code in the folder `release` until it is upgraded."""
@@ -37,8 +36,8 @@ class Side(ExitStack):
         self.servers = Servers(self.site, self)
         for name in BALANCERS:
             self.site.hosts[name].release = release
-        self.product = Gale(self.site) if self.name == GALE else Peers(self.site)
-        self.product.set_up()
+        self.product = product_at(self.site, self.name)
+        self.product.set_up(*services_at(self.site))
         self.product.await_ready()
         for name in BALANCERS:
             self.servers.start_local_proxy(name)
@@ -49,24 +48,24 @@ class Side(ExitStack):
     def start_clients(self, except_for: Container[str] = (), *, on_guest: bool = False) -> None:
         for kind in self._kinds:
             if kind.name not in self.clients and kind.name not in except_for and on_guest == (kind.machine == GUEST):
-                self.clients[kind.name] = Clients(self.site, self.name, kind, self._records)
+                self.clients[kind.name] = SiteClients(self.site, self.name, kind, self._records)
 
     def stop_clients(self, machine: str = "") -> None:
         """Stop the clients that run on this machine or depend on it, or else all."""
         for name, clients in list(self.clients.items()):
-            if machine in ("", clients.kind.machine, GATEWAYS.get(clients.kind.machine)):
+            if machine in ("", clients.machine, GATEWAYS.get(clients.machine)):
                 self.clients.pop(name).stop()
 
     def shut_down(self, name: str) -> None:
         self.stop_clients(name)
         self.product.stop(name)
         self.site.hosts[name].kill_everything()
-        self.site.power_off(name)
+        self.product.power_off(name)
 
     def power_off(self, name: str) -> None:
         """Cut a load balancer's power. No product can serve the clients that depend on it, so they stop as well."""
         self.stop_clients(name)
-        self.site.power_off(name)
+        self.product.power_off(name)
 
     def power_on(self, name: str) -> None:
         self.product.clear_kernel(name)
@@ -95,14 +94,17 @@ class Side(ExitStack):
         self._records.errors += LogFolder(logs).new_tracebacks()
 
     def _watch(self) -> None:
-        macs = {self.site.hosts[name].shell("ip -brief link show public").split()[2]: name for name in BALANCERS}
-        self._repeat(0.1, partial(self._record_holder, macs))
-        for name in BALANCERS if self.name == GALE else ():
+        self._repeat(0.1, self._record_holder)
+        if self.name == GALE:
+            self._watch_gale()
+
+    def _watch_gale(self) -> None:
+        for name in (lb.name for lb in self.site.topology.lbs):
             self._repeat(1, partial(self._record_status, name))
             self._repeat(10, partial(self._record_resources, name))
 
     def _repeat(self, interval_s: float, work: Callable[[], None]) -> None:
-        """Call `work` in the namespace of the client on the LAN, until the end of the day."""
+        """Call `work` in a thread, until the end of the day."""
         is_over = threading.Event()
 
         def repeat() -> None:
@@ -110,15 +112,14 @@ class Side(ExitStack):
                 work()
 
         thread = threading.Thread(target=repeat, daemon=True)
-        netns.inside(self.site.hosts["client"].namespace, thread.start)
+        thread.start()
         self.callback(thread.join)
         self.callback(is_over.set)
 
-    def _record_holder(self, macs: dict[str, str]) -> None:
-        for row in map(str.split, Path("/proc/thread-self/net/arp").read_text().splitlines()):
-            if row[0] == ADDRESS and macs.get(row[3], self.holder) != self.holder:
-                self.holder = macs[row[3]]
-                self._records.moves.append(Move(self.name, time.time(), self.holder))
+    def _record_holder(self) -> None:
+        if (holder := self.product.holder() or self.holder) != self.holder:
+            self.holder = holder
+            self._records.moves.append(Move(self.name, time.time(), holder))
 
     def _record_status(self, name: str) -> None:
         code, text = self.product.get(name, "/page.json")

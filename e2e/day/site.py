@@ -7,11 +7,14 @@
 Each product gets a site of its own, with the same addresses.
 """
 
-import shutil
+import os
 import signal
 import subprocess
+import time
 from collections.abc import Sequence
 
+from e2e.comparison.hosts import FreshHost
+from e2e.day.records import DEAD_PORT_S
 from gale.core.wireguard.peers import PeerChanges, WireGuardPeer
 from gale.linux.netlink.wireguard import GoDevice
 from gale.net.wireguard_keys import new_private_key, public_key
@@ -24,7 +27,6 @@ from gale_lab.switch_ports import DISABLED, FORWARDING
 from gale_lab.topology import Instance, InstanceRole, Link, Segment, Topology
 from gale_lab.wireguard import PORT as VPN_PORT
 from tests.support import disks
-from tests.support.machines import Machine
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 ADDRESS, SOURCE = "10.77.1.50", "10.77.2.51"
@@ -33,6 +35,7 @@ WEB_SERVERS, DATA_SERVER = ("node-0", "node-1"), "node-2"
 PRIMARY, BACKUP = "node-3", "node-4"
 GATEWAYS = {"container": CONTAINER_HOST, "laptop": VPN_SERVER}
 """These clients have no network while that load balancer is off."""
+SNAPSHOT_S = 7
 
 # Like OpenWrt, the router answers a TCP segment that it cannot translate with a reset.
 FIREWALL = """
@@ -67,52 +70,6 @@ class SiteTopology(Topology):
         )
 
 
-class Host(Machine):
-    """A Host also has its own name and /var/log, so that servers can run with their packages' configuration files."""
-
-    def __init__(self, site: "Site", name: str) -> None:
-        self.namespace = site.topology.instance(name).namespace
-        super().__init__(site, name, site.store.directory / "machines")
-        (self.root / "var/log").mkdir()
-
-    def command(self, words: Sequence[str]) -> list[str]:
-        places = ("var/lib", "var/log", "etc", "run")  # /run is last, because it hides the lab's directory.
-        mounts = "".join(f"mount -n --bind {self.root / place} /{place} && " for place in places)
-        script = f'hostname {self.name} && {mounts}exec "$@"'
-        return processes.namespace_command(self.namespace, ["unshare", "-mu", "sh", "-c", script, "sh", *words])
-
-    def shell(self, script: str, text: str = "") -> str:
-        """Run a script in this machine's network, with `text` as its input."""
-        return processes.run_command(processes.namespace_command(self.namespace, ["sh", "-ec", script]), text)
-
-    def spawn(self, label: str, *words: str) -> processes.Process:
-        """Start a server. It gets gale-lb's priority, since a real one would not share a processor with gale-lb."""
-        process = processes.spawn(self.namespace, self.command(words), self._lab.store.log(f"{self.name}-{label}"))
-        processes.raise_priority(process.pid)
-        return process
-
-    def write(self, path: str, text: str) -> None:
-        (self.root / path).parent.mkdir(parents=True, exist_ok=True)
-        (self.root / path).write_text(text)
-
-    def await_port(self, port: int) -> None:
-        missing = f"nothing listens on port {port} of {self.name}"
-        until(lambda: None if self.shell(f"ss -Hlntu sport = {port}") else missing, 10, 0.1)
-
-    def add_nat(self, hook: str, rule: str) -> None:
-        self.shell("nft -f -", f"table ip site {{ chain {hook} {{ type nat hook {hook} priority 0; {rule}; }}; }}\n")
-
-    def kill_everything(self) -> None:
-        self.kill()
-        while left := processes.in_namespaces([self.namespace]):
-            processes.kill(left)
-
-    @property
-    def daemon_pid(self) -> int:
-        assert self._daemon
-        return self._daemon.pid
-
-
 class Site(Lab):
     """A Site is a lab whose machines run no program at first."""
 
@@ -123,16 +80,20 @@ class Site(Lab):
     def build(self) -> None:
         self.store.create(LabRecord(LabOptions()))
         network.build(self.topology, self.store.owned.make)
-        self.faults = Faults(self)
-        self.hosts = hosts = {instance.name: Host(self, instance.name) for instance in self.topology.instances}
+        self.hosts = {instance.name: FreshHost(self, instance.name) for instance in self.topology.instances}
+        for lb in self.topology.lbs:
+            disks.move_to_ext4(self.hosts[lb.name].root / "var/lib", self.store.disk(lb.name))
+        self._set_up_routing()
+
+    def _set_up_routing(self) -> None:
+        hosts = self.hosts
         hosts["router"].shell("nft -f -", FIREWALL)
-        hosts["router"].add_nat("postrouting", "oifname public masquerade")
+        add_nat(hosts["router"], "postrouting", "oifname public masquerade")
         hosts["office"].shell("ip route add default via 10.77.4.1")
         hosts["laptop"].shell(f"ip route add {self.topology.instance(VPN_SERVER).public} via 10.77.4.1")
         for name in BALANCERS:
             hosts[name].shell("ip route add default via 10.77.1.1; sysctl -q net.ipv4.ip_forward=1")
-            disks.move_to_ext4(hosts[name].root / "var/lib", self.store.disk(name))
-        hosts[VPN_SERVER].add_nat("postrouting", "ip saddr 10.8.0.0/24 oifname public masquerade")
+        add_nat(hosts[VPN_SERVER], "postrouting", "ip saddr 10.8.0.0/24 oifname public masquerade")
         self._connect_container()
         self._connect_vpn()
 
@@ -146,7 +107,7 @@ class Site(Lab):
         host.shell(f"""
             ip link add docker0 up type bridge; ip address add 172.17.0.1/16 dev docker0
             ip link add veth0 up master docker0 type veth peer eth0 netns {container.namespace}""")
-        host.add_nat("postrouting", "ip saddr 172.17.0.0/16 oifname != docker0 masquerade")
+        add_nat(host, "postrouting", "ip saddr 172.17.0.0/16 oifname != docker0 masquerade")
         container.shell("ip address add 172.17.0.2/16 dev eth0; ip link set eth0 up")
         container.shell("ip route add default via 172.17.0.1")
 
@@ -160,31 +121,40 @@ class Site(Lab):
         _tunnel(laptop, "10.8.0.2", laptop_key, WireGuardPeer(public_key(server_key), everything, endpoint))
         laptop.shell("ip route add default dev wg0")
 
-    def power_off(self, name: str) -> None:
-        self.faults.isolate(name)
-        self.hosts[name].kill_everything()
-
     def power_on(self, name: str) -> None:
-        """Connect a machine again, without its former sockets, neighbours and tracked connections."""
-        host = self.hosts[name]
-        host.shell("ss --kill --all --tcp --numeric; ip neighbour flush all; conntrack --flush")
-        shutil.rmtree(host.root / "run")
-        (host.root / "run").mkdir()
-        self.faults.repair()
+        """Connect a machine again, without its tracked connections, and with its VPN."""
+        self.hosts[name].shell("conntrack --flush")
+        self.hosts[name].power_on()
         if name == VPN_SERVER:
             self._connect_vpn()
 
-    def pause(self, names: Sequence[str]) -> None:
-        """Stop the programs and the traffic of these machines. Unlike in a real snapshot, their clocks go on."""
-        self._paused = processes.in_namespaces(self.hosts[name].namespace for name in names)
+    def snapshot(self, *names: str) -> None:
+        """Stop the programs and the traffic of these machines for a while. Their clocks go on, unlike real ones."""
+        paused = processes.in_namespaces(self.hosts[name].namespace for name in names)
         self._set_ports(names, DISABLED)
-        for process in self._paused:
-            processes.send(process, signal.SIGSTOP)
+        try:
+            for process in paused:
+                processes.send(process, signal.SIGSTOP)
+            time.sleep(SNAPSHOT_S)
+        finally:
+            self._set_ports(names, FORWARDING)
+            for process in paused:
+                processes.send(process, signal.SIGCONT)
 
-    def resume(self, names: Sequence[str]) -> None:
-        self._set_ports(names, FORWARDING)
-        for process in self._paused:
-            processes.send(process, signal.SIGCONT)
+    def cut_link(self, name: str, interface: str) -> None:
+        """Let a link carry nothing for a while, although it stays up."""
+        faults = Faults(self)
+        faults.cut(name, interface)
+        time.sleep(DEAD_PORT_S)
+        faults.repair()
+
+    def load_processors(self, seconds: float) -> None:
+        """Run two endless loops for each processor. All sites feel them, because they share the processors."""
+        host, command = self.hosts[BALANCERS[0]], ["timeout", str(seconds), "sha256sum", "/dev/zero"]
+        loops = [host.spawn("neighbour", *command) for _ in range(2 * len(os.sched_getaffinity(0)))]
+        for loop in loops:
+            processes.set_priority(loop.pid, 0)
+        processes.wait_gone(loops, 2 * seconds)
 
     def _set_ports(self, names: Sequence[str], state: int) -> None:
         """Change all switch ports of these machines with one command, so that a pause is equally long at both sites."""
@@ -206,7 +176,11 @@ class Site(Lab):
         return [str(folder) for folder in self.store.directory.glob("machines/*/var/lib") if folder.is_mount()]
 
 
-def _tunnel(host: Host, address: str, key: str, peer: WireGuardPeer) -> None:
+def add_nat(host: FreshHost, hook: str, rule: str) -> None:
+    host.shell("nft -f -", f"table ip site {{ chain {hook} {{ type nat hook {hook} priority 0; {rule}; }}; }}\n")
+
+
+def _tunnel(host: FreshHost, address: str, key: str, peer: WireGuardPeer) -> None:
     until(lambda: host.shell("ip -brief link show type tun") or None, STARTS_WITHIN_S, 0.05)
     host.spawn("wireguard", "wireguard-go", "--foreground", "wg0")
     device = GoDevice(host.root / "run/wireguard/wg0.sock")

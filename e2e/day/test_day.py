@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
+from e2e.comparison.programs import STREAM_MODULE
 from e2e.parity.backends import POSTGRESQL
-from e2e.parity.products import STREAM_MODULE
 from tests.support import disks
 from tests.support.release_steps import DAY_PACKAGES
 from tests.support.released import ROOT

@@ -7,7 +7,7 @@ import re
 import shutil
 import time
 from collections import Counter
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from http.client import HTTPException
 from itertools import accumulate
@@ -15,22 +15,21 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from e2e.comparison.gale_cluster import Gale
+from e2e.comparison.hosts import FIRST
+from e2e.comparison.peers import Peers
+from e2e.comparison.product import Service
 from e2e.limits.clients import FIRST_SYN_S, PLACES, Gauge, await_free, crowd, dial, spread
-from e2e.pair.pairs import ADDRESS, GalePair, HaproxyPair
+from e2e.pair.site import ADDRESS, pair_lab, pair_of
 from e2e.parity.backends import DATABASE_PORT, query, start_session
-from e2e.parity.pair import FIRST, MACHINES
-from gale_lab.faults import Faults
 from tests.support.commands import run
 from tests.support.connections import ask, is_answered, serving
 from tests.support.databases import POSTGRESQL
-from tests.support.labs import BARE
 from tests.support.listed_nodes import mismatch
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-OPTIONS = BARE
 pytestmark = [
     pytest.mark.release,
-    pytest.mark.discards,
     pytest.mark.skipif(
         not (POSTGRESQL and all(map(shutil.which, ("curl", "haproxy", "keepalived", "nginx")))),
         reason="apt-get install curl haproxy keepalived nginx postgresql",
@@ -43,30 +42,27 @@ BEFORE_S, AFTER_S = 6, 10
 LONG_SESSIONS, CHECKS = PLACES // 2, 3  # Both machines check the server, and the holder also checks its return path.
 BURST, PERIOD_S, OPEN_MAX, KEPT = 20, 2, 10, 6
 GREEDY, *MODEST = (f"10.77.8.{host}" for host in range(1, 102))
-HAPROXY = "global\nmaxconn 500\ndefaults\ntimeout connect 5s\ntimeout queue 1m\ntimeout client 1h\ntimeout server 1h\n"
 
 
-@pytest.fixture(params=[GalePair, HaproxyPair])
-def pair(request, lab, tmp_path):
-    lab.kill("lb-0")
-    Faults(lab).detach("lb-0")
-    with closing(request.param(lab, tmp_path)) as made:
-        yield made
+@pytest.fixture
+def lab():
+    with pair_lab() as lab:
+        yield lab
 
 
-def set_up(pair, port, gale_keys, haproxy_lines, server_options=""):
-    server = pair.ip(SERVER)
-    if isinstance(pair, GalePair):
-        pair.set_up(f'[[service]]\nname = "limited"\nport = {port}\nnodes = ["{server}"]\n{gale_keys}\n')
-    else:
-        listen = f"listen limited\nbind {ADDRESS}:{port} transparent\n{haproxy_lines}\n"
-        pair.set_up(f"{HAPROXY}{listen}server only {server}:{port} check {server_options}\n")
+@pytest.fixture(params=[Gale, Peers])
+def pair(request, lab):
+    with pair_of(request.param, lab) as pair:
+        yield pair
+
+
+def set_up(pair, port, gale_keys, haproxy_lines):
+    pair.set_up(Service("limited", port, (SERVER,), gale_keys, haproxy_lines))
     pair.await_redundancy()
 
 
 def restart(pair):
-    pair.machines[FIRST].stop()
-    pair.machines[FIRST].boot()
+    pair.restart(FIRST)
     pair.await_redundancy()
 
 
@@ -134,7 +130,7 @@ def use_database(pair, file, event):
         "refused": outcomes.count("refused"),
         "lost": outcomes.count("lost"),
     }
-    log.warning("%s, %s: %s", type(pair).__name__, event.__name__, found)
+    log.warning("%s, %s: %s", pair.name, event.__name__, found)
     log.warning("transactions: %d before, %d after; %d waits: %s", earlier, later, len(waits), spread(waits))
     assert (most_sessions(before), before.count("too many clients")) == (PLACES, 0)
     return found
@@ -142,8 +138,10 @@ def use_database(pair, file, event):
 
 def test_postgresql_at_its_max_connections(lab, pair, database_log):
     keys = f'max_connections = {PLACES}\ncheck = {{ protocol = "postgresql", user = "health" }}'
-    set_up(pair, DATABASE_PORT, keys, "option pgsql-check user health", f"maxconn {PLACES}")
-    if isinstance(pair, HaproxyPair):
+    set_up(
+        pair, DATABASE_PORT, keys, f"option pgsql-check user health\ntimeout queue 1m\ndefault-server maxconn {PLACES}"
+    )
+    if isinstance(pair, Peers):
         # The server keeps the sessions of the dead proxy, of which the other one knows nothing.
         found = use_database(pair, database_log, failover)
         assert found["too many clients"]
@@ -154,7 +152,7 @@ def test_postgresql_at_its_max_connections(lab, pair, database_log):
         found = use_database(pair, database_log, event)
         assert found == {"too many clients": 0, "most sessions": PLACES, "refused": 0, "lost": 0}
         await_free(lab, DATABASE)
-    for machine in pair.machines.values():
+    for machine in pair.hosts.values():
         assert not re.findall(r".*\bfrom=routing.*", machine.log.read_text()), "a full member has not failed"
 
 
@@ -178,8 +176,8 @@ def test_nginx_under_a_greedy_client(lab, pair):
         "tcp-request connection track-sc0 src"
     )
     run(lab, "client", "ip route add local 10.77.8.0/24 dev lo")
-    for name in MACHINES:
-        pair.run(name, f"ip route add 10.77.8.0/24 via {pair.ip('client')}")
+    for host in pair.hosts.values():
+        host.shell(f"ip route add 10.77.8.0/24 via {pair.ip('client')}")
     set_up(pair, WEB[1], keys, rules)
     until(lambda: None if is_answered(lab, WEB) else "an answer", STARTS_WITHIN_S, pause_s=0.2)
     greedy, attempts, served, failures, latencies = Gauge(), [], [], [], []
@@ -212,7 +210,7 @@ def test_nginx_under_a_greedy_client(lab, pair):
         with crowd(lab, [partial(grab, 1)] * 40):
             time.sleep(BEFORE_S)
             # Each of HAProxy's threads may pass the test before another one has tracked its connection.
-            racing = 0 if isinstance(pair, GalePair) else os.cpu_count() - 1
+            racing = 0 if isinstance(pair, Gale) else os.cpu_count() - 1
             assert OPEN_MAX <= greedy.peak <= OPEN_MAX + racing
             assert not failures
             assert max(latencies) < FIRST_SYN_S, "no modest client has had to wait"
@@ -220,11 +218,11 @@ def test_nginx_under_a_greedy_client(lab, pair):
             died_s = time.monotonic()
             time.sleep(AFTER_S)
     took_s = time.monotonic() - began_s
-    name, later = type(pair).__name__, sum(at_s > died_s for at_s in served)
+    name, later = pair.name, sum(at_s > died_s for at_s in served)
     log.warning("%s: the greedy client got %d of %d connections in %.1f s", name, len(served), len(attempts), took_s)
     log.warning("it got %d of them after the failover, and had at most %d open", later, greedy.peak)
     log.warning("modest clients: %d failures, %d requests: %s", len(failures), len(latencies), spread(latencies))
     assert len(served) <= 2 * BURST + took_s * BURST / PERIOD_S, "each machine allows one burst"
     assert later >= AFTER_S * BURST / PERIOD_S * 0.7
-    if isinstance(pair, GalePair):  # With HAProxy, the client counts broken connections until it uses them.
+    if isinstance(pair, Gale):  # With HAProxy, the client counts broken connections until it uses them.
         assert (greedy.peak, failures) == (OPEN_MAX, [])

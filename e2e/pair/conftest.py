@@ -1,23 +1,22 @@
-"""Provides a lab whose load balancers are empty machines."""
+"""Provides the lab of a pair, and the product in it. That is gale, unless a test parametrizes `pair` indirectly."""
 
 from collections.abc import Iterator
-from dataclasses import replace
 
 import pytest
 
+from e2e.comparison.gale_cluster import Gale
+from e2e.comparison.product import Product
+from e2e.pair.site import pair_lab, pair_of
 from gale_lab.cluster import Lab
-from gale_lab.faults import Faults
-from tests.support.labs import BARE, lab_prefix
 
 
 @pytest.fixture
 def lab() -> Iterator[Lab]:
-    lab = Lab(lab_prefix("gale-pair"))
-    lab.down()
-    try:
-        lab.up(replace(BARE, load_balancers=4))
-        lab.kill("lb-0")
-        Faults(lab).detach("lb-0")
+    with pair_lab() as lab:
         yield lab
-    finally:
-        lab.down()
+
+
+@pytest.fixture
+def pair(request: pytest.FixtureRequest, lab: Lab) -> Iterator[Product]:
+    with pair_of(getattr(request, "param", Gale), lab) as pair:
+        yield pair

@@ -5,8 +5,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from e2e.pair.pairs import Pair
-from e2e.pair.writers import PORT, ask
+from e2e.comparison.product import Product
+from e2e.pair.writers import ask
+from e2e.parity.backends import DATABASE_PORT
 from tests.support.connections import serving
 from tests.support.databases import patroni_command
 from tests.support.listed_nodes import mismatch
@@ -30,7 +31,7 @@ SETTINGS = {
 class Patroni:
     """Patroni is one database cluster. Each instance is named after the address at which it listens."""
 
-    def __init__(self, pair: Pair, cleanup: ExitStack) -> None:
+    def __init__(self, pair: Product, cleanup: ExitStack) -> None:
         self._lab, self._cleanup = pair.lab, cleanup
         self._folder = Path(cleanup.enter_context(TemporaryDirectory(ignore_cleanup_errors=True)))
         shutil.chown(self._folder, "postgres")
@@ -45,7 +46,7 @@ class Patroni:
         self._serve(machine, patroni_command(self._folder, address, address, settings), f"patroni-{address}")
 
     def await_answer(self, address: str, query: str, wanted: str) -> None:
-        until(lambda: mismatch(ask(self._lab, (address, PORT), query), wanted), within_s=20, pause_s=0.3)
+        until(lambda: mismatch(ask(self._lab, (address, DATABASE_PORT), query), wanted), within_s=20, pause_s=0.3)
 
     def await_replica(self, address: str) -> None:
         self.await_answer(address, "select status from pg_stat_wal_receiver", "streaming")

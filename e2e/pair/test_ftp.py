@@ -5,14 +5,14 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import closing
 from ftplib import FTP
 from pathlib import Path
 
 import pytest
 
-from e2e.pair.pairs import ADDRESS, GalePair
-from e2e.parity.pair import FIRST, INTERFACE, SECOND
+from e2e.comparison.gale_cluster import Gale
+from e2e.comparison.hosts import FIRST, SECOND, Host
+from e2e.pair.site import ADDRESS, INTERFACE
 from gale.dataplane.balancing.affinity import CLOSING_AFTER_S
 from gale_lab import netns, processes
 from gale_lab.cluster import Lab
@@ -39,39 +39,41 @@ pytestmark = [
 
 
 @pytest.fixture(params=["", 'syn_cookies = "always"'], ids=["recipe", "spliced"])
-def pair(lab: Lab, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[GalePair]:
+def ftp_service(lab: Lab, pair: Gale, request: pytest.FixtureRequest) -> Iterator[None]:
     manual = (Path(__file__).parents[2] / "docs/SERVICES.md").read_text()
     (recipe,) = re.findall(r'\[\[service]]\nname = "ftp"[^`]*', manual)
-    with closing(GalePair(lab, tmp_path)) as made, tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder:
         Path(folder).chmod(0o755)
         for name, example in ((ONE, "10.0.0.5"), (TWO, "10.0.0.6")):
             root, file = Path(folder, name), Path(folder, f"{name}.conf")
             root.mkdir()
             (root / "name").write_text(name)
             file.write_text(VSFTPD.format(root=root))
-            processes.spawn(made.namespace(name), ["vsftpd", str(file)], lab.store.log(f"{name}-vsftpd"))
-            recipe = recipe.replace(example, made.ip(name))
+            processes.spawn(
+                lab.topology.instance(name).namespace, ["vsftpd", str(file)], lab.store.log(f"{name}-vsftpd")
+            )
+            recipe = recipe.replace(example, pair.ip(name))
         for client in CLIENTS + NEWCOMERS:
-            made.run("client", f"ip address add {client}/24 dev {INTERFACE}")
-        made.set_up(recipe + request.param)
-        made.await_redundancy()
-        yield made
+            Host(lab, "client").shell(f"ip address add {client}/24 dev {INTERFACE}")
+        pair.set_up(recipe + request.param)
+        pair.await_redundancy()
+        yield
 
 
-def log_in(pair: GalePair, client: str) -> FTP:
+def log_in(pair: Gale, client: str) -> FTP:
     return netns.inside(
-        pair.namespace("client"), lambda: FTP(ADDRESS, "anonymous", timeout=15, source_address=(client, 0))
+        pair.lab.topology.client.namespace, lambda: FTP(ADDRESS, "anonymous", timeout=15, source_address=(client, 0))
     )
 
 
-def server_of(pair: GalePair, session: FTP) -> str:
+def server_of(pair: Gale, session: FTP) -> str:
     """Fetch the file with the server's name, which needs a new data connection."""
     lines: list[str] = []
-    netns.inside(pair.namespace("client"), lambda: session.retrlines("RETR name", lines.append))
+    netns.inside(pair.lab.topology.client.namespace, lambda: session.retrlines("RETR name", lines.append))
     return lines[0]
 
 
-def await_newcomers_at(pair: GalePair, *servers: str) -> None:
+def await_newcomers_at(pair: Gale, *servers: str) -> None:
     def wrong() -> str | None:
         reached = set()
         for client in NEWCOMERS:
@@ -86,8 +88,9 @@ def await_newcomers_at(pair: GalePair, *servers: str) -> None:
     until(wrong, STARTS_WITHIN_S, pause_s=0.2)
 
 
-def test_sessions_keep_their_server(pair: GalePair) -> None:
-    first, second = pair.machines.values()
+@pytest.mark.usefixtures("ftp_service")
+def test_sessions_keep_their_server(pair: Gale) -> None:
+    first, second = pair.hosts.values()
     one, two = pair.ip(ONE), pair.ip(TWO)
     await_newcomers_at(pair, ONE, TWO)
     first.ctl(f"member drain ftp {two}")

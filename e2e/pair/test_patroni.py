@@ -13,19 +13,26 @@ seconds are chance. To see them, run `sudo scripts/release-check pair-patroni`, 
 import random
 import shutil
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from itertools import takewhile
-from pathlib import Path
 
 import pytest
 
+from e2e.comparison.clients import Clients
+from e2e.comparison.gale_cluster import Gale
+from e2e.comparison.hosts import FIRST, SECOND
+from e2e.comparison.peers import Peers
+from e2e.comparison.product import Product
+from e2e.comparison.requests import Request
 from e2e.pair import pauses
-from e2e.pair.pairs import ADDRESS, GalePair, HaproxyPair, Pair
 from e2e.pair.patroni import Patroni
-from e2e.pair.writers import PORT, Session, Write, Writers, ask
-from e2e.parity.pair import FIRST, INTERFACE, SECOND
-from gale_lab.cluster import Lab
+from e2e.pair.reports import assert_events, await_no_impact
+from e2e.pair.site import ADDRESS, INTERFACE
+from e2e.pair.writers import SqlSession, Writers, ask
+from e2e.parity.backends import DATABASE_PORT
+from gale_lab import netns
 from tests.support.databases import POSTGRESQL, recipe
 from tests.support.listed_nodes import mismatch
 from tests.support.waiting import until
@@ -52,38 +59,36 @@ def gale_services(servers: Sequence[str]) -> str:
 
 
 def haproxy_services(servers: Sequence[str]) -> str:
-    text = (
-        "global\nmaxconn 500\ndefaults\nmode tcp\ntimeout connect 4s\ntimeout client 30m\ntimeout server 30m\n"
-        f"default-server inter {INTERVAL_S}s fall {FALL} rise {RISE} on-marked-down shutdown-sessions\n"
-    )
-    for role, port in (("primary", PORT), ("replica", REPLICAS[1])):
-        text += f"listen {role}\nbind {ADDRESS}:{port} transparent\noption httpchk GET /{role}\n"
-        text += "".join(f"server {server} {server}:{PORT} check port 8008\n" for server in servers)
+    text = ""
+    for role, port in (("primary", DATABASE_PORT), ("replica", REPLICAS[1])):
+        text += f"listen {role}\nbind {ADDRESS}:{port}\ntimeout connect 4s\noption httpchk GET /{role}\n"
+        text += f"default-server inter {INTERVAL_S}s fall {FALL} rise {RISE} on-marked-down shutdown-sessions\n"
+        text += "".join(f"server {server} {server}:{DATABASE_PORT} check port 8008\n" for server in servers)
     return text
 
 
-def not_committed_by(primary: str, writes: Iterable[Write], start: float, end: float) -> list[Write]:
-    return [write for write in writes if start <= write.began < end and write.result != primary]
+def is_committed_by(primary: str, write: Request) -> bool:
+    return not write.error and write.server == primary
 
 
-class Clients:
-    """Clients measures the pause of each event, and requires that all writes between the events reach the primary."""
+class Observer:
+    """An Observer measures the pause of each event, and requires that all writes between events reach the primary."""
 
-    def __init__(self, lab: Lab, servers: Sequence[str]) -> None:
-        self._lab = lab
-        self.writers = Writers(lab, ADDRESS, servers)
+    def __init__(self, pair: Product, servers: Sequence[str]) -> None:
+        self._lab = pair.lab
+        self.writers = Writers(pair, servers)
         self.pauses: list[pauses.Pause] = []
-        self._required: list[tuple[str, list[Write], float, float]] = []
+        self._required: list[tuple[str, Clients, float, float]] = []
         self._primary, self._followed_at = "", 0.0
 
     def follow(self, primary: str) -> None:
-        called_at = time.time()
+        called_at, direct = time.time(), self.writers.direct.requests
 
         def missing() -> str | None:
-            for writes in (self.writers.new, self.writers.lasting):
-                latest = list(takewhile(lambda write: write.result == primary, reversed(writes)))
-                if not latest or latest[0].ended - max(latest[-1].ended, called_at) < STEADY_S:
-                    return f"writes do not reach {primary}: {writes[-5:]}; direct ones: {self.writers.direct[-5:]}"
+            for writes in (self.writers.new.requests, self.writers.lasting.requests):
+                latest = list(takewhile(partial(is_committed_by, primary), reversed(writes)))
+                if not latest or latest[0].end_s - max(latest[-1].end_s, called_at) < STEADY_S:
+                    return f"writes do not reach {primary}: {writes[-5:]}; direct ones: {direct[-5:]}"
             return None
 
         until(missing, within_s=15, pause_s=0.2)
@@ -93,11 +98,11 @@ class Clients:
         until(lambda: mismatch({ask(self._lab, REPLICAS, WHO) for _ in range(15)}, set(replicas)), 15, pause_s=1)
 
     @contextmanager
-    def event(self, name: str, primary: str, unharmed: Sequence[list[Write]] = ()) -> Iterator[None]:
+    def event(self, name: str, primary: str, unharmed: Sequence[Clients] = ()) -> Iterator[None]:
         """Let the block cause an event, after which `primary` takes the writes. Those of `unharmed` must not fail."""
         writers = self.writers
-        for writes in (writers.new, writers.lasting):
-            self._required.append((self._primary, writes, self._followed_at, time.time()))
+        for clients in (writers.new, writers.lasting):
+            self._required.append((self._primary, clients, self._followed_at, time.time()))
         quiet_until = time.time()
         # Let the writes so far finish, and begin at a random point between two checks.
         time.sleep(1 + random.SystemRandom().uniform(0, INTERVAL_S))
@@ -105,13 +110,17 @@ class Clients:
         yield
         self.follow(primary)
         end = self._followed_at
-        self._required += [(primary, writes, quiet_until, end) for writes in unharmed]
-        total_s = max(writers.longest_pause(writes, start, end) for writes in (writers.new, writers.lasting))
-        self.pauses.append(pauses.Pause(name, total_s, writers.longest_pause(writers.direct, start, end)))
+        self._required += [(primary, clients, quiet_until, end) for clients in unharmed]
+        self.pauses.append(pauses.Pause(name, *writers.longest_pauses_s(start, end)))
 
-    def harmed_writes(self) -> list[Write]:
+    def harmed_writes(self) -> list[Request]:
         """Return the writes that had to reach the primary and did not. Call this once all of them have ended."""
-        return sorted(write for required in self._required for write in not_committed_by(*required))
+        return [
+            write
+            for primary, clients, start, end in self._required
+            for write in clients.requests
+            if start <= write.start_s < end and not is_committed_by(primary, write)
+        ]
 
 
 def expected_events(lost: str, kept: str, *, is_promoted: bool) -> list[list[str]]:
@@ -125,60 +134,60 @@ def expected_events(lost: str, kept: str, *, is_promoted: bool) -> list[list[str
 
 
 @pytest.mark.parametrize(("database", "role"), pauses.POWER_CUTS)
-@pytest.mark.parametrize("product", pauses.PRODUCTS)
-def test_clients_write_through_a_power_cut(lab: Lab, tmp_path: Path, product: str, database: str, role: str) -> None:
+@pytest.mark.parametrize("pair", [Gale, Peers], indirect=True)
+def test_clients_write_through_a_power_cut(pair: Product, database: str, role: str) -> None:
     """`database` and `role` describe the machine that loses power."""
-    pair: Pair = (GalePair if product == "gale" else HaproxyPair)(lab, tmp_path)
+    is_gale = isinstance(pair, Gale)
     victim, survivor = (FIRST, SECOND) if role == "holder" else (SECOND, FIRST)
     primary, replica = (victim, survivor) if database == "primary" else (survivor, victim)
     lost, kept, _ = servers = pair.ip(victim), pair.ip(survivor), THIRD
-    pair.run(survivor, f"ip address add {THIRD}/24 dev {INTERFACE}")
-    clients = Clients(lab, servers)
-    everybody = clients.writers.new, clients.writers.lasting
-    unharmed_by_cut: Sequence[list[Write]] = ()
+    pair.hosts[survivor].shell(f"ip address add {THIRD}/24 dev {INTERFACE}")
+    observer = Observer(pair, servers)
+    everybody = observer.writers.new, observer.writers.lasting
+    unharmed_by_cut: Sequence[Clients] = ()
     if (database, role) == ("replica", "standby"):
         unharmed_by_cut = everybody
-    elif (database, product) == ("replica", "gale"):
-        unharmed_by_cut = [clients.writers.lasting]
+    elif database == "replica" and is_gale:
+        unharmed_by_cut = [observer.writers.lasting]
     stories = expected_events(lost, kept, is_promoted=database == "primary")
 
-    with closing(pair), ExitStack() as databases, ExitStack() as stack:
+    with ExitStack() as databases, ExitStack() as stack:
         patroni = Patroni(pair, databases)
         patroni.start(primary, pair.ip(primary))
         patroni.await_answer(pair.ip(primary), "create table if not exists writes ()", "")
         patroni.start(replica, pair.ip(replica))
-        pair.set_up((gale_services if product == "gale" else haproxy_services)(servers))
+        pair.set_up((gale_services if is_gale else haproxy_services)(servers))
         patroni.await_replica(pair.ip(replica))
-        clients.await_readers(pair.ip(replica))
+        observer.await_readers(pair.ip(replica))
         pair.await_redundancy()
-        stack.enter_context(clients.writers.running())
-        clients.follow(pair.ip(primary))
+        stack.enter_context(observer.writers.running())
+        observer.follow(pair.ip(primary))
 
-        with clients.event(pauses.POWER_CUTS[database, role], kept, unharmed_by_cut):
+        with observer.event(pauses.POWER_CUTS[database, role], kept, unharmed_by_cut):
             assert pair.holder() == FIRST
             pair.power_off(victim)
         stack.enter_context(pair.address_stays_on(survivor))
 
         patroni.start(survivor, THIRD)
         patroni.await_replica(THIRD)
-        clients.await_readers(THIRD)
-        with clients.event(pauses.SWITCHOVER, THIRD):
+        observer.await_readers(THIRD)
+        with observer.event(pauses.SWITCHOVER, THIRD):
             patroni.switch_over(kept, THIRD)
-        clients.await_readers(kept)
-        if isinstance(pair, GalePair):
-            pair.await_no_impact(survivor, quorum=False)
-            pair.assert_events(survivor, *stories)
+        observer.await_readers(kept)
+        if is_gale:
+            await_no_impact(pair.hosts[survivor], quorum=False)
+            assert_events(pair.hosts[survivor], *stories)
 
-        with Session(lab, REPLICAS) as reader:
-            with clients.event(pauses.RETURN, THIRD, everybody):
+        with closing(netns.inside(pair.lab.topology.client.namespace, partial(SqlSession, REPLICAS, WHO))) as reader:
+            with observer.event(pauses.RETURN, THIRD, everybody):
                 pair.power_on(victim)
                 patroni.start(victim, lost)
                 pair.await_redundancy()
-                clients.await_readers(kept, lost)
-            assert reader.ask(WHO) == kept
-        if isinstance(pair, GalePair):
-            for name in (survivor, victim):
-                pair.await_no_impact(name, quorum=True)
-                pair.assert_events(name, *([*story, "quorum: present", f"node {lost}: routing"] for story in stories))
-    pauses.save(product, f"{database}-{role}", clients.pauses)
-    assert not (harmed := clients.harmed_writes()), "\n".join(map(repr, harmed))
+                observer.await_readers(kept, lost)
+            assert reader.ask() == kept
+        if is_gale:
+            for host in (pair.hosts[survivor], pair.hosts[victim]):
+                await_no_impact(host, quorum=True)
+                assert_events(host, *([*story, "quorum: present", f"node {lost}: routing"] for story in stories))
+    pauses.save(pair.name, f"{database}-{role}", observer.pauses)
+    assert not (harmed := observer.harmed_writes()), "\n".join(map(repr, harmed))

@@ -9,14 +9,15 @@ import socket
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from e2e.pair.pairs import ADDRESS, GalePair
-from e2e.parity.pair import FIRST, INTERFACE, SECOND
-from gale_lab import processes
+from e2e.comparison.gale_cluster import Gale
+from e2e.comparison.hosts import FIRST, SECOND, Host
+from e2e.pair.reports import assert_events, await_no_impact
+from e2e.pair.site import ADDRESS, INTERFACE
 from gale_lab.cluster import Lab
 from tests.support.connections import (
     POLL_TIMEOUT_S,
@@ -59,12 +60,6 @@ pytestmark = [
 
 
 @pytest.fixture
-def pair(lab: Lab, tmp_path: Path) -> Iterator[GalePair]:
-    with closing(GalePair(lab, tmp_path)) as made:
-        yield made
-
-
-@pytest.fixture
 def dns(lab: Lab, tmp_path: Path) -> Iterator[DnsServer]:
     server = DnsServer(tmp_path, lab.topology.instance("node-0"))
     yield server
@@ -80,10 +75,10 @@ def agent(lab: Lab, tmp_path: Path) -> Iterator[Machine]:
     machine.kill()
 
 
-def start_redis(pair: GalePair, name: str, *options: str) -> None:
-    command = ["redis-server", "--bind", pair.ip(name), "--save", "", "--dir", str(pair.machines[name].root)]
+def start_redis(pair: Gale, name: str, *options: str) -> None:
+    command = ["redis-server", "--bind", pair.ip(name), "--save", "", "--dir", "/var/lib"]
     command += ["--requirepass", PASSWORD, "--masterauth", PASSWORD, *options]
-    processes.spawn(pair.namespace(name), command, pair.lab.store.log(f"{name}-redis"))
+    pair.hosts[name].spawn("redis", *command)
 
 
 def ask_redis(connection: socket.socket, command: str = "set key value") -> str:
@@ -108,7 +103,7 @@ def await_writes(lab: Lab, primary: str) -> None:
     until(missing, within_s=10, pause_s=0.2)
 
 
-def assert_return_is_invisible(pair: GalePair, lasting: Mapping[Endpoint, socket.socket]) -> None:
+def assert_return_is_invisible(pair: Gale, lasting: Mapping[Endpoint, socket.socket]) -> None:
     """Boot the first machine, while old and new connections use the members that the survivor has admitted."""
     services = (REDIS, ask_redis, pair.ip(SECOND)), (WEB, node_of, "web-1"), (API, node_of, "node-1")
 
@@ -129,12 +124,12 @@ def assert_return_is_invisible(pair: GalePair, lasting: Mapping[Endpoint, socket
 
 
 @pytest.mark.parametrize("reboots", [False, True], ids=["running", "rebooted"])
-def test_a_survivor_works_alone(lab: Lab, pair: GalePair, dns: DnsServer, agent: Machine, reboots: bool) -> None:
-    first, survivor = pair.machines.values()
+def test_a_survivor_works_alone(lab: Lab, pair: Gale, dns: DnsServer, agent: Machine, reboots: bool) -> None:
+    first, survivor = pair.hosts.values()
     for machine in (first, survivor):
         shutil.copy(dns.resolv_conf, machine.root / "etc")
     for client in (BANNED_BRIEFLY, BANNED):
-        pair.run("client", f"ip address add {client}/24 dev {INTERFACE}")
+        Host(lab, "client").shell(f"ip address add {client}/24 dev {INTERFACE}")
 
     def await_serving(primary: Machine, api: str) -> None:
         await_writes(lab, primary.ip)
@@ -171,7 +166,7 @@ def test_a_survivor_works_alone(lab: Lab, pair: GalePair, dns: DnsServer, agent:
         start_redis(pair, SECOND)
         await_serving(survivor, "node-1")
     assert not is_answered(lab, API, source=BANNED)
-    pair.await_no_impact(SECOND, quorum=False)
+    await_no_impact(survivor, quorum=False)
 
     with ExitStack() as stack:
         lasting = {
@@ -189,4 +184,4 @@ def test_a_survivor_works_alone(lab: Lab, pair: GalePair, dns: DnsServer, agent:
         [f"node .*{pair.ip('node-1')}.*: routing"],
         [f"client {BANNED_BRIEFLY}: admitted"],
     )
-    pair.assert_events(FIRST, *([*story, "quorum: present"] for story in stories))
+    assert_events(first, *([*story, "quorum: present"] for story in stories))

@@ -104,8 +104,10 @@ def _results(reader: BinaryIO) -> list[bytes]:
     values = []
     while True:
         head = reader.read(5)
-        require(len(head) == 5 and head[:1] != b"E")
+        require(len(head) == 5)
         body = reader.read(int.from_bytes(head[1:]) - 4)
+        if head[:1] == b"E":
+            raise ConnectionError(body.partition(b"\0M")[2].partition(b"\0")[0].decode())
         if head[:1] == b"Z":
             return values
         if head[:1] == b"D":

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import BinaryIO
 
 from e2e.parity.backends import FILE_BYTES, Backend, Database, query, start_session
-from e2e.parity.outcomes import ALL_SERVED, FIRST, HANGS, NEW_SOURCE, REFUSED, SOME_FAIL, UNANSWERED, Outcome
+from e2e.parity.outcomes import FIRST, HANGS, NEW_SOURCE, REFUSED, UNANSWERED, Outcome
 from e2e.parity.server import ENDED, ENDED_LATE, PAUSE_S, WORKS, block, happens, require
 from tests.support.timeouts import WAIT_S
 
@@ -300,25 +300,11 @@ class Flow(Connection):
             time.sleep(PAUSE_S)
 
 
-class Arrivals:
-    """New connections arrive one after the other while the event happens."""
-
-    def __init__(self, path: Path) -> None:
-        self._path, self._answers = path, list[str]()
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, daemon=True)
-        self._thread.start()
-
-    def _run(self) -> None:
-        while not self._answers or not self._stop.wait(0.2):
-            self._answers.append(probe_server(self._path, WAIT_S / 2))
-
-    def close(self) -> None:
-        self._stop.set()
-        self._thread.join()
-
-    def outcome(self) -> Outcome:
-        return Outcome(SOME_FAIL if {REFUSED, UNANSWERED, WRONG_ADDRESS} & set(self._answers) else ALL_SERVED)
+def arrive(path: Path) -> str:
+    """Open a new connection while the event happens, and return its server. It may wait, but must not fail."""
+    if (answer := probe_server(path, WAIT_S / 2)) in (REFUSED, UNANSWERED, WRONG_ADDRESS):
+        raise ConnectionError(answer)
+    return answer
 
 
 TCP_KINDS = (Download, Stalled, Upload, Idle, Request, Greeted, HalfClosed)

@@ -1,7 +1,6 @@
 """Implements the events of the scenarios. Each returns only after it has confirmed that the event happened."""
 
 import csv
-import json
 import re
 import signal
 import time
@@ -13,7 +12,7 @@ from functools import partial
 
 from e2e.parity.connections import Greeted, Request, probe_server
 from e2e.parity.outcomes import FIRST, SPARE
-from e2e.parity.products import HEADER, PEER_MACHINE, PLAIN, SPARE_ADDRESS, HAProxy
+from e2e.parity.products import HEADER, PEER_MACHINE, PLAIN, SPARE_ADDRESS
 from e2e.parity.server import HEADER_PORT, PLAIN_PORT
 from e2e.parity.trial import GALE, PEER, POLL_S, PRODUCTS, Trial
 from gale_lab import processes
@@ -107,8 +106,7 @@ def recover_unused(trial: Trial) -> None:
 
 def still_up(trial: Trial) -> str | None:
     """Name a service whose first server HAProxy has not marked down yet. Each service checks at its own moments."""
-    assert isinstance(trial.peer, HAProxy)
-    rows = csv.DictReader(trial.peer.run_admin_command("show stat").removeprefix("# ").splitlines())
+    rows = csv.DictReader(trial.peer.program.admin("show stat").removeprefix("# ").splitlines())
     first = [row for row in rows if row["svname"] == trial.allocation.name]
     assert len(first) == len(trial.allocation.services)
     return next((row["pxname"] for row in first if not row["status"].startswith("DOWN")), None)
@@ -126,9 +124,8 @@ def reach_idle_timeout(trial: Trial) -> None:
 
 def command_haproxy(trial: Trial, command: str) -> None:
     """Send a command for the first server of each service. HAProxy answers only when it refuses."""
-    assert isinstance(trial.peer, HAProxy)
     for service in trial.allocation.services:
-        assert not trial.peer.run_admin_command(
+        assert not trial.peer.program.admin(
             command.format(f"{trial.allocation.name}-{service}/{trial.allocation.name}")
         )
 
@@ -151,13 +148,10 @@ def ban_server(trial: Trial) -> None:
 
 def ban_client(trial: Trial) -> None:
     """Add the client to the list of the scenario's `reject` rule, and end its sessions."""
-    assert isinstance(trial.peer, HAProxy)
-    for acl in re.findall(r"(?m)^(\d+) .*'src'", trial.peer.run_admin_command("show acl")):
-        assert not trial.peer.run_admin_command(f"add acl #{acl} {trial.client_address}")
-    for session in re.findall(
-        rf"(?m)^(0x\w+): .*src={trial.client_address}:", trial.peer.run_admin_command("show sess")
-    ):
-        trial.peer.run_admin_command(f"shutdown session {session}")
+    for acl in re.findall(r"(?m)^(\d+) .*'src'", trial.peer.program.admin("show acl")):
+        assert not trial.peer.program.admin(f"add acl #{acl} {trial.client_address}")
+    for session in re.findall(rf"(?m)^(0x\w+): .*src={trial.client_address}:", trial.peer.program.admin("show sess")):
+        trial.peer.program.admin(f"shutdown session {session}")
     trial.gale.ctl("client", "ban", trial.client_address)
 
 
@@ -187,8 +181,7 @@ def for_udp(*command: str, **changes: object) -> Event:
     """Give gale a command about the {server} or the {client}. nginx has no commands, so it reloads these changes."""
 
     def event(trial: Trial) -> None:
-        trial.peer.write(replace(trial.settings, **changes))
-        trial.peer.reload()
+        trial.peer.reload(replace(trial.settings, **changes))
         trial.gale.ctl(*(word.format(server=trial.allocation.address, client=trial.client_address) for word in command))
 
     return event
@@ -212,14 +205,12 @@ def compare_logs(trial: Trial) -> None:
 
     def logged_by_peer(port: int) -> list[tuple[str, int]]:
         line = rf"{trial.client_address}:{port} \[\S+\] \S+ \S+/(\S+) \S+ (\d+) "
-        return [(server, int(size)) for server, size in re.findall(line, (trial.peer.folder / "peer").read_text())]
+        return [(server, int(size)) for server, size in re.findall(line, trial.peer.program.log.read_text())]
 
     def logged_by_gale(port: int) -> list[tuple[str, int]]:
         client = f"{trial.client_address}:{port}"
-        shown = trial.gale.ctl("flows", "history", "--client", client, "--output", "json", codes=(0, 1))
-        records = (
-            [record for part in json.loads(shown)["load_balancers"] for record in part["connections"]] if shown else []
-        )
+        shown = trial.gale.ctl.json("flows history --client", client, code=(0, 1))
+        records = [record for part in shown["load_balancers"] for record in part["connections"]] if shown else []
         return [(record["member"], record["bytes_out"]) for record in records if record["ended_by"] == "server_closed"]
 
     def is_logged(product: str, read_log: Callable[[int], list[tuple[str, int]]]) -> bool:

@@ -1,17 +1,19 @@
 """Runs a pair of machines with a local program, whose address is moved by keepalived or by gale."""
 
-import re
-import socket
+from http.client import HTTPException
 from itertools import product
 from pathlib import Path
 
+from e2e.comparison.gale_cluster import Gale
+from e2e.comparison.hosts import PAIR, Host
+from e2e.comparison.peers import Peers
+from e2e.comparison.product import Product
+from e2e.comparison.programs import HAProxy
 from gale_lab import netns, processes
 from gale_lab.clients.feed import python
 from gale_lab.cluster import Lab
-from tests.support import haproxy
-from tests.support.faults import HostFaults
+from tests.support.connections import connect, node_of
 
-FIRST, SECOND = MACHINES = ("lb-1", "lb-2")
 INTERFACE = "private"
 PORT = 8443
 CONFIGURATION = """\
@@ -46,128 +48,73 @@ vrrp_instance entry {{
 SCRIPT = '#!/bin/sh\nkind=$1; shift; echo "$*" >>"$(dirname "$0")/$kind-$(stat -Lc %i /proc/self/ns/net)"\n'
 
 
-def keepalived_command(file: Path, name: str) -> list[str]:
-    command = ["keepalived", "--dont-fork", "--log-console", "--no-syslog", "--vrrp", f"--use-file={file}"]
-    return [*command, f"--config-id={name}", *(f"--{kind}={file}.{name}.{kind}" for kind in ("pid", "vrrp_pid"))]
+def start_local_program(host: Host) -> HAProxy:
+    """Start an HAProxy that no product knows of, and that answers with the machine's name."""
+    answer = f"http-request return status 200 content-type text/plain string {host.name}"
+    program = HAProxy(host, "local")
+    program.start(f"global\nmaxconn 200\nfrontend name\nmode http\ntimeout client 5s\nbind :{PORT}\n{answer}\n")
+    return program
+
+
+def ask_local_program(lab: Lab, client: str, address: str) -> str:
+    """Return the machine that answers a client within a second, or "refused", or "nobody"."""
+    try:
+        with connect(lab, client, (address, PORT), timeout_s=1) as connection:
+            return node_of(connection)
+    except ConnectionRefusedError:
+        return "refused"
+    except (OSError, HTTPException):
+        return "nobody"
 
 
 class Pair:
-    """A Pair is two machines with the same keepalived.conf. On each, an HAProxy answers with its name."""
+    """A Pair is two machines with the same keepalived.conf, and a local program on each.
 
-    def __init__(self, lab: Lab, folder: Path, address: str) -> None:
-        self.lab, self.folder, self.address = lab, folder, address
-        self.faults = HostFaults(lab)
-        self.file = folder / "keepalived.conf"
-        self._programs: dict[str, processes.Process] = {}
+    Either the real keepalived reads that file, or each machine imports it into gale. `notes` are those of the import.
+    """
+
+    def __init__(self, lab: Lab, folder: Path, address: str, kind: type[Product]) -> None:
+        self.lab, self.folder, self.notes = lab, folder, ""
+        self._programs: dict[str, HAProxy] = {}
         self._forgotten: dict[tuple[str, str], int] = {}
         script = folder / "notify"
         script.write_text(SCRIPT)
         script.chmod(0o755)
-        self.file.write_text(CONFIGURATION.format(port=PORT, interface=INTERFACE, address=address, script=script))
+        text = CONFIGURATION.format(port=PORT, interface=INTERFACE, address=address, script=script)
+        hosts = [Host(lab, name) for name in PAIR]
+        if kind is Gale:
+            self.product: Product = Gale(hosts, address, INTERFACE)
+            self._import(text)
+        else:
+            self.product = Peers(hosts, address, INTERFACE, keepalived=text)
 
-    def start_daemon(self, name: str) -> None:
-        raise NotImplementedError
-
-    def stop_daemon(self, name: str) -> None:
-        raise NotImplementedError
-
-    def return_address(self) -> None:
-        """Ask for the address to be on the first machine."""
-
-    def forget_kernel_state(self, name: str) -> None:
-        raise NotImplementedError
-
-    def namespace(self, name: str) -> str:
-        return self.lab.topology.instance(name).namespace
+    def _import(self, text: str) -> None:
+        (file := self.folder / "keepalived.conf").write_text(text)
+        for name, host in self.product.hosts.items():
+            done = self.lab.run(name, processes.with_host_name(name, python("gale.cli.ctl", "import", str(file))))
+            assert done.returncode == 0, done.stderr
+            self.notes = done.stderr
+            self.product.write_config(name, done.stdout)
+            checked = self.lab.run(name, python("gale.cli.lb", "--config", str(host.config), "--check"), 120)
+            assert checked.returncode == 0, checked.stdout + checked.stderr
 
     def start_program(self, name: str) -> None:
-        if name not in self._programs:
-            answer = f"http-request return status 200 content-type text/plain string {name}"
-            config = f"global\nmaxconn 50\nfrontend name\nmode http\ntimeout client 5s\nbind :{PORT}\n{answer}\n"
-            self._programs[name] = haproxy.start(self.lab, name, config)
+        if not (name in self._programs and processes.alive(self._programs[name].process)):
+            self._programs[name] = start_local_program(self.product.hosts[name])
 
     def kill_program(self, name: str) -> None:
-        processes.kill([self._programs.pop(name)])
-
-    def power_off(self, name: str) -> None:
-        self.faults.isolate(name)
-        while left := processes.in_namespaces([self.namespace(name)]):
-            processes.kill(left)
-        del self._programs[name]
-        self.forget_kernel_state(name)
+        self._programs[name].kill()
 
     def answer(self) -> str:
-        """Return the machine that answers a client, or "refused", or "nobody"."""
-
-        def ask() -> str:
-            try:
-                with socket.create_connection((self.address, PORT), 1) as sock, sock.makefile("rb") as reader:
-                    sock.sendall(b"GET / HTTP/1.0\r\n\r\n")
-                    return reader.read().rpartition(b"\n")[2].decode()
-            except ConnectionRefusedError:
-                return "refused"
-            except OSError:
-                return "nobody"
-
-        return netns.inside(self.lab.topology.usual_client.namespace, ask)
+        return ask_local_program(self.lab, "client", self.product.address)
 
     def calls(self, name: str, kind: str) -> list[str]:
         """Return the arguments of new calls of a machine's "own" scripts for the states, or of its "general" one."""
         return self._all_calls(name, kind)[self._forgotten.get((name, kind), 0) :]
 
     def forget_calls(self) -> None:
-        self._forgotten = {key: len(self._all_calls(*key)) for key in product(MACHINES, ("own", "general"))}
+        self._forgotten = {key: len(self._all_calls(*key)) for key in product(PAIR, ("own", "general"))}
 
     def _all_calls(self, name: str, kind: str) -> list[str]:
-        file = self.folder / f"{kind}-{netns.path(self.namespace(name)).stat().st_ino}"
+        file = self.folder / f"{kind}-{netns.path(self.product.hosts[name].namespace).stat().st_ino}"
         return file.read_text().splitlines() if file.exists() else []
-
-
-class KeepalivedPair(Pair):
-    """In a KeepalivedPair, the real keepalived reads the file."""
-
-    def __init__(self, lab: Lab, folder: Path, address: str) -> None:
-        super().__init__(lab, folder, address)
-        self._daemons: dict[str, processes.Process] = {}
-
-    def start_daemon(self, name: str) -> None:
-        if name not in self._daemons or not processes.alive(self._daemons[name]):
-            log = self.lab.store.log(f"{name}-keepalived")
-            self._daemons[name] = processes.spawn(self.namespace(name), keepalived_command(self.file, name), log)
-
-    def stop_daemon(self, name: str) -> None:
-        processes.end([self._daemons[name]], grace_s=10)
-
-    def forget_kernel_state(self, name: str) -> None:
-        self.lab.run(name, ["ip", "address", "delete", f"{self.address}/24", "dev", INTERFACE])
-        for file in self.folder.glob(f"keepalived.conf.{name}.*"):
-            file.unlink()
-
-
-class GalePair(Pair):
-    """In a GalePair, each machine imports the file, and gets a hand-written list of load balancers."""
-
-    def __init__(self, lab: Lab, folder: Path, address: str) -> None:
-        super().__init__(lab, folder, address)
-        self._private = [str(lab.topology.instance(name).private) for name in MACHINES]
-        for name in MACHINES:
-            done = lab.run(name, processes.with_host_name(name, python("gale.cli.ctl", "import", str(self.file))))
-            assert done.returncode == 0, done.stderr
-            self.notes = done.stderr
-            config = lab.store.config(name)
-            directories = "".join(re.findall(r"(?ms)^\[(?:state|api|web)\]\n.*?(?=^\[|\Z)", config.read_text()))
-            config.write_text(f"{done.stdout}\n[load_balancer_quorum]\naddresses = {self._private}\n\n{directories}")
-            checked = lab.run(name, python("gale.cli.lb", "--config", str(config), "--check"), 120)
-            assert checked.returncode == 0, checked.stdout + checked.stderr
-
-    def start_daemon(self, name: str) -> None:
-        self.lab.start(name)
-
-    def stop_daemon(self, name: str) -> None:
-        self.lab.stop(name)
-
-    def return_address(self) -> None:
-        self.lab.run(SECOND, python("gale.cli.ctl", "address", "move", self.address, self._private[0]))
-
-    def forget_kernel_state(self, name: str) -> None:
-        self.faults.detach(name)

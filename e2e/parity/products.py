@@ -1,25 +1,23 @@
 """Writes the peers' configuration files, runs HAProxy and nginx with them, and imports them into gale."""
 
-import json
 import re
-import signal
 import threading
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from e2e.comparison.gale_cluster import Gale
+from e2e.comparison.hosts import Host
+from e2e.comparison.programs import HAProxy, Nginx, Program, replace_file
 from e2e.parity.backends import DATABASE_PORT
 from e2e.parity.server import HEADER_PORT, OTHER_PORTS, PAGE_PORT, PLAIN_PORT, SPARE_PORTS
-from gale_lab import processes
 from gale_lab.cluster import Lab
-from tests.support import haproxy
-from tests.support.ctl import Ctl
+from tests.support.ctl import PROGRAM, Ctl
 from tests.support.listed_nodes import edit
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 PEER_MACHINE = "lb-3"
 """The lab has this machine beside gale's three, with the same two networks and without gale-lb."""
 SPARE_ADDRESS = "10.77.2.109"
-STREAM_MODULE = Path("/usr/lib/nginx/modules/ngx_stream_module.so")
 SERVER_NAME = "www.shop.test"
 PLAIN, HEADER, DATABASE = range(3)
 """The services of a scenario have these distances from its first port."""
@@ -77,54 +75,47 @@ def sends_header(service: int, settings: Settings) -> bool:
 
 
 class Peer:
-    """A Peer is the HAProxy or nginx that gale is compared with.
+    """A Peer is the HAProxy or nginx that gale is compared with. gale imports the file `to_import`.
 
     Each scenario has its own process, because a reload affects all services of a process.
     """
 
-    def __init__(self, lab: Lab, folder: Path, allocation: Allocation, settings: Settings) -> None:
-        self.folder, self.allocation = folder, allocation
-        self.address = str(lab.topology.instance(PEER_MACHINE).public)
-        self.dns_address = str(lab.topology.instance(PEER_MACHINE).private)
-        self.to_import = folder / f"{allocation.name}.cfg"
+    PROGRAM: type[Program]
+
+    def __init__(self, lab: Lab, allocation: Allocation, settings: Settings) -> None:
+        host, self.allocation = Host(lab, PEER_MACHINE), allocation
+        self.address, self.dns_address = str(host.instance.public), host.ip
+        self.program = self.PROGRAM(host, allocation.name)
+        self.to_import = self.program.file.with_suffix(".cfg")
         self.write(settings)
-        self.process = processes.spawn(lab.topology.instance(PEER_MACHINE).namespace, self.command(), folder / "peer")
+        self.program.start()
 
     def write(self, settings: Settings) -> None:
         raise NotImplementedError
 
-    def command(self) -> list[str]:
-        raise NotImplementedError
-
-    def reload(self) -> None:
-        raise NotImplementedError
+    def reload(self, settings: Settings) -> None:
+        self.write(settings)
+        self.program.reload()
 
     def failed_checks(self) -> list[str]:
         """Return the lines of the peer's log in which it marks a server as down."""
-        return [line for line in (self.folder / "peer").read_text().splitlines() if " is DOWN" in line]
-
-    def _reload(self, number: signal.Signals, proof: str) -> None:
-        log = self.folder / "peer"
-        before = log.read_text().count(proof)
-        processes.send(self.process, number)
-        until(lambda: None if log.read_text().count(proof) > before else f"a reload: {log.read_text()}", 10, 0.1)
-
-    def _publish(self, text: str) -> None:
-        """Replace the file in one step, because the import for another scenario may be reading it."""
-        (self.folder / "next").write_text(text)
-        (self.folder / "next").replace(self.to_import)
+        return [line for line in self.program.log.read_text().splitlines() if " is DOWN" in line]
 
 
-class HAProxy(Peer):
-    """HAProxy is the peer for the TCP scenarios."""
+class TcpPeer(Peer):
+    """A TcpPeer is an HAProxy, whose own file is imported."""
 
-    def command(self) -> list[str]:
-        return haproxy.command(self.to_import, "-W")
+    PROGRAM = HAProxy
 
     def write(self, settings: Settings) -> None:
-        lines = ["global", "nbthread 1", "maxconn 500", f"stats socket {self.folder}/admin level admin"]
+        lines = ["global", "nbthread 1", "maxconn 500", f"stats socket {self.program.socket} level admin"]
         lines += ["defaults", "mode tcp", "timeout connect 30s", "timeout client 30m", "timeout server 30m"]
-        lines += ["frontend statistics", "mode http", f"bind {self.folder}/statistics", "stats enable"]  # It needs one.
+        lines += [
+            "frontend statistics",
+            "mode http",
+            f"bind {self.program.socket}-page",
+            "stats enable",
+        ]  # It needs one.
         lines += ["resolvers lab", f"nameserver lab {self.dns_address}:53"] * settings.by_name
         for service in self.allocation.services if settings.served else ():
             lines += [f"listen {self.allocation.name}-{service}", f"bind :{self.allocation.port(service, settings)}"]
@@ -145,23 +136,16 @@ class HAProxy(Peer):
                 port = self.allocation.servers(service, replace(settings, other_port=not settings.other_port))[0][2]
                 words = [f"server last {self.allocation.address}:{port} backup"]
                 lines.append(" ".join(words + [settings.header] * sends_header(service, settings)))
-        self._publish("\n".join(lines) + "\n")
-
-    def reload(self) -> None:
-        self._reload(signal.SIGUSR2, "Loading success")
-
-    def run_admin_command(self, command: str) -> str:
-        return haproxy.admin(self.folder / "admin", command)
+        self.program.write("\n".join(lines) + "\n")
 
 
-class NginxStream(Peer):
-    """NginxStream is the peer for the UDP scenarios.
+class UdpPeer(Peer):
+    """A UdpPeer is an nginx.
 
     gale-ctl does not import nginx.conf, so the same service is also written as a virtual server of keepalived.
     """
 
-    def command(self) -> list[str]:
-        return ["nginx", "-p", str(self.folder), "-c", "stream.conf", "-e", "stderr"]
+    PROGRAM = Nginx
 
     def write(self, settings: Settings) -> None:
         port, servers = self.allocation.port(PLAIN, settings), self.allocation.servers(PLAIN, settings)
@@ -171,27 +155,24 @@ class NginxStream(Peer):
         )
         server = f"listen {port} udp; proxy_pass all; {settings.lines}"
         stream = f"stream {{ upstream all {{ {upstream} }} server {{ {server} }} }}"
-        head = f"""load_module {STREAM_MODULE}; daemon off; user root; pid stream.pid; error_log stderr notice;
-            worker_rlimit_nofile 10000; events {{ worker_connections 10000; }}"""
-        (self.folder / "stream.conf").write_text(head + stream * settings.served)
+        head = "worker_rlimit_nofile 10000; events { worker_connections 10000; }"
+        self.program.write(head + stream * settings.served)
         checker = f"HTTP_GET {{\nconnect_port {PAGE_PORT}\nurl {{\npath /ready\n}}\n}}\n" * settings.page
         real = "".join(
             f"sorry_server {at} {to}\n" if backup else f"real_server {at} {to} {{\n{checker}}}\n"
             for _, at, to, backup in servers
         )
         virtual = f"virtual_server 10.77.1.50 {port} {{\nprotocol UDP\nlb_kind NAT\ndelay_loop 2\n{real}}}\n"
-        self._publish("global_defs {\n}\n" + virtual * settings.served)
-
-    def reload(self) -> None:
-        self._reload(signal.SIGHUP, "gracefully shutting down")
+        replace_file(self.to_import, "global_defs {\n}\n" + virtual * settings.served)
 
 
-class Gale:
-    """Gale controls three load balancers with a floating address. All their services come from `gale-ctl import`."""
+class ImportingGale(Gale):
+    """ImportingGale is three load balancers whose services all come from `gale-ctl import`."""
 
     def __init__(self, lab: Lab, folder: Path) -> None:
-        self.lab, self.folder = lab, folder
-        self.address = dict(lab.topology.lbs[0].serves)[4]
+        lbs = lab.topology.lbs[:3]
+        super().__init__([Host(lab, lb.name) for lb in lbs], dict(lbs[0].serves)[4], "public")
+        self.folder = folder
         self.files: list[Path] = []
         self.with_default_policy: list[Allocation] = []
         self.imports = 0
@@ -200,9 +181,10 @@ class Gale:
             f"vrrp_instance all {{\ninterface public\nvirtual_ipaddress {{\n{self.address}\n}}\n}}\n"
         )
 
-    def ctl(self, *arguments: str, codes: tuple[int, ...] = (0,)) -> str:
-        """Run gale-ctl on a load balancer, and return its output. Several scenarios may do that at the same time."""
-        return Ctl.of(self.lab, process=True).run("--timeout 60", *arguments, code=codes).stdout
+    @property
+    def ctl(self) -> Ctl:
+        """Return a gale-ctl that runs as a process, so that several scenarios can use it at the same time."""
+        return Ctl(program=self.hosts["lb-0"].command([*PROGRAM, "--timeout", "60"]), environment=self.lab.environment)
 
     def import_and_reload(self) -> int:
         """Bring the peers' present files into force. Return a port that answers only when that has happened.
@@ -222,7 +204,7 @@ class Gale:
         binds = "".join(f"bind :{10_001 + number}\n" for number in range(self.imports))
         own.write_text(f"listen imports\nmode tcp\n{binds}server spare {SPARE_ADDRESS}:{PLAIN_PORT} check\n")
         files = map(str, (own, *self.files, self.folder / "keepalived.conf"))
-        imported = self.ctl("import", *files, "--source", self.lab.topology.sources[0])
+        imported = self.ctl.run("import", *files, "--source", self.lab.topology.sources[0]).stdout
         hook = f'hook = "{self.lab.options.hook}"\n'  # A reload cannot change it.
         imported = imported.replace("[public_interface]\n", f"[public_interface]\n{hook}", 1)
         for allocation in self.with_default_policy:
@@ -236,16 +218,15 @@ class Gale:
     def move_address(self) -> None:
         """Move the floating address to another load balancer, and wait until the other two have its flows."""
 
-        def addresses() -> str:
-            return self.ctl("address", "list", codes=(0, 1))
+        def unsynchronised() -> str | None:
+            shown = self.ctl("address list", code=(0, 1))
+            return None if shown.count("new TCP at once") == 2 else shown
 
-        listed = json.loads(self.ctl("address", "list", "--output", "json", codes=(0, 1)))
-        others = [lb.private for lb in self.lab.topology.lbs[:3] if f"{lb.private}:" not in str(listed[0]["holder"])]
-        self.ctl("address", "move", self.address, str(others[-1]))
-        until(lambda: None if (shown := addresses()).count("new TCP at once") == 2 else shown, STARTS_WITHIN_S, 1)
+        self.move(self.others(self.await_holder())[-1])
+        until(unsynchronised, STARTS_WITHIN_S, 1)
 
     def spare_is_not_ready(self) -> str | None:
         """Name the services in which the spare server is not healthy yet. Clients cannot see this for a backup."""
-        shown = self.ctl("node", "show", "spare", "--output", "json", codes=(0, 1))
-        shares = json.loads(shown)["shares"] if shown else [{"service": "all", "phase": "unknown"}]
+        shown = self.ctl.json("node show spare", code=(0, 1))
+        shares = shown["shares"] if shown else [{"service": "all", "phase": "unknown"}]
         return ", ".join(share["service"] for share in shares if share["phase"] != "routing") or None

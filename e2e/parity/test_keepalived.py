@@ -15,10 +15,14 @@ from typing import NamedTuple
 
 import pytest
 
-from e2e.parity.pair import FIRST, INTERFACE, MACHINES, SECOND, GalePair, KeepalivedPair, Pair, keepalived_command
-from gale_lab import processes
+from e2e.comparison.gale_cluster import Gale
+from e2e.comparison.hosts import FIRST, PAIR, SECOND, Host, stopped_lab
+from e2e.comparison.peers import Peers
+from e2e.comparison.product import Product
+from e2e.comparison.programs import Keepalived
+from e2e.parity.pair import INTERFACE, Pair
+from gale_lab import switch_ports
 from gale_lab.cluster import Lab
-from gale_lab.faults import Faults
 from tests.support.keepalived_words import SPLIT
 from tests.support.labs import BARE, lab_prefix
 from tests.support.waiting import until
@@ -59,6 +63,10 @@ def kill_everywhere(pair: Pair) -> None:
     pair.kill_program(FIRST)
 
 
+def plug_first(pair: Pair, is_plugged: bool) -> None:
+    switch_ports.plug(pair.lab.topology, pair.product.hosts[FIRST].instance, INTERFACE, plugged=is_plugged)
+
+
 EVENTS = [
     Event(
         "the program dies on the holder",
@@ -83,19 +91,19 @@ EVENTS = [
     ),
     Event(
         "the holder loses power",
-        lambda pair: pair.power_off(FIRST),
+        lambda pair: pair.product.power_off(FIRST),
         Outcome(SECOND, "", "master"),
         Outcome(SECOND, "", "master"),
     ),
     Event(
         "its cable is pulled",
-        lambda pair: pair.faults.unplug(FIRST, INTERFACE),
+        lambda pair: plug_first(pair, False),
         Outcome(SECOND, "fault", "master"),
         Outcome(SECOND, "backup", "master"),
     ),
     Event(
         "its daemon is stopped",
-        lambda pair: pair.stop_daemon(FIRST),
+        lambda pair: pair.product.stop(FIRST),
         Outcome(SECOND, "stop", "master"),
         Outcome(SECOND, "backup", "master"),
     ),
@@ -117,20 +125,12 @@ DIFFERENCES = (
 
 @pytest.fixture
 def lab() -> Iterator[Lab]:
-    """Return a lab whose load balancers are empty machines."""
-    lab = Lab(lab_prefix("gale-vrrp"))
-    lab.down()
-    try:
-        lab.up(LAB)
-        lab.kill("lb-0")
-        Faults(lab).detach("lb-0")
+    with stopped_lab(lab_prefix("gale-vrrp"), LAB) as lab:
         yield lab
-    finally:
-        lab.down()
 
 
 def observe(pair: Pair) -> Outcome:
-    return Outcome(pair.answer(), *(" ".join(pair.calls(name, "own")) for name in MACHINES))
+    return Outcome(pair.answer(), *(" ".join(pair.calls(name, "own")) for name in PAIR))
 
 
 def require_lasting(wrong: Callable[[], str | None]) -> None:
@@ -143,44 +143,46 @@ def require_lasting(wrong: Callable[[], str | None]) -> None:
 
 def restore(pair: Pair) -> None:
     """Repair everything, and wait until the first machine has the address and the scripts have said so."""
-    pair.faults.repair()
-    for name in MACHINES:
+    plug_first(pair, True)
+    for name in PAIR:
         pair.start_program(name)
-        pair.start_daemon(name)
+    product = pair.product
+    product.start_all()
 
     def wrong() -> str | None:
         seen = observe(pair)
         if seen.answer == FIRST and seen.first.endswith("master") and not seen.second.endswith(("master", "fault")):
             return None
-        pair.return_address()
+        if isinstance(product, Gale):  # keepalived takes the address back by itself.
+            product.hosts[SECOND].api("address move", product.address, product.ip(FIRST), code=None)
         return f"the address on {FIRST}, but there is {seen}"
 
     require_lasting(wrong)
 
 
-@pytest.mark.parametrize("product", [KeepalivedPair, GalePair], ids=["keepalived", "gale"])
-def test_the_same_file_and_the_same_faults(lab: Lab, tmp_path: Path, product: type[Pair]) -> None:
-    pair = product(lab, tmp_path, dict(replace(LAB, floating=True).topology(lab.prefix).lbs[0].serves)[4])
-    if isinstance(pair, GalePair):
+@pytest.mark.parametrize("product", [Peers, Gale], ids=["keepalived", "gale"])
+def test_the_same_file_and_the_same_faults(lab: Lab, tmp_path: Path, product: type[Product]) -> None:
+    pair = Pair(lab, tmp_path, dict(replace(LAB, floating=True).topology(lab.prefix).lbs[0].serves)[4], product)
+    if product is Gale:
         assert [note for note in DIFFERENCES if note not in pair.notes] == []
     for event in EVENTS:
         if not event.follows:
             restore(pair)
         pair.forget_calls()
         event.cause(pair)
-        wanted = event.gale if product is GalePair else event.keepalived
+        wanted = event.gale if product is Gale else event.keepalived
 
         def wrong(event: Event = event, wanted: Outcome = wanted) -> str | None:
             return None if (seen := observe(pair)) == wanted else f"{event.name}: {wanted}, but there is {seen}"
 
         require_lasting(wrong)
-        for name, priority in zip(MACHINES, (150, 100), strict=True):
+        for name, priority in zip(PAIR, (150, 100), strict=True):
             general = [f"INSTANCE entry {state.upper()} {priority}" for state in pair.calls(name, "own")]
             assert pair.calls(name, "general") == general, event.name
 
 
 def test_keepalived_splits_commands_as_the_import_does(lab: Lab, tmp_path: Path) -> None:
-    file, text = tmp_path / "keepalived.conf", "global_defs {\nscript_user root\n}\n"
+    daemon, text = Keepalived(Host(lab, FIRST)), "global_defs {\nscript_user root\n}\n"
     for number, (written, _) in enumerate(SPLIT):
         program = tmp_path / str(number)
         program.write_text(
@@ -191,9 +193,9 @@ def test_keepalived_splits_commands_as_the_import_does(lab: Lab, tmp_path: Path)
         text += f"vrrp_script s{number} {{\ninterval 60\nscript {written.replace('PROGRAM', str(program))}\n}}\n"
     tracked = "".join(f"s{number}\n" for number in range(len(SPLIT)))
     text += f"vrrp_instance a {{\ninterface {INTERFACE}\nvirtual_router_id 1\ntrack_script {{\n{tracked}}}\n"
-    file.write_text(text + "virtual_ipaddress {\n192.0.2.1\n}\n}\n")
-    log = tmp_path / "log"
-    processes.spawn(lab.topology.instance(FIRST).namespace, keepalived_command(file, FIRST), log)
-    until(lambda: None if len(list(tmp_path.glob("*.json"))) == len(SPLIT) else log.read_text(), SETTLES_WITHIN_S)
+    daemon.start(text + "virtual_ipaddress {\n192.0.2.1\n}\n}\n")
+    until(
+        lambda: None if len(list(tmp_path.glob("*.json"))) == len(SPLIT) else daemon.log.read_text(), SETTLES_WITHIN_S
+    )
     got = [json.loads((tmp_path / f"{number}.json").read_text()) for number in range(len(SPLIT))]
     assert got == [words for _, words in SPLIT]

@@ -22,9 +22,10 @@ from pathlib import Path
 
 import pytest
 
+from e2e.comparison.programs import STREAM_MODULE
 from e2e.parity.backends import POSTGRESQL, Backend, Database
 from e2e.parity.outcomes import SPARE, documented_rows
-from e2e.parity.products import PEER_MACHINE, SPARE_ADDRESS, STREAM_MODULE, Gale
+from e2e.parity.products import PEER_MACHINE, SPARE_ADDRESS, ImportingGale
 from e2e.parity.scenarios import SCENARIOS
 from e2e.parity.trial import GALE, MACHINE, PEER, Scenario, Stage, Trial
 from gale_lab import netns
@@ -72,7 +73,7 @@ def stage() -> Iterator[Stage]:
         raise_priority(Backend(lab, MACHINE, SPARE, SPARE_ADDRESS, folder / "spare").process.pid)
         lab.wait_routing(UP_WITHIN_S)
         database.connect()
-        yield Stage(lab, folder, Gale(lab, folder), database, dns)
+        yield Stage(lab, folder, ImportingGale(lab, folder), database, dns)
 
 
 @pytest.fixture(scope="module")

@@ -1,31 +1,35 @@
 """Pulls each cable of a pair with three networks, under keepalived's sync group and under gale's import of it.
 
-Run it with -s to see the failed requests of both.
+Run it with -s to see the failed requests and the pauses of both.
 """
 
-import re
 import shutil
-import socket
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from e2e.parity.pair import FIRST, MACHINES, keepalived_command
-from gale_lab import netns, processes, switch_ports
+from e2e.comparison.clients import Clients, HttpSession, ask_once
+from e2e.comparison.gale_cluster import Gale
+from e2e.comparison.hosts import FIRST, PAIR, Host, stopped_lab
+from e2e.comparison.peers import Peers
+from e2e.comparison.requests import Request, longest_pause_s
+from e2e.parity.pair import ask_local_program, start_local_program
+from gale_lab import switch_ports
 from gale_lab.clients.feed import python
 from gale_lab.cluster import Lab
-from gale_lab.faults import Faults
 from tests.support import haproxy
 from tests.support.commands import run
+from tests.support.connections import is_answered
 from tests.support.ctl import Ctl
 from tests.support.labs import BARE, lab_prefix
 from tests.support.listed_nodes import edit
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.release,
@@ -35,10 +39,9 @@ pytestmark = [
 ]
 
 ADDRESSES = {"public": "10.77.1.50", "office": "172.16.0.50", "private": "10.77.2.50"}
-SERVICE_PORT, PROGRAM_PORT = 8080, 8443
+SERVICE_PORT = 8080
 RATE, WATCH_S, SETTLES_WITHIN_S = 20, 6, 40
 SERVICE = f"listen web\n timeout connect 1s\n bind :{SERVICE_PORT}\n server one 10.77.2.100:80 check\n"
-PROGRAM = f"frontend name\n mode http\n bind :{PROGRAM_PORT}\n http-request return content-type text/plain string "
 INSTANCE = (
     "vrrp_instance {0} {{\n interface {0}\n virtual_router_id 7\n nopreempt\n virtual_ipaddress {{\n {1}/24\n }}\n}}\n"
 )
@@ -50,22 +53,15 @@ GROUP = "vrrp_sync_group all {\n group {\n public\n office\n private\n }\n}\n" +
 @pytest.fixture
 def lab() -> Iterator[Lab]:
     """Return a lab with two empty machines, which share a third network with the client."""
-    lab = Lab(lab_prefix("gale-group"))
-    lab.down()
-    try:
-        lab.up(replace(BARE, load_balancers=3, nodes=1, one_arm=False))
-        lab.kill("lb-0")
-        Faults(lab).detach("lb-0")
+    with stopped_lab(lab_prefix("gale-group"), replace(BARE, load_balancers=3, nodes=1, one_arm=False)) as lab:
         run(lab, "client", "ip link add office address 02:00:00:00:16:01 type bridge")
-        for name in MACHINES:
+        for name in PAIR:
             peer = f"peer name office netns {lab.topology.instance(name).namespace}"
             run(lab, "client", f"ip link add {name} up master office type veth {peer}")
-        for number, name in enumerate((*MACHINES, "client"), 1):
+        for number, name in enumerate((*PAIR, "client"), 1):
             run(lab, name, f"ip address add 172.16.0.{number}/24 dev office")
             run(lab, name, "ip link set office up")
         yield lab
-    finally:
-        lab.down()
 
 
 def plug(lab: Lab, names: Sequence[str], network: str, plugged: bool) -> None:
@@ -76,27 +72,27 @@ def plug(lab: Lab, names: Sequence[str], network: str, plugged: bool) -> None:
             switch_ports.plug(lab.topology, lab.topology.instance(name), network, plugged=plugged)
 
 
-def request(lab: Lab, network: str, port: int = PROGRAM_PORT) -> str:
-    """Return the answer to a client on this network, or nothing if it has to wait for a second."""
-    client = lab.topology.instance("node-0" if network == "private" else "client")
-    with netns.inside(client.namespace, socket.socket) as sock, sock.makefile("rb") as reader:
-        try:
-            sock.settimeout(1)
-            sock.connect((ADDRESSES[network], port))
-            sock.sendall(b"GET / HTTP/1.0\r\nConnection: close\r\n\r\n")
-            return reader.read().strip().rpartition(b"\n")[2].decode()
-        except OSError:
-            return ""
+def client_on(network: str) -> str:
+    return "node-0" if network == "private" else "client"
 
 
-def failed_requests(lab: Lab) -> dict[str, int]:
-    """Send requests to the service on every network at a steady rate, and count those that fail."""
-    with ThreadPoolExecutor(4 * RATE) as pool:
-        rounds = []
-        for _ in range(RATE * WATCH_S):
-            rounds.append({network: pool.submit(request, lab, network, SERVICE_PORT) for network in ADDRESSES})
-            time.sleep(1 / RATE)
-    return {network: sum(not sent[network].result() for sent in rounds) for network in ADDRESSES}
+def watch(lab: Lab, product: str) -> dict[str, list[Request]]:
+    """Send requests to the service on every network at a steady rate. Each may wait for a second."""
+    requests: dict[str, list[Request]] = {network: [] for network in ADDRESSES}
+    with ExitStack() as stack:
+        for network, address in ADDRESSES.items():
+            namespace = lab.topology.instance(client_on(network)).namespace
+            clients = stack.enter_context(Clients(product, network, namespace, requests[network]))
+            clients.keep_requesting(partial(ask_once, partial(HttpSession, (address, SERVICE_PORT), 1)), 1 / RATE)
+        time.sleep(WATCH_S)
+    return requests
+
+
+def harm(requests: dict[str, list[Request]]) -> str:
+    return "; ".join(
+        f"{network}: {sum(bool(one.error) for one in own)} of {len(own)} failed, pause {longest_pause_s(own):.1f} s"
+        for network, own in requests.items()
+    )
 
 
 def await_holder(lab: Lab, *allowed: str, networks: Sequence[str] = (*ADDRESSES,)) -> str:
@@ -105,7 +101,7 @@ def await_holder(lab: Lab, *allowed: str, networks: Sequence[str] = (*ADDRESSES,
 
     def wrong() -> str | None:
         nonlocal seen
-        seen = {request(lab, network) for network in networks}
+        seen = {ask_local_program(lab, client_on(network), ADDRESSES[network]) for network in networks}
         return None if len(seen) == 1 and seen <= {*allowed} else f"one of {allowed} instead of {seen}"
 
     until(wrong, SETTLES_WITHIN_S, 0.2)
@@ -123,48 +119,48 @@ def await_problem(lab: Lab, text: str = "") -> None:
     until(wrong, SETTLES_WITHIN_S, 0.5)
 
 
+def hosts_with_programs(lab: Lab) -> list[Host]:
+    hosts = [Host(lab, name) for name in PAIR]
+    for host in hosts:
+        start_local_program(host)
+    return hosts
+
+
 def start_gale(lab: Lab, text: str) -> None:
-    members = [lab.topology.instance(name).private for name in MACHINES]
-    text = re.sub(r"(?ms)^\[load_balancer_quorum\]\n.*?(?=^\[|\Z)", "", text)
-    for name in MACHINES:
-        config = lab.store.config(name)
-        directories = "".join(re.findall(r"(?ms)^\[(?:state|api|web)\]\n.*?(?=^\[|\Z)", config.read_text()))
-        config.write_text(f"{text}\n[load_balancer_quorum]\naddresses = {members}\n\n{directories}")
-        haproxy.start(lab, name, f"global\n maxconn 200\n{PROGRAM}{name}\n")
-        lab.start(name)
-    until(lambda: None if request(lab, "office") else "the first answer", STARTS_WITHIN_S, 0.5)
+    gale = Gale(hosts_with_programs(lab), ADDRESSES["office"], "office")
+    for name in PAIR:
+        gale.write_config(name, text)
+    gale.start_all()
+    gale.await_holder()
     await_problem(lab)
 
 
 @pytest.mark.parametrize("product", ["keepalived", "gale"])
 def test_the_addresses_stay_together_when_a_cable_is_pulled(lab: Lab, tmp_path: Path, product: str) -> None:
-    (vrrp := tmp_path / "keepalived.conf").write_text(GROUP)
-    (proxy := tmp_path / "haproxy.cfg").write_text(SERVICE)
     if product == "gale":
-        start_gale(
-            lab, lab.run(FIRST, python("gale.cli.ctl", "import", str(vrrp), str(proxy), "--source=10.77.2.51")).stdout
-        )
-    for name in MACHINES if product == "keepalived" else ():
-        haproxy.start(lab, name, f"global\n maxconn 200\n{SERVICE}{PROGRAM}{name}\n")
-        log = lab.store.log(f"{name}-keepalived")
-        processes.spawn(lab.topology.instance(name).namespace, keepalived_command(vrrp, name), log)
+        (vrrp := tmp_path / "keepalived.conf").write_text(GROUP)
+        (proxy := tmp_path / "haproxy.cfg").write_text(SERVICE)
+        imported = lab.run(FIRST, python("gale.cli.ctl", "import", str(vrrp), str(proxy), "--source=10.77.2.51"))
+        start_gale(lab, imported.stdout)
+    else:
+        Peers(hosts_with_programs(lab), ADDRESSES["office"], "office", keepalived=GROUP).set_up(SERVICE)
     for whose in ("holder", "standby", "both"):
         for network in ADDRESSES:
-            holder = await_holder(lab, *MACHINES)
-            (standby,) = {*MACHINES} - {holder}
-            names = {"holder": [holder], "standby": [standby], "both": MACHINES}[whose]
+            holder = await_holder(lab, *PAIR)
+            (standby,) = {*PAIR} - {holder}
+            names = {"holder": [holder], "standby": [standby], "both": PAIR}[whose]
             plug(lab, names, network, False)
-            failed = failed_requests(lab)
-            sys.stdout.write(f"{product}, {network} cable of {whose}: {failed} of {RATE * WATCH_S} failed\n")
+            sys.stdout.write(f"{product}, {network} cable of {whose}: {harm(watch(lab, product))}\n")
             if whose == "both":  # keepalived gives up the whole group.
-                await_holder(lab, *MACHINES if product == "gale" else [""], networks=[*ADDRESSES.keys() - {network}])
+                await_holder(lab, *PAIR if product == "gale" else ["nobody"], networks=[*ADDRESSES.keys() - {network}])
             else:
                 await_holder(lab, standby if whose == "holder" else holder)
-                assert all(request(lab, where, SERVICE_PORT) for where in ADDRESSES)
+                for where, address in ADDRESSES.items():
+                    assert is_answered(lab, (address, SERVICE_PORT), client_on(where))
             if product == "gale" and network == "office":
                 await_problem(lab, "office has no carrier")
             plug(lab, names, network, True)
-            sys.stdout.write(f"    after the repair, {failed_requests(lab)} failed\n")
+            sys.stdout.write(f"    after the repair: {harm(watch(lab, product))}\n")
             if product == "gale":
                 await_problem(lab)
 
@@ -176,8 +172,8 @@ def test_a_program_without_services_has_its_only_address_on_a_further_interface(
         '[public_interface]\nnet_interface_public = ["public", "office"]\nclients_port = false\n'
         '[[floating_address]]\npublic = ["172.16.0.50"]\n',
     )
-    holder = await_holder(lab, *MACHINES, networks=["office"])
-    (standby,) = {*MACHINES} - {holder}
+    holder = await_holder(lab, *PAIR, networks=["office"])
+    (standby,) = {*PAIR} - {holder}
 
     run(lab, holder, "ip address flush office")  # Network managers do this when the carrier is lost.
     await_holder(lab, standby, networks=["office"])
@@ -196,6 +192,6 @@ def test_a_program_without_services_has_its_only_address_on_a_further_interface(
     run(lab, FIRST, "ip address add 172.17.0.1/24 dev unlisted")
     edit(lab, lambda text: text.replace('"172.16.0.50"', '"172.16.0.50", "10.77.1.50", "172.17.0.50"'), FIRST)
     await_problem(lab, advice := "172.17.0.50 is in the subnet of unlisted")
-    await_holder(lab, *MACHINES, networks=["office", "public"])
+    await_holder(lab, *PAIR, networks=["office", "public"])
     checked = lab.run(FIRST, python("gale.cli.lb", "--config", str(lab.store.config(FIRST)), "--check"), 120)
     assert f"it will not work: floating address {advice}" in checked.stderr

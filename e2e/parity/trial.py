@@ -1,16 +1,41 @@
 """Runs one scenario through both products at once, and records what clients and servers observe."""
 
+import itertools
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path as FilePath
 
+from e2e.comparison.clients import Clients
 from e2e.parity.backends import Backend, Database
-from e2e.parity.connections import TCP_KINDS, Arrivals, Connection, FinishSignal, Flow, Path, Transaction, probe_server
-from e2e.parity.outcomes import ALL_SERVED, FIRST, HANGS, MEANWHILE, NEW, SPARE, Cell, Outcome, Row, complaint
-from e2e.parity.products import DATABASE, HEADER, PLAIN, SERVER_NAME, Allocation, Gale, HAProxy, NginxStream, Settings
+from e2e.parity.connections import TCP_KINDS, Connection, FinishSignal, Flow, Path, Transaction, arrive, probe_server
+from e2e.parity.outcomes import (
+    ALL_SERVED,
+    FIRST,
+    HANGS,
+    MEANWHILE,
+    NEW,
+    SOME_FAIL,
+    SPARE,
+    Cell,
+    Outcome,
+    Row,
+    complaint,
+)
+from e2e.parity.products import (
+    DATABASE,
+    HEADER,
+    PLAIN,
+    SERVER_NAME,
+    Allocation,
+    ImportingGale,
+    Settings,
+    TcpPeer,
+    UdpPeer,
+)
 from e2e.parity.server import ENDED, WORKS
 from gale_lab.cluster import Lab
 from gale_lab.processes import run_command
@@ -46,7 +71,7 @@ class Stage:
 
     lab: Lab
     folder: FilePath
-    gale: Gale
+    gale: ImportingGale
     database: Database
     dns: DnsServer
 
@@ -73,7 +98,9 @@ class Trial:
         self.server = scenario.server(lab, MACHINE, FIRST, self.allocation.address, folder)
         if self.settings.by_name:
             stage.dns.serve({self.allocation.hostname: [self.allocation.address]})
-        self.peer = (NginxStream if self.udp else HAProxy)(lab, folder, self.allocation, self.settings)
+        # The peer's first check must pass, because some scenarios never let a failed server return.
+        until(lambda: None if self.server.listens() else f"the server of {scenario.name}", STARTS_WITHIN_S)
+        self.peer = (UdpPeer if self.udp else TcpPeer)(lab, self.allocation, self.settings)
         self.gale.files.append(self.peer.to_import)
         if self.settings.default_policy:
             self.gale.with_default_policy.append(self.allocation)
@@ -87,8 +114,7 @@ class Trial:
     def reconfigure(self, **changes: object) -> None:
         """Change the peer's file and reload the peer. Then import that file, and reload gale."""
         self.settings = replace(self.settings, **changes)
-        self.peer.write(self.settings)
-        self.peer.reload()
+        self.peer.reload(self.settings)
         proof = Path("", self.gale.address, self.gale.import_and_reload())
         until(lambda: None if probe_server(proof) == SPARE else "gale's reload", STARTS_WITHIN_S / 2, POLL_S)
 
@@ -164,22 +190,20 @@ class Trial:
 
     def _cause_event(self) -> None:
         """Cause the event, and wait until it has had its effect on new connections in both products."""
+        arrivals: dict[tuple[str, Cell], Clients] = {}
         with ExitStack() as stack:
-            arrivals = {
-                (product, Cell(MEANWHILE, service == HEADER)): stack.enter_context(
-                    closing(Arrivals(self.path(product, service)))
-                )
-                for product in PRODUCTS
-                for service in self.services
-                if self.scenario.planned
-            }
+            for product, service in itertools.product(PRODUCTS, self.services if self.scenario.planned else ()):
+                clients = stack.enter_context(Clients(product, MEANWHILE, self.stage.lab.topology.client.namespace))
+                clients.keep_requesting(partial(arrive, self.path(product, service)))
+                arrivals[product, Cell(MEANWHILE, service == HEADER)] = clients
             self.scenario.event(self)
             self._watch(
                 lambda: not any(problem.startswith(NEW) and "covers" not in problem for problem in self.complaints()),
                 probing=True,
             )
-        for (product, cell), arrival in arrivals.items():
-            self.seen[product][cell] = arrival.outcome()
+        for (product, cell), clients in arrivals.items():
+            are_served = clients.requests and not any(request.error for request in clients.requests)
+            self.seen[product][cell] = Outcome(ALL_SERVED if are_served else SOME_FAIL)
 
     def _ends_are_noticed(self) -> bool:
         """Say whether each end that should notice the end of its connection, without using it, has done so."""

@@ -5,12 +5,11 @@ import re
 import signal
 from collections.abc import Collection
 
+from e2e.comparison.gale_cluster import Gale
 from e2e.day.bgp.records import PORTS
 from e2e.day.bgp.site import ADDRESSES, BALANCERS, SERVERS, RoutedSite
-from e2e.day.products import Gale
 from gale_lab import processes
 from gale_lab.clients.feed import python
-from tests.support.ctl import Ctl
 from tests.support.machines import await_voters, create_token
 from tests.support.waiting import STARTS_WITHIN_S, until
 
@@ -25,12 +24,10 @@ class Cluster(Gale):
     """
 
     def __init__(self, site: RoutedSite) -> None:
-        super().__init__(site)
-        self.balancers, self.servers = list(BALANCERS[:3]), list[str]()
+        super().__init__([site.hosts[name] for name in BALANCERS[:3]], ADDRESSES[4], "public")
+        self.site, self.servers = site, list[str]()
         self.has_staging = False
-        self._first = self.hosts[BALANCERS[0]]
         self._programs: dict[str, processes.Process] = {}
-        self.ctl = Ctl(f"unix:{self._first.root}/run/gale/lb.sock")
 
     def set_up(self) -> None:
         first, source = self._first, self.site.topology.source(0)[0]
@@ -38,19 +35,20 @@ class Cluster(Gale):
         self._set_public_interface(first.name, 'hook = "xdp"\nannounce = "route"')
         self._write_tables()
         first.boot()
-        for name in self.balancers[1:]:
+        for name in self.others(first.name):
             self.join(name, "--interface public")
         for name in SERVERS[:3]:
             self.add_server(name)
-        await_voters(first, *(self.hosts[name] for name in self.balancers))
+        await_voters(first, *self.hosts.values())
 
     def join(self, name: str, options: str = "") -> None:
-        self.hosts[name].ctl(f"cluster join {self._first.ip} --token {create_token(self._first)} {options}")
+        self.site.hosts[name].ctl(f"cluster join {self._first.ip} --token {create_token(self._first)} {options}")
         self._set_public_interface(name, 'hook = "xdp"')  # By default, a veth gets TC.
+        self.hosts[name] = self.site.hosts[name]
         self.start(name)
 
     def add_server(self, name: str) -> None:
-        host = self.hosts[name]
+        host = self.site.hosts[name]
         self.start_server(name)
         host.ctl(f"node join {self._first.ip} --token {create_token(self._first, '--role node')}")
         config = host.root / "etc/gale/node.toml"
@@ -61,20 +59,20 @@ class Cluster(Gale):
     def start_server(self, name: str) -> None:
         ports = (f"--port={port}" for port in PORTS.values())
         command = python("gale_lab.clients.server", "--name", name, "--ipv6", *ports)
-        self._programs[name] = self.hosts[name].spawn("server", *command)
-        self.hosts[name].await_port(PORTS["l3"])
+        self._programs[name] = self.site.hosts[name].spawn("server", *command)
+        self.site.hosts[name].await_port(PORTS["l3"])
 
     def stop_server(self, name: str) -> None:
         processes.kill([self._programs[name]])
 
     def start_agent(self, name: str) -> None:
-        host = self.hosts[name]
+        host = self.site.hosts[name]
         host.start(f"  sudo {' '.join(python('gale.cli.node'))}")
         processes.raise_priority(host.daemon_pid)
 
     def signal(self, name: str, number: signal.Signals) -> processes.Process:
         """Send a signal to a machine's gale-lb or gale-node, and return that process."""
-        process = processes.child(self.hosts[name].daemon_pid)
+        process = processes.child(self.site.hosts[name].daemon_pid)
         processes.send(process, number)
         return process
 
@@ -88,7 +86,7 @@ class Cluster(Gale):
         wanted = set(self.servers if servers is None else servers)
 
         def missing() -> str | None:
-            if reason := next(filter(None, map(self.not_ready, self.balancers)), None):
+            if reason := next(filter(None, map(self.not_ready, self.hosts)), None):
                 return reason
             nodes = self.page()["nodes"]
             healthy = {node["name"] for node in nodes if node["phase"] == "routing" and not node["failed_in"]}
@@ -96,28 +94,20 @@ class Cluster(Gale):
 
         until(missing, STARTS_WITHIN_S, 0.3)
 
-    @property
-    def leader(self) -> str:
-        until(lambda: None if self.page()["cluster"]["leader"] else "a leader", 10, 0.2)
-        ip = self.page()["cluster"]["leader"].partition(":")[0]
-        return next(name for name in self.balancers if self.hosts[name].ip == ip)
-
-    @property
     def follower(self) -> str:
-        leader = self.leader
-        return next(name for name in reversed(self.balancers) if name != leader)
+        return self.others(self.leader())[-1]
 
     def page(self) -> dict:
         return json.loads(self.get(self._first.name, "/page.json")[1])
 
     def _set_public_interface(self, name: str, lines: str) -> None:
-        config = self.hosts[name].config
+        config = self.site.hosts[name].config
         config.write_text(config.read_text().replace("[public_interface]\n", f"[public_interface]\n{lines}\n"))
 
     def _write_tables(self) -> None:
         """Give the first load balancer's file the public addresses, a source for each machine, and the services."""
         text = re.split(r"(?m)^\[\[floating_address", self._first.config.read_text())[0]
-        for number in range(len(self.balancers)):
+        for number in range(len(self.hosts)):
             text += f"[[floating_address]]\nsource = {json.dumps(self.site.topology.source(number))}\n"
             text += f"public = {json.dumps(list(ADDRESSES.values()))}\n" * (number == 0)
         for mode, port in PORTS.items():

@@ -1,18 +1,18 @@
 """Implements the events at the site with BGP. Each returns its title for the table."""
 
-import os
 import signal
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from e2e.day.bgp.clients import ASLEEP, BUSY, Connection
+from e2e.comparison.clients import Connection, side_by_side
+from e2e.day.bgp.clients import ASLEEP, BUSY
 from e2e.day.bgp.records import Drain
 from e2e.day.bgp.rules import DRAIN_ENDS_WITHIN_S
 from e2e.day.bgp.side import DIRECT_PORTS, RoutedSide
 from e2e.day.bgp.site import BALANCERS, SERVERS
-from e2e.day.events import CUT_OFF_S, DEAD_PORT_S, DEAD_S, DISK_STALL_S, SNAPSHOT_S
+from e2e.day.events import CUT_OFF_S, DEAD_S, DISK_STALL_S
 from e2e.day.run import wait_for
 from gale_lab import processes, switch_ports
 from gale_lab.clients.feed import python
@@ -41,15 +41,17 @@ def quiet(side: RoutedSide) -> str:
 
 @event
 def night(side: RoutedSide) -> str:
-    side.traffic.makes_new_requests = False
+    for clients in side.traffic.kinds:
+        clients.makes_new_requests = False
     time.sleep(side.seconds)
-    side.traffic.makes_new_requests = True
+    for clients in side.traffic.kinds:
+        clients.makes_new_requests = True
     return "no event, no new clients"
 
 
 @event
 def wake(side: RoutedSide) -> str:
-    side.traffic.each(Connection.use, side.traffic.having(ASLEEP))
+    side_by_side(Connection.use, side.traffic.having(ASLEEP))
     return "sleeping clients return"
 
 
@@ -79,7 +81,7 @@ def upgrade(side: RoutedSide) -> str:
     """Restart each gale-lb without a drain, as a package does. Restart the agents too if they run a release."""
     hosts = side.site.hosts
     release = hosts[BALANCERS[0]].release
-    for name in side.gale.balancers:
+    for name in side.gale.hosts:
         with side.absent(name):
             side.gale.upgrade(name)
     for name in side.gale.servers:
@@ -96,13 +98,13 @@ def upgrade(side: RoutedSide) -> str:
 
 @event
 def reboot(side: RoutedSide) -> str:
-    name = side.gale.leader
+    name = side.gale.leader()
     with side.absent(name):
         side.gale.ctl("cluster drain", side.site.hosts[name].ip)
         time.sleep(2)
         side.gale.stop(name)
         side.routing.stop(name)
-        side.site.power_off(name)
+        side.gale.power_off(name)
         side.power_on(name)
         side.gale.await_ready()
         side.gale.ctl("cluster undrain", side.site.hosts[name].ip)
@@ -111,7 +113,7 @@ def reboot(side: RoutedSide) -> str:
 
 def _die_and_return(side: RoutedSide, name: str) -> str:
     with side.absent(name):
-        side.site.power_off(name)
+        side.gale.power_off(name)
         time.sleep(DEAD_S)
         side.power_on(name)
     return name
@@ -119,27 +121,23 @@ def _die_and_return(side: RoutedSide, name: str) -> str:
 
 @event
 def death(side: RoutedSide) -> str:
-    return f"death of leader {_die_and_return(side, side.gale.leader)}"
+    return f"death of leader {_die_and_return(side, side.gale.leader())}"
 
 
 @event
 def follower_death(side: RoutedSide) -> str:
-    return f"death of follower {_die_and_return(side, side.gale.follower)}"
+    return f"death of follower {_die_and_return(side, side.gale.follower())}"
 
 
 def _snapshot(side: RoutedSide, name: str) -> str:
     with side.absent(name):
-        side.site.pause([name])
-        try:
-            time.sleep(SNAPSHOT_S)
-        finally:
-            side.site.resume([name])
+        side.site.snapshot(name)
     return name
 
 
 @event
 def leader_snapshot(side: RoutedSide) -> str:
-    return f"snapshot of leader {_snapshot(side, side.gale.leader)}"
+    return f"snapshot of leader {_snapshot(side, side.gale.leader())}"
 
 
 @event
@@ -163,32 +161,26 @@ def stalled_disks(side: RoutedSide) -> str:
 
 @event
 def busy_neighbour(side: RoutedSide) -> str:
-    host, command = side.site.hosts[BALANCERS[0]], ["timeout", str(side.seconds), "sha256sum", "/dev/zero"]
-    loops = [host.spawn("neighbour", *command) for _ in range(2 * len(os.sched_getaffinity(0)))]
-    for loop in loops:
-        processes.set_priority(loop.pid, 0)
-    processes.wait_gone(loops, 2 * side.seconds)
+    side.site.load_processors(side.seconds)
     return "busy neighbour"
 
 
 def _silence(side: RoutedSide, name: str, interface: str) -> str:
     with side.absent(name):
-        side.site.faults.cut(name, interface)
-        time.sleep(DEAD_PORT_S)
-        side.site.faults.repair()
+        side.site.cut_link(name, interface)
     return name
 
 
 @event
 def dead_switch_port(side: RoutedSide) -> str:
     """Cut a load balancer off from the servers and its peers. BFD notices nothing, so gale must withdraw."""
-    return f"dead private port of leader {_silence(side, side.gale.leader, 'private')}"
+    return f"dead private port of leader {_silence(side, side.gale.leader(), 'private')}"
 
 
 @event
 def follower_group(side: RoutedSide) -> str:
     """Cut off a load balancer and a server together, as if their hypervisor had lost its uplink."""
-    name = side.gale.follower
+    name = side.gale.follower()
     with side.absent(name, LEAVING), switch_ports.uplink_down(side.site.topology, name, LEAVING):
         time.sleep(CUT_OFF_S)
     return f"follower {name} and a server cut off"
@@ -212,7 +204,6 @@ def fourth_machine(side: RoutedSide) -> str:
     except AssertionError as error:
         side.report(f"{name} could not join without --interface: {error}")
         side.gale.join(name, "--interface public")
-    side.gale.balancers.append(name)
     side.gale.reload()
     side.gale.await_ready()
     side.await_routes(name)
@@ -221,7 +212,7 @@ def fourth_machine(side: RoutedSide) -> str:
 
 @event
 def routing_restart(side: RoutedSide) -> str:
-    with side.absent(name := side.gale.follower):
+    with side.absent(name := side.gale.follower()):
         side.routing.stop(name)
         time.sleep(1)
         side.routing.start(name)
@@ -231,22 +222,22 @@ def routing_restart(side: RoutedSide) -> str:
 @event
 def no_routing(side: RoutedSide) -> str:
     """Stop every routing daemon. No client is served then, and the status must not deny that."""
-    with side.absent(*side.gale.balancers), ThreadPoolExecutor() as pool:
-        list(pool.map(side.routing.stop, side.gale.balancers))
+    with side.absent(*side.gale.hosts), ThreadPoolExecutor() as pool:
+        list(pool.map(side.routing.stop, side.gale.hosts))
         time.sleep(NO_ROUTING_S)
-        list(pool.map(side.routing.start, side.gale.balancers))
+        list(pool.map(side.routing.start, side.gale.hosts))
     return "no routing daemon runs"
 
 
 @event
 def silent_uplink(side: RoutedSide) -> str:
     """Let a public link carry nothing. BFD removes the route, but gale must move the source."""
-    return f"silent uplink of follower {_silence(side, side.gale.follower, 'public')}"
+    return f"silent uplink of follower {_silence(side, side.gale.follower(), 'public')}"
 
 
 @event
 def leader_pause(side: RoutedSide) -> str:
-    side.gale.signal(name := side.gale.leader, signal.SIGSTOP)
+    side.gale.signal(name := side.gale.leader(), signal.SIGSTOP)
     try:
         time.sleep(LEADER_PAUSE_S)
     finally:
@@ -292,7 +283,7 @@ def _reweight(side: RoutedSide, other: Event) -> str:
 
 def _leave(side: RoutedSide, server: str, only: Callable[[Connection], bool] = lambda connection: True) -> None:
     """Let the clients of a drained server finish, and connect again."""
-    side.traffic.each(Connection.renew, [one for one in side.traffic.connections if one.server == server and only(one)])
+    side_by_side(Connection.renew, list(filter(only, side.traffic.connected_to(server))))
 
 
 def _watch_drain(side: RoutedSide, program: str, process: processes.Process, other: Event) -> str:
@@ -309,9 +300,13 @@ def _watch_drain(side: RoutedSide, program: str, process: processes.Process, oth
         ended = pool.submit(await_end)
         title = pool.submit(_meanwhile, side, other)
         time.sleep(SETTLES_S)
-        _leave(side, LEAVING, lambda connection: connection.habit == BUSY or connection.mode == "l4")
+        _leave(
+            side,
+            LEAVING,
+            lambda connection: connection.name.startswith(BUSY) or connection.clients.kind.startswith("l4"),
+        )
         title.result()
-        assert any(one.server == LEAVING for one in side.traffic.connections), f"no client is left on {LEAVING}"
+        assert side.traffic.connected_to(LEAVING), f"no client is left on {LEAVING}"
         left_s = time.time()
         _leave(side, LEAVING)
         if waiting := processes.wait_gone([process], 2 * DRAIN_ENDS_WITHIN_S):
@@ -325,7 +320,7 @@ def _watch_drain(side: RoutedSide, program: str, process: processes.Process, oth
 def _drain(side: RoutedSide, other: Event) -> str:
     side.gale.ctl("node drain", LEAVING)
     command = f"gale.cli.ctl node drain {LEAVING} --wait --within 10m".split()
-    waiting = side.site.hosts[side.gale.follower].spawn("drain", *python(*command))
+    waiting = side.site.hosts[side.gale.follower()].spawn("drain", *python(*command))
     title = _watch_drain(side, "node drain --wait", waiting, other)
     side.gale.ctl("node undrain", LEAVING)
     return f"drain of a server{title}"

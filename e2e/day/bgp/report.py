@@ -22,7 +22,7 @@ def _row(records: RoutedRecords, period: Period, *, is_wrong: bool) -> dict[str,
     requests = pair_rules.requests_by_kind(records, GALE, period)
     for name, modes in MODES.items():
         cells = [pair_rules.measure(own) for kind, own in requests.items() if kind.startswith(modes)]
-        row[f"{name} pause"] = f"{max(map(rules.pause_s, cells), default=0):.2f}"
+        row[f"{name} pause"] = f"{max((max(cell.outage_s, cell.stall_s) for cell in cells), default=0):.2f}"
         row[f"{name} broken"] = str(sum(cell.broken for cell in cells))
         row[f"{name} failed"] = str(sum(cell.failed for cell in cells))
     lost = Counter((change.machine, change.version) for change in rules.withdrawals(records, period))

@@ -18,10 +18,11 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from e2e.comparison.requests import Request, longest_pause_s
 from e2e.day import rules
 from e2e.day.bgp.records import RouteChange, RoutedRecords
-from e2e.day.records import GALE, Period, Request
-from e2e.day.rules import MARGIN_S, STATUS_LAG_S, Cell
+from e2e.day.records import GALE, Period
+from e2e.day.rules import MARGIN_S, STATUS_LAG_S
 
 RETURNS_WITHIN_S = 30.0  # gale gives a source to a machine that has worked for ten seconds, and BGP needs some seconds.
 DRAIN_ENDS_WITHIN_S = 10.0  # Agents and load balancers report every second or two, and the agent undoes its changes.
@@ -65,10 +66,6 @@ def limits(event: str) -> Limits:
     return DEATH if event.endswith("_with_death") else LIMITS.get(event, PLANNED)
 
 
-def pause_s(cell: Cell) -> float:
-    return max(cell.outage_s, cell.stall_s)
-
-
 def withdrawals(records: RoutedRecords, period: Period) -> list[RouteChange]:
     return [change for change in records.routes if not change.is_added and period.has(change.at_s)]
 
@@ -76,10 +73,11 @@ def withdrawals(records: RoutedRecords, period: Period) -> list[RouteChange]:
 def harm(kind: str, requests: Sequence[Request], allowed: Limits, absent: tuple[str, ...]) -> Iterator[str]:
     """Yield what one kind of client has suffered beyond the rules. Connections to an `absent` server are exempt."""
     limit_s = allowed.l4_s if kind.startswith("l4") else allowed.direct_s
-    others = [one for one in requests if not one.connection.endswith(absent)]
+    others = [one for one in requests if not (one.connection and one.server in absent)]
     if broken := [one for one in others if one.connection and one.error]:
-        yield f"{len(broken)} connections broke, the first being {broken[0].connection}: {broken[0].error}"
-    if (longest_s := pause_s(rules.measure(others))) > limit_s:
+        first = broken[0]
+        yield f"{len(broken)} connections broke, the first being {first.connection} to {first.server}: {first.error}"
+    if (longest_s := longest_pause_s(others)) > limit_s:
         yield f"clients paused for {longest_s:.2f} s, and the limit is {limit_s} s"
     if failed := sorted((one for one in requests if one.error and not one.connection), key=lambda one: one.start_s):
         lasted_s = failed[-1].start_s - failed[0].start_s

@@ -17,7 +17,8 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from e2e.day.bgp.clients import BUSY, HUNG_AFTER_S, IDLE, Connection
+from e2e.comparison.clients import HUNG_AFTER_S, Connection, side_by_side
+from e2e.day.bgp.clients import BUSY, IDLE
 from e2e.day.bgp.events import EVENTS, SETTLES_S
 from e2e.day.bgp.records import RoutedRecords
 from e2e.day.bgp.side import RoutedSide
@@ -54,11 +55,11 @@ def _recover(side: RoutedSide) -> None:
     """
     time.sleep(SETTLES_S)
     side.gale.await_ready()
-    side.await_routes(*side.gale.balancers)
+    side.await_routes(*side.gale.hosts)
     _await_calm(side)
     traffic, since_s = side.traffic, time.time()
     side.expect("answers to all busy clients", lambda: traffic.are_served_since(since_s), HUNG_AFTER_S + 5)
-    traffic.each(Connection.renew, [*traffic.having(IDLE), *traffic.having(BUSY)[::2]])
+    side_by_side(Connection.renew, [*traffic.having(IDLE), *traffic.having(BUSY)[::2]])
 
 
 def _await_calm(side: RoutedSide) -> None:
@@ -67,7 +68,7 @@ def _await_calm(side: RoutedSide) -> None:
 
     def problems() -> list[str]:
         latest = {status.machine: status.problems for status in side.records.statuses[-10:] if status.at_s > since_s}
-        return [text for name in side.gale.balancers for text in latest.get(name, [f"{name} does not answer"])]
+        return [text for name in side.gale.hosts for text in latest.get(name, [f"{name} does not answer"])]
 
     wait_for(lambda: not problems(), CALM_WITHIN_S)
     if left := problems():

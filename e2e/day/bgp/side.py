@@ -3,10 +3,10 @@
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 
-from e2e.day.bgp.clients import Clients, Connection
+from e2e.comparison.clients import Connection, side_by_side
+from e2e.day.bgp.clients import Traffic
 from e2e.day.bgp.cluster import Cluster
 from e2e.day.bgp.records import PORTS, Absence, RoutedRecords
 from e2e.day.bgp.routing import Routing
@@ -37,17 +37,15 @@ class RoutedSide(Side):
         for name in (*BALANCERS[:3], *SERVERS[:3]):
             self.site.hosts[name].release = release
         self.product = self.gale = Cluster(self.site)
-        for name in self.gale.balancers:
+        for name in self.gale.hosts:
             self.routing.start(name)
         self.gale.set_up()
         self.gale.await_ready()
-        self.await_routes(*self.gale.balancers)
-        for name in BALANCERS:
-            self._repeat(1, partial(self._record_status, name))
-            self._repeat(10, partial(self._record_resources, name))
+        self.await_routes(*self.gale.hosts)
+        self._watch_gale()
 
     def start_traffic(self) -> None:
-        self.traffic = Clients(self.site.hosts["client"].namespace, self.records)
+        self.traffic = Traffic(self.site.hosts["client"].namespace, self.records)
         self.callback(self.traffic.stop)
 
     def await_routes(self, *names: str) -> None:
@@ -77,7 +75,7 @@ class RoutedSide(Side):
             if balancers := [name for name in names if name in BALANCERS]:
                 self.await_routes(*balancers)
             # Otherwise, a connection that a server's absence has broken would count against a later event.
-            self.traffic.each(Connection.renew, [one for one in self.traffic.connections if one.server in names])
+            side_by_side(Connection.renew, self.traffic.connected_to(*names))
             for name in set(names) & set(SERVERS):
                 self._close_dead_sockets(name)
         finally:
@@ -97,6 +95,6 @@ class RoutedSide(Side):
 
     def power_on(self, name: str) -> None:
         self.gale.clear_kernel(name)
-        self.site.power_on(name)
+        self.site.hosts[name].power_on()
         self.routing.start(name)
         self.gale.start(name)

@@ -7,14 +7,9 @@ All networks have IPv4 and IPv6. The servers use the public network only for the
 """
 
 import itertools
-import shutil
 
 from e2e.chaos.bgp import NOWHERE
-from e2e.day.site import Host, Site
-from gale_lab import network
-from gale_lab.faults import Faults
-from gale_lab.options import LabOptions
-from gale_lab.store import LabRecord
+from e2e.day.site import Site
 from gale_lab.topology import (
     CLIENT_HOST,
     FLOATING_HOST,
@@ -27,7 +22,6 @@ from gale_lab.topology import (
     Topology,
     address,
 )
-from tests.support import disks
 
 ADDRESSES = {version: address(VIRTUAL, FLOATING_HOST, version) for version in (4, 6)}
 BALANCERS = tuple(f"lb-{number}" for number in range(4))
@@ -58,11 +52,8 @@ class RoutedSite(Site):
         layout = NetworkLayout(ipv6=True, direct=True, xdp=True)
         return RoutedTopology(self.prefix, len(BALANCERS), len(SERVERS), layout)
 
-    def build(self) -> None:
-        self.store.create(LabRecord(LabOptions()))
-        network.build(self.topology, self.store.owned.make)
-        self.faults = Faults(self)
-        self.hosts = hosts = {instance.name: Host(self, instance.name) for instance in self.topology.instances}
+    def _set_up_routing(self) -> None:
+        hosts = self.hosts
         hosts["router"].shell("ip -batch -", NOWHERE)
         for version, public in ADDRESSES.items():
             hosts["router"].shell(f"ip route add {public} dev nowhere metric 999")
@@ -71,8 +62,6 @@ class RoutedSite(Site):
             for name in ("client", *BALANCERS, *SERVERS):
                 segment = Segment.FAR if name == "client" else Segment.PUBLIC
                 hosts[name].shell(f"ip route add default via {address(segment.number, ROUTER_HOST, version)}")
-        for name in BALANCERS:
-            disks.move_to_ext4(hosts[name].root / "var/lib", self.store.disk(name))
         self._hashes = itertools.cycle(HASH_FIELDS)
         self.rehash()
 
@@ -80,11 +69,3 @@ class RoutedSite(Site):
         """Make the router send most connections to another load balancer."""
         fields = next(self._hashes)
         self.hosts["router"].shell(f"for v in 4 6; do sysctl -q net.ipv$v.fib_multipath_hash_fields={fields}; done")
-
-    def power_on(self, name: str) -> None:
-        """Connect a machine again, without its former sockets and neighbours."""
-        host = self.hosts[name]
-        host.shell("ss --kill --all --tcp --numeric; ip neighbour flush all")
-        shutil.rmtree(host.root / "run")
-        (host.root / "run").mkdir()
-        self.faults.repair()

@@ -2,9 +2,10 @@
 
 import pytest
 
+from e2e.comparison.requests import Request
 from e2e.day import report, rules
 from e2e.day.events import EVENTS
-from e2e.day.records import GALE, LOCAL, PEERS, Move, Partition, Period, Records, Request, Resources, Status
+from e2e.day.records import GALE, LOCAL, ON_BACKUP, PEERS, Move, Partition, Period, Records, Resources, Status
 from e2e.day.rules import Cell
 from e2e.day.schedule import plan
 
@@ -17,19 +18,8 @@ def requests(pattern: str, product: str = GALE) -> list[Request]:
     return [Request(product, "web", "", at_s, at_s, "refused" * (mark == "-")) for at_s, mark in marks]
 
 
-@pytest.mark.parametrize(
-    ("pattern", "outage_s"), [("....", 0), (".---.-.", 3), ("..    ..", 0), (".--     .", 1), ("-----", 4)]
-)
-def test_an_outage_lasts_while_a_client_tries_in_vain(pattern: str, outage_s: float) -> None:
-    assert rules.measure(requests(pattern)) == Cell(outage_s=outage_s, failed=pattern.count("-"))
-
-
-def test_one_slow_request_is_no_outage_while_later_ones_are_answered() -> None:
-    assert rules.measure([Request(GALE, "web", "", 0.5, 3.5), *requests("....")]).outage_s == 0.5
-
-
-def test_a_stall_of_the_client_is_no_outage() -> None:
-    assert rules.measure([Request(GALE, "web", "", 3, 9), *requests("...      ...")]).outage_s == 1.5
+def test_new_requests_have_an_outage() -> None:
+    assert rules.measure(requests(".---.-.")) == Cell(outage_s=3, failed=4)
 
 
 def test_an_open_connection_either_breaks_or_stalls() -> None:
@@ -92,11 +82,11 @@ def test_nothing_may_happen_without_an_event(seen: dict[str, list], is_quiet: bo
     [
         (Request(GALE, "web", "", 5, 5, "refused"), ["standby"]),
         (Request(GALE, "web", "", 13, 13, "refused"), ["standby", "holder"]),
-        (Request(GALE, "web", "", 5, 5, reached_backup=True), ["standby", "holder"]),
+        (Request(GALE, "web", "", 5, 5, server=ON_BACKUP), ["standby", "holder"]),
         (Request(GALE, "DNS", "", 5, 5, "timed out"), []),
         (Request(GALE, "DNS", "", 13, 13, "timed out"), ["standby", "holder"]),
-        (Request(GALE, "guest keep", "", 13, 13, reached_backup=True), []),
-        (Request(GALE, "guest keep", "", 16, 16, reached_backup=True), ["standby", "holder"]),
+        (Request(GALE, "guest keep", "", 13, 13, server=ON_BACKUP), []),
+        (Request(GALE, "guest keep", "", 16, 16, server=ON_BACKUP), ["standby", "holder"]),
         (Request(GALE, "guest keep", "", 1, 13), []),
         (Request(GALE, "guest keep", "", 1, 16), ["standby", "holder"]),
         (Move(GALE, 5, "lb-1"), ["standby"]),
@@ -125,12 +115,25 @@ def test_a_failure_between_two_events_is_not_overlooked() -> None:
     assert rules.judge(records) == ["after reload: requests failed for web"]
 
 
-@pytest.mark.parametrize(("holder", "is_known"), [("lb-0", True), ("lb-1", False)])
-def test_a_known_outage_is_marked_but_does_not_fail_the_day(holder: str, is_known: bool) -> None:
-    seen = [request._replace(kind="container") for request in requests(".---.")]
-    records = Records(seen, [Period(f"9. dead switch port of holder {holder}", 0, 5)])
-    assert bool(rules.judge(records)) != is_known
-    assert "| ! 3.0 / 0.0 |" in report.summary(records, [])
+@pytest.mark.parametrize(
+    ("holder", "kind", "outage_s", "is_wrong"),
+    [
+        ("lb-0", "container", 29, False),
+        ("lb-0", "container", 30, True),
+        ("lb-1", "VPN", 29, False),
+        ("lb-1", "VPN", 30, True),
+        ("lb-1", "container", 3, True),
+        ("lb-0", "VPN", 3, True),
+    ],
+)
+def test_a_known_outage_is_marked_and_must_end_soon_after_the_repair(
+    holder: str, kind: str, outage_s: int, is_wrong: bool
+) -> None:
+    """The port is dead for 25 seconds, gale has three to rejoin, and one is the margin of every comparison."""
+    seen = [request._replace(kind=kind) for request in requests(f".{'-' * outage_s}.")]
+    records = Records(seen, [Period(f"9. dead switch port of holder {holder}", 0, 40)])
+    assert bool(rules.judge(records)) == is_wrong
+    assert f"| ! {outage_s}.0 / 0.0 |" in report.summary(records, [])
 
 
 def test_stored_records_give_a_table_with_the_worse_cell_marked() -> None:

@@ -2,11 +2,12 @@
 
 import pytest
 
+from e2e.comparison.requests import Request
 from e2e.day.bgp import report, rules
 from e2e.day.bgp.events import EVENTS
 from e2e.day.bgp.records import Absence, Drain, RouteChange, RoutedRecords
 from e2e.day.bgp.schedule import plan
-from e2e.day.records import GALE, Period, Request, Status
+from e2e.day.records import GALE, Period, Status
 
 
 def day(event: str, **rows: list) -> RoutedRecords:
@@ -44,7 +45,8 @@ def test_only_an_absent_machine_loses_its_route_and_only_once(routes: list[Route
 def test_what_clients_may_suffer(
     event: str, kind: str, connection: str, seconds: float, error: str, is_wrong: bool
 ) -> None:
-    requests = [Request(GALE, f"{kind} IPv6", connection, 10, 10 + seconds, error)]
+    name, _, server = connection.partition(" to ")
+    requests = [Request(GALE, f"{kind} IPv6", name, 10, 10 + seconds, error, server)]
     assert bool(rules.judge(day(event, requests=requests, absences=[Absence("node-0", 9, 30)]))) == is_wrong
 
 
@@ -55,7 +57,7 @@ def test_a_drain_ends_with_its_connections(end_s: float, is_wrong: bool) -> None
 
 @pytest.mark.parametrize("problems", [[], ["no clients arrive"]])
 def test_the_status_must_not_deny_that_some_clients_wait(problems: list[str]) -> None:
-    requests = [Request(GALE, "l4 IPv4", "busy 0 to node-1", 10, 37)]
+    requests = [Request(GALE, "l4 IPv4", "busy 0", 10, 37)]
     records = day("no_routing", requests=requests, statuses=[Status("lb-0", 22, "none", problems)])
     assert bool(rules.judge(records)) == (not problems)
 
