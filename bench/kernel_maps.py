@@ -35,10 +35,6 @@ class NodeTable:
         """Return the number of the node with this address, searching the first `most` entries."""
         return next((number for number in range(1, most + 1) if self.address(number) == address), None)
 
-    def count(self, most: int = NODES - 1) -> int:
-        """Count the nodes in the first `most` entries."""
-        return sum(self.address(number) != "0.0.0.0" for number in range(1, most + 1))
-
     def close(self) -> None:
         os.close(self._fd)
 

@@ -86,14 +86,11 @@ class SimulatedNodes(Feed):
             self.line = line
             self.lines.append(line)
 
-    def send(self, line: str) -> None:
-        assert self._process.stdin is not None
-        self._process.stdin.write(line.encode() + b"\n")
-        self._process.stdin.flush()
-
     def silence(self, node: str) -> float:
         """Make a node stop sending checks, and return the monotonic time of its last one."""
-        self.send(f"silence {node}")
+        assert self._process.stdin is not None
+        self._process.stdin.write(f"{node}\n".encode())
+        self._process.stdin.flush()
         wait(lambda: None if node in self._silenced else f"{node} still sends checks", 5)
         return self._silenced[node]
 

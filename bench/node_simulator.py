@@ -1,7 +1,8 @@
 """Simulates thousands of gale-node agents in one process.
 
 Each has its own address, and one stream of checks to each load balancer. It connects, gives up and retries as the real
-agent does. The program prints statistics as a JSON line every second, and reads commands from its standard input.
+agent does. The program prints statistics as a JSON line every second. A node whose name arrives on its standard input
+falls silent.
 """
 
 import argparse
@@ -10,15 +11,11 @@ import gc
 import json
 import random
 import resource
-import ssl
-import statistics
 import struct
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable
 from functools import cache
-from pathlib import Path
 from typing import cast
 
 import uvloop
@@ -29,7 +26,7 @@ from gale.rpc.client import QUEUED_MAX_S
 from gale.rpc.v1 import node_pb2 as pb
 
 TICK_S = 0.01
-LATENCIES_MAX = 20_000
+CONNECTIONS_PER_S = 400  # Nodes connect to each server at this pace.
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RESET, SETTINGS, PING, GOAWAY, WINDOW = 0, 1, 3, 4, 6, 7, 8
@@ -90,7 +87,6 @@ class CheckCounts:
 
     def __init__(self) -> None:
         self.checks = self.replies = self.lost = 0
-        self.reply_s: list[float] = []
         self.last_lost = ""
 
 
@@ -108,7 +104,6 @@ class CheckStream(asyncio.Protocol):
         self._counts = counts
         self._transport: asyncio.Transport | None = None
         self._unread = b""
-        self._sent_s = 0.0
         self.reply = b""
         self.reason = ""
         self.heard_s = 0.0
@@ -128,10 +123,9 @@ class CheckStream(asyncio.Protocol):
         if not self.closed.done():
             self.closed.set_result(None)
 
-    def check(self, message: bytes, now_s: float) -> None:
+    def check(self, message: bytes) -> None:
         if self._transport:
             self._transport.write(message)
-            self._sent_s = now_s
             self._counts.checks += 1
 
     def close(self) -> None:
@@ -163,8 +157,6 @@ class CheckStream(asyncio.Protocol):
             self.heard_s = time.monotonic()
             self.reply = payload
             self._counts.replies += 1
-            if len(self._counts.reply_s) < LATENCIES_MAX:
-                self._counts.reply_s.append(time.monotonic() - self._sent_s)
         elif kind in (SETTINGS, PING) and not flags & ACK and self._transport:
             self._transport.write(frame(kind, ACK, 0, payload if kind == PING else b""))
         elif kind in (GOAWAY, RESET) or (kind == HEADERS and flags & END_STREAM):
@@ -188,7 +180,7 @@ class Node:
     def add_stream(self, server: str, stream: CheckStream) -> None:
         self.streams[server] = stream
         if not self.silent:
-            stream.check(self._messages[0], time.monotonic())
+            stream.check(self._messages[0])
 
     def send_checks(self, overdue_s: float) -> None:
         if not self.silent:
@@ -198,7 +190,7 @@ class Node:
                     stream.reason = "its answer is overdue"
                     stream.close()
                 else:
-                    stream.check(self._messages[self._turn % CHECKS_PER_ANSWER], self.last_s)
+                    stream.check(self._messages[self._turn % CHECKS_PER_ANSWER])
             self._turn += 1
 
 
@@ -208,25 +200,15 @@ class NodeSimulator:
     def __init__(self, options: argparse.Namespace) -> None:
         servers = options.servers.split(",")
         self.interval_s: float = options.interval
-        self._certificates: Path | None = options.certificates
         self._counts = CheckCounts()
         self.nodes = [
             Node(number, servers, options.reports_to) for number in range(options.first, options.first + options.nodes)
         ]
         self._tasks = [
-            asyncio.create_task(self._stay_connected(node, server, turn / options.connections_per_s))
+            asyncio.create_task(self._stay_connected(node, server, turn / CONNECTIONS_PER_S))
             for turn, node in enumerate(self.nodes)
             for server in servers
         ]
-
-    def _context(self, node: Node) -> ssl.SSLContext | None:
-        if self._certificates is None:
-            return None
-        context = ssl.create_default_context(cafile=self._certificates / "ca.crt")
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.load_cert_chain(self._certificates / f"{node.name}.crt", self._certificates / f"{node.name}.key")
-        context.set_alpn_protocols(["h2"])
-        return context
 
     async def _stay_connected(self, node: Node, server: str, after_s: float) -> None:
         """Connect a node to a server after a delay, and reconnect whenever the connection is lost."""
@@ -246,11 +228,11 @@ class NodeSimulator:
     async def _connect(self, node: Node, server: str) -> CheckStream | None:
         """Connect and call GetConfig. Return None if that fails or takes too long."""
         host, _, port = server.rpartition(":")
-        stream = CheckStream(server, "https" if self._certificates else "http", self._counts)
+        stream = CheckStream(server, "http", self._counts)
         try:
             async with asyncio.timeout(CONNECT_S):
                 await asyncio.get_running_loop().create_connection(
-                    lambda: stream, host, int(port), ssl=self._context(node), local_addr=(node.address, 0)
+                    lambda: stream, host, int(port), local_addr=(node.address, 0)
                 )
                 await stream.connected.wait()
             await asyncio.wait_for(stream.configured.wait(), QUEUED_MAX_S)
@@ -287,32 +269,14 @@ class NodeSimulator:
         standing: Counter[str] = Counter()
         for reply, count in Counter(stream.reply for stream in streams).items():
             standing[phase(reply)] += count
-        reply_s = sorted(counts.reply_s) or [0.0]
-        take_statistics = {
-            "at_s": time.monotonic(),
-            "connections": len(streams),
-            "checks": counts.checks,
-            "replies": counts.replies,
-            "lost": counts.lost,
-            "last_lost": counts.last_lost,
-            "reply_p50_ms": round(1000 * statistics.median(reply_s), 2),
-            "reply_p99_ms": round(1000 * reply_s[int(0.99 * (len(reply_s) - 1))], 2),
-            "reply_most_ms": round(1000 * reply_s[-1], 2),
-            "standing": dict(standing),
-        }
+        line = {"connections": len(streams), **vars(counts), "standing": dict(standing)}
         counts.checks = counts.replies = counts.lost = 0
-        counts.reply_s.clear()
-        return take_statistics
+        return line
 
-    def run_command(self, command: str) -> None:
-        """Carry out one line of standard input: "interval SECONDS" or "silence NODE"."""
-        match command.split():
-            case ["interval", seconds]:
-                self.interval_s = float(seconds)
-            case ["silence", name]:
-                node = next(node for node in self.nodes if node.name == name)
-                node.silent = True
-                emit({"silent": name, "last_s": node.last_s})
+    def silence(self, name: str) -> None:
+        node = next(node for node in self.nodes if node.name == name)
+        node.silent = True
+        emit({"silent": name, "last_s": node.last_s})
 
 
 def phase(reply: bytes) -> str:
@@ -323,8 +287,8 @@ def phase(reply: bytes) -> str:
     return f"refused: {answer.refusal}" if answer.refusal else answer.phase
 
 
-def emit(take_statistics: dict[str, object]) -> None:
-    print(json.dumps(take_statistics), flush=True)
+def emit(line: dict[str, object]) -> None:
+    print(json.dumps(line), flush=True)
 
 
 async def stdin_reader() -> asyncio.StreamReader:
@@ -343,21 +307,19 @@ async def run(options: argparse.Namespace) -> None:
     tasks = [asyncio.create_task(simulator.send_checks()), asyncio.create_task(simulator.report())]
     reader = await stdin_reader()
     while line := await reader.readline():
-        simulator.run_command(line.decode())
+        simulator.silence(line.decode().strip())
     for task in tasks:
         task.cancel()
 
 
-def main(arguments: Iterable[str] | None = None) -> None:
+def main() -> None:
     parser = argparse.ArgumentParser(description="Simulate many nodes that send checks.")
     parser.add_argument("--servers", required=True, help="the load balancers' node ports, as IP:PORT,IP:PORT,…")
     parser.add_argument("--nodes", type=int, default=1000)
     parser.add_argument("--first", type=int, default=1, help="the number of the first node, for a second process")
     parser.add_argument("--interval", type=float, default=5 / 3, help="seconds between two checks of a node")
-    parser.add_argument("--connections-per-s", type=float, default=400, help="how fast nodes connect to each server")
     parser.add_argument("--reports-to", type=int, default=3, help="how many load balancers a node claims to report to")
-    parser.add_argument("--certificates", type=Path, help="use TLS, with ca.crt, NODE.crt and NODE.key from here")
-    uvloop.run(run(parser.parse_args(list(arguments) if arguments is not None else None)))
+    uvloop.run(run(parser.parse_args()))
 
 
 if __name__ == "__main__":

@@ -26,7 +26,6 @@ from bench.packet_rig import (
     frame,
     node_addresses,
 )
-from bench.packet_slots import change_slots_ns
 
 MANY = 1 << 20
 MODES, FLOWS = ("l2", "l3", "l4"), (1, 10_000, 1 << 17, MANY)
@@ -111,25 +110,6 @@ def new_flows(family: Family) -> Case:
     return Case("new", family, f"bench_public{family.ip}", "gale_public", "bench_empty", sent, TO_NODE, 0, ends)
 
 
-def floating(rounds: int, packets: int) -> list[Figure]:
-    """Measure l4 with and without a floating address, in alternation."""
-    rigs = {"l4": Rig("l4", CAPACITY), "floating": Rig("l4", CAPACITY, floating=True)}
-    figures = []
-    for family in FAMILIES:
-        timings = {name: Timing(rig, packets) for name, rig in rigs.items()}
-        for rig in rigs.values():
-            fill(rig, family, 1)
-        groups = {name: (cases("l4", family, [1], rig.sources), [new_flows(family)]) for name, rig in rigs.items()}
-        for group in range(2):
-            for _ in range(rounds):
-                for name, timing in timings.items():
-                    for case in groups[name][group]:
-                        timing.once(case)
-        for name, timing in timings.items():
-            figures += [replace(figure, mode=name) for figure in timing.figures()]
-    return figures
-
-
 def shuffled(rounds: int, packets: int) -> list[Figure]:
     """Measure l4 with flows whose packets come in another order than they were opened in, as on a real network.
 
@@ -211,9 +191,7 @@ def _figure(mode: str, case: Case, runs: Sequence[tuple[int, int]]) -> Figure:
     )
 
 
-def measure(
-    mode: str, rounds: int, packets: int, flows: Sequence[int], families: Sequence[Family] = FAMILIES
-) -> list[Figure]:
+def measure(mode: str, rounds: int, packets: int, flows: Sequence[int]) -> list[Figure]:
     """Measure all cases of a mode. l4 flows share their tables, so each IP version and protocol is measured alone.
 
     Each case runs in the kernel through BPF_PROG_TEST_RUN, on one CPU and with many packets at a time (bench/packet.c).
@@ -222,7 +200,7 @@ def measure(
     """
     rig = Rig(mode, CAPACITY_FOR_MANY if mode == "l4" and max(flows) == MANY else CAPACITY)
     figures = []
-    for family in families:
+    for family in FAMILIES:
         fill(rig, family, max(flows))
         timing = Timing(rig, packets)
         chosen = cases(mode, family, flows)
@@ -260,8 +238,6 @@ def everything(rounds: int, packets: int) -> list[Figure]:
         if mode == "l4":
             figures += measure(mode, rounds, packets, [MANY])
     figures += shuffled(rounds, packets)
-    median, spread = change_slots_ns(rounds)
-    figures.append(Figure("l4", 4, "tcp", "slot table change", 0, median, 0, spread))
     return figures
 
 
@@ -278,16 +254,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to this file")
     parser.add_argument("--quick", action="store_true", help="run 3 rounds of 100,000 packets, as a trial only")
-    parser.add_argument("--floating", action="store_true", help="measure only l4, with and without a floating address")
-    parser.add_argument("--shuffled", action="store_true", help="measure only shuffled flows and random reads")
-    parser.add_argument("--rounds", type=int)
-    parser.add_argument("--packets", type=int, help="packets per run, by default 200,000")
-    parser.add_argument("--cpu", type=int, default=max(os.sched_getaffinity(0)))
     arguments = parser.parse_args()
-    os.sched_setaffinity(0, {arguments.cpu})
-    rounds, packets = (3, 100_000) if arguments.quick else (7, 200_000)
-    measured = floating if arguments.floating else shuffled if arguments.shuffled else everything
-    figures = measured(arguments.rounds or rounds, arguments.packets or packets)
+    os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+    figures = everything(3, 100_000) if arguments.quick else everything(7, 200_000)
     print(format_figures(figures))
     if arguments.json:
         arguments.json.write_text(json.dumps([asdict(line) for line in figures], indent=1) + "\n")

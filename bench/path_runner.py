@@ -70,12 +70,12 @@ class UsedTables:
             end_flows(rig)
         self._kept = {name: bytes(rig.map[name].mmap()) for name in _STRIDES}
 
-    def once(self, packets: int, target: str | None = None) -> tuple[int, int]:
-        """Restore the used tables, and return the nanoseconds of a new flow (or of `target`) and of the floor."""
+    def once(self, packets: int) -> tuple[int, int]:
+        """Restore the used tables, and return the nanoseconds of a new flow and of the floor."""
         for name, kept in self._kept.items():
             self._rig.map[name].mmap()[:] = kept
         floor = self._run(self._case.floor, packets)
-        return self._run(target or self._case.target, packets), floor
+        return self._run(self._case.target, packets), floor
 
     def _run(self, target: str, packets: int) -> int:
         return int(self._rig.run(self._case.program, target, self._case.frame, self._case.first, 0, packets))
@@ -184,24 +184,20 @@ class PathRunner:
         case = self._cases["new"]
         self._rig.run(case.program, case.target, case.frame, case.first, 0, packets)
 
-    def run(self, name: str, target: str | None = None) -> Run:
-        """Time one case. `target` names a program that gets the case's packets instead of the packet path."""
+    def run(self, name: str) -> Run:
+        """Time one case."""
         rig = self._rig
         case = self._cases[name]
         if name == USED:
             self._used = self._used or UsedTables(rig, case)
-            return self._used.once(PACKETS, target)
+            return self._used.once(PACKETS)
         if name == MOVED and not self._moved:
             rig.move_slots()
             self._moved = True
         packets = max(PACKETS, case.flows)
         where = case.frame, case.first, case.flows, packets
         if case.flows:  # These packets refresh the flows' timestamps and warm the CPU's caches.
-            rig.run(case.program, target or case.target, *where)
-        if target:
-            if not case.flows:
-                rig.forget_flows()
-            return rig.run(case.program, target, *where), rig.run(case.program, case.floor, *where)
+            rig.run(case.program, case.target, *where)
         timing = self._packet.Timing(rig, packets)
         timing.once(case)
         whole, floor = timing.runs[case][0]

@@ -8,7 +8,6 @@ import asyncio
 import json
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +31,7 @@ from gale.runtime.log import Refusals, configure
 
 SHARED = SharedConfig(HealthPolicy(checks_before_routing=1), (Service("default", 8080, 80),))
 REPORT_MAX = 128
-PROBE_S = 0.001
+POLL_S = 0.001
 RETRY_S = 0.005
 
 
@@ -43,48 +42,33 @@ def info(number: int) -> NodeInfo:
 class Replica:
     """A Replica carries out the benchmark's commands. Each command is a line, and each reply is a line of JSON.
 
-    status            report the leader, the applied index, and the event loop's longest stall since the last status
+    status            report the leader and the applied index
     commit N          commit N commands in sequence, and report how long each took
-    flood S N         commit reports of N observations for S seconds, and report how many
     throughput S      commit commands in sequence for S seconds, and report how many
     next              commit one command, and report when it was committed (CLOCK_MONOTONIC)
     fill N            report N nodes as healthy, and report how many receive traffic
-    snapshot          write a snapshot, and report how long that took
+    snapshot          write a snapshot, and report its size
     """
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._me: str = options.me
         self._quorum = tuple(sorted(options.quorum.split(",")))
         self._file: Path = options.directory / "snapshot"
-        self._longest_s = 0.0
         hello = Hello(self._me, self._quorum, SHARED)
         disk = Disk(options.directory)
         refusals = Refusals("refused")
         ip = self._me.rpartition(":")[0]
-        own = None
-        if options.certificates:
-            own = Credentials(*(options.certificates / name for name in ("ca.crt", f"{ip}.crt", f"{ip}.key")))
+        own = Credentials(*(options.certificates / name for name in ("ca.crt", f"{ip}.crt", f"{ip}.key")))
         streams = TcpStreams(self._me, self._quorum, refusals, own)
         self.consensus = RaftConsensus(hello, disk, LogCodec(), streams, SystemClock(), refusals)
 
-    async def probe(self) -> None:
-        """Keep track of the event loop's longest stall."""
-        while True:
-            began_s = time.monotonic()
-            await asyncio.sleep(PROBE_S)
-            self._longest_s = max(self._longest_s, time.monotonic() - began_s - PROBE_S)
-
     async def status(self) -> dict[str, Any]:
         status = self.consensus.status()
-        longest_s = self._longest_s
-        self._longest_s = 0.0
         return {
             "leader": status.leader,
             "quorum": status.quorum,
             "ready": self.consensus.ready,
             "applied_index": status.applied_index,
-            "nodes": len(self.consensus.state.nodes),
-            "longest_ms": 1000 * longest_s,
         }
 
     async def commit(self, count: str) -> dict[str, Any]:
@@ -96,18 +80,10 @@ class Replica:
         return {"taken_ms": taken_ms}
 
     async def throughput(self, seconds: str) -> dict[str, Any]:
-        return await self._count(float(seconds), self._no_op)
-
-    async def flood(self, seconds: str, observations: str) -> dict[str, Any]:
-        await self._announce()
-        seen = tuple(Passed(info(number), 1) for number in range(1, int(observations) + 1))
-        return await self._count(float(seconds), lambda: Report(_wall_ms(), self._me, seen))
-
-    async def _count(self, seconds: float, command: Callable[[], Command]) -> dict[str, Any]:
         done = 0
         began_s = time.monotonic()
-        while time.monotonic() - began_s < seconds:
-            await self._propose(command())
+        while time.monotonic() - began_s < float(seconds):
+            await self._propose(self._no_op())
             done += 1
         return {"commands": done, "seconds": time.monotonic() - began_s}
 
@@ -126,11 +102,10 @@ class Replica:
     async def snapshot(self) -> dict[str, Any]:
         file = self._file
         before = file.stat().st_mtime_ns if file.exists() else 0
-        began_s = time.monotonic()
         self.consensus._replica.forceLogCompaction()
         while not file.exists() or file.stat().st_mtime_ns == before:  # noqa: ASYNC110  the library calls nobody back
-            await asyncio.sleep(PROBE_S)
-        return {"seconds": time.monotonic() - began_s, "bytes": file.stat().st_size}
+            await asyncio.sleep(POLL_S)
+        return {"bytes": file.stat().st_size}
 
     async def _announce(self) -> None:
         api = f"{self._me.rpartition(':')[0]}:5555"
@@ -159,19 +134,16 @@ def _wall_ms() -> int:
 
 
 async def run(options: argparse.Namespace) -> None:
-    began_s = time.monotonic()
     replica = Replica(options)
     await replica.consensus.start(changed=lambda: None)
     tune_gc()
-    probe = asyncio.create_task(replica.probe())
-    emit({"started_s": time.monotonic() - began_s})
+    emit({})
     reader = asyncio.StreamReader()
     protocol = asyncio.StreamReaderProtocol(reader)
     await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, sys.stdin)
     while line := await reader.readline():
         command, *arguments = line.decode().split()
         emit(await getattr(replica, command)(*arguments))
-    probe.cancel()
     await replica.consensus.stop()
 
 
@@ -184,7 +156,7 @@ def main() -> None:
     parser.add_argument("--me", required=True, help="this replica, as IP:PORT")
     parser.add_argument("--quorum", required=True, help="all replicas, as IP:PORT,IP:PORT,…")
     parser.add_argument("--directory", type=Path, required=True)
-    parser.add_argument("--certificates", type=Path, help="use TLS, with ca.crt, IP.crt and IP.key from here")
+    parser.add_argument("--certificates", type=Path, required=True, help="the folder with ca.crt, IP.crt and IP.key")
     configure("info")
     uvloop.run(run(parser.parse_args()))
 

@@ -1,27 +1,21 @@
 """Measures what the checks of 10 to 10,000 nodes cost each of three load balancers, in CPU time and memory."""
 
 import json
-import resource
 import statistics
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import click
-from rich.console import Console
-from rich.table import Table
 
-from bench.check_costs import SETTLE_S, WITHIN_S, cores_between
+from bench.check_costs import load_of, open_files
 from bench.control import DISK
-from bench.large_lab import SimulatedNodes, large_lab, let_nodes_join, pid_of, usage
+from bench.large_lab import SimulatedNodes, large_lab, pid_of
 from gale.errors import GaleError
 from gale_lab.options import LabOptions
-from tests.support.about import about
 
 NODES = {True: (10,), False: (10, 1_000, 3_000, 10_000)}  # The key is `quick`.
-USAGE_S = {True: 3.0, False: 7.0}
 CHECKS_EACH_TIMEOUT = 3
 NODES_EACH_SECOND = 500
 NOT_ROUTING = "not routing"
@@ -57,17 +51,12 @@ def checks_timeout_s(nodes: int) -> int:
     return max(1, nodes // NODES_EACH_SECOND)
 
 
-def open_files() -> int:
-    return resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-
-
 def measure(disk: Path, nodes: int, quick: bool) -> Iterator[Point]:
     """Measure one size. A node simulator is one process with limited open files, so many nodes need several."""
     timeout_s = checks_timeout_s(nodes)
     options = LabOptions(nodes=1, checks_before_routing=1, checks_timeout=f"{timeout_s}s")
     with large_lab(options, disk) as lab, ExitStack() as stack:
         lbs = lab.topology.lbs
-        pids = [pid_of(lab, lb.name) for lb in lbs]
         per_process = (open_files() - 200) // len(lbs)
         simulators = [
             stack.enter_context(
@@ -75,22 +64,11 @@ def measure(disk: Path, nodes: int, quick: bool) -> Iterator[Point]:
             )
             for first in range(0, nodes, per_process)
         ]
-        let_nodes_join(simulators, WITHIN_S)
-        time.sleep(SETTLE_S)
-        since = [len(simulator.lines) for simulator in simulators]
-        before = [usage(pid) for pid in pids]
-        time.sleep(USAGE_S[quick])
-        after = [usage(pid) for pid in pids]
-        # An overloaded simulator may not have printed anything in the meantime.
-        lines = [simulator.lines[first:] or [{"checks": 0}] for simulator, first in zip(simulators, since, strict=True)]
-        not_routing = sum(simulator.not_routing() for simulator in simulators)
-    rate = sum(
-        sum(line["checks"] for line in simulator_lines) / len(simulator_lines) for simulator_lines in lines
-    ) / len(lbs)
-    yield point("checks each second", "1/s", nodes, [rate])
-    yield point("CPU", "cores", nodes, list(map(cores_between, before, after)))
-    yield point("resident", "MB", nodes, [sample.resident_mb for sample in after])
-    yield point(NOT_ROUTING, "nodes", nodes, [not_routing])
+        load = load_of(simulators, [pid_of(lab, lb.name) for lb in lbs], quick)
+    yield point("checks each second", "1/s", nodes, [load.checks_per_s])
+    yield point("CPU", "cores", nodes, load.cores)
+    yield point("resident", "MB", nodes, load.resident_mb)
+    yield point(NOT_ROUTING, "nodes", nodes, [load.not_routing])
 
 
 @click.command()
@@ -100,21 +78,16 @@ def measure(disk: Path, nodes: int, quick: bool) -> Iterator[Point]:
 def main(quick: bool, disk: Path, file: Path | None) -> None:
     """Measure what the checks of many nodes cost."""
     disk.mkdir(parents=True, exist_ok=True)
-    table = Table("figure", "unit", "nodes", "median", "least", "most", box=None)
     points = []
     try:
         for nodes in sizes(quick):
             for measured in measure(disk, nodes, quick):
-                points.append(measured)
-                table.add_row(*map(str, asdict(measured).values()))
+                points.append(asdict(measured))
+                click.echo(measured)
     except GaleError as error:
         raise click.ClickException(str(error)) from error
-    Console(width=140).print(table)
     if file:
-        metadata = about("python -m bench.scale", quick=quick)
-        file.write_text(
-            json.dumps({"about": metadata, "results": [asdict(measured) for measured in points]}, indent=1) + "\n"
-        )
+        file.write_text(json.dumps({"results": points}, indent=1) + "\n")
 
 
 if __name__ == "__main__":

@@ -13,7 +13,6 @@ import pytest
 from bench.growth import compare_loads, compare_pairs, growth, many_flows, open_flows, revision_of_figures, tree_of
 from bench.packet import CAPACITY
 from bench.packet_rig import NODES, node_addresses
-from bench.packet_slots import change_slots_ns
 from bench.page import RESULTS
 from bench.table_occupancy import RandomClients
 
@@ -92,11 +91,3 @@ def test_a_node_table_is_read_from_outside() -> None:
     maps."""
     printed = subprocess.check_output([sys.executable, "-c", READS_A_TABLE], cwd=ROOT, text=True)
     assert printed.split() == [node_addresses(1)[0], node_addresses(NODES)[0], "0.0.0.0", "7"]
-
-
-@pytest.mark.usefixtures("bpf")
-def test_changes_of_a_slot_table_are_measured() -> None:
-    """The table has a thousand nodes."""
-    median_ns, spread_ns = change_slots_ns(1)
-    assert median_ns > 0
-    assert spread_ns >= 0
