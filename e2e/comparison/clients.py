@@ -76,7 +76,7 @@ class Clients:
         self.makes_new_requests = True
         self.is_stopped = False
         self._is_over = threading.Event()
-        self._threads: set[threading.Thread] = set()
+        self._threads, self._thread_ended = 0, threading.Condition()
         self._served_s: dict[str, float] = {}  # For each busy client, this is when its latest answered request began.
 
     def __enter__(self) -> Self:
@@ -84,9 +84,8 @@ class Clients:
 
     def __exit__(self, *_: object) -> None:
         self._is_over.set()
-        while self._threads:
-            for thread in self._threads.copy():
-                thread.join()
+        with self._thread_ended:
+            self._thread_ended.wait_for(lambda: not self._threads)
         self.stop()
 
     def stop(self) -> None:
@@ -106,6 +105,16 @@ class Clients:
 
         self._served_s[""] = 0.0
         netns.inside(self.namespace, partial(self._start_thread, start_requests))
+
+    def keep_requesting_in_turn(self, ask: Ask) -> None:
+        """Make at least one new request, and each further one after the previous has ended. This needs one thread."""
+
+        def request() -> None:
+            self.record(self.attempt(ask))
+            while not self._is_over.wait(INTERVAL_S):
+                self.record(self.attempt(ask))
+
+        netns.inside(self.namespace, partial(self._start_thread, request))
 
     def keep_busy(self, connection: "Connection", pause_s: float = INTERVAL_S, retry_s: float = INTERVAL_S) -> None:
         """Use a connection all the time. Wait for `pause_s` after each answer, and for `retry_s` after a failure."""
@@ -142,10 +151,13 @@ class Clients:
             try:
                 work()
             finally:
-                self._threads.remove(thread)
+                with self._thread_ended:
+                    self._threads -= 1
+                    self._thread_ended.notify()
 
-        self._threads.add(thread := threading.Thread(target=run, daemon=True))
-        thread.start()
+        with self._thread_ended:
+            self._threads += 1
+        threading.Thread(target=run, daemon=True).start()
 
 
 class Connection:

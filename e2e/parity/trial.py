@@ -194,7 +194,7 @@ class Trial:
         with ExitStack() as stack:
             for product, service in itertools.product(PRODUCTS, self.services if self.scenario.planned else ()):
                 clients = stack.enter_context(Clients(product, MEANWHILE, self.stage.lab.topology.client.namespace))
-                clients.keep_requesting(partial(arrive, self.path(product, service)))
+                clients.keep_requesting_in_turn(partial(arrive, self.path(product, service)))
                 arrivals[product, Cell(MEANWHILE, service == HEADER)] = clients
             self.scenario.event(self)
             self._watch(
@@ -202,8 +202,7 @@ class Trial:
                 probing=True,
             )
         for (product, cell), clients in arrivals.items():
-            are_served = clients.requests and not any(request.error for request in clients.requests)
-            self.seen[product][cell] = Outcome(ALL_SERVED if are_served else SOME_FAIL)
+            self.seen[product][cell] = Outcome(SOME_FAIL if any(one.error for one in clients.requests) else ALL_SERVED)
 
     def _ends_are_noticed(self) -> bool:
         """Say whether each end that should notice the end of its connection, without using it, has done so."""
