@@ -4,10 +4,13 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 from unittest.mock import AsyncMock
 
 import grpc
+import pytest
 import structlog
 
 import gale
@@ -19,6 +22,7 @@ from gale.core.state.cluster_state import Phase
 from gale.core.state.commands import Announce
 from gale.dataplane.settings import Listener
 from gale.lb.api.operations import Operations
+from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.cluster.backups import StateBackups
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.routes import RouteAnnouncements
@@ -38,40 +42,40 @@ from gale.runtime.clock import SystemClock
 from tests.support.control_loop import ControlLoop
 from tests.support.ctl import keep_grpc_running
 from tests.support.fakes import MemoryConsensus, MemoryDataplane
-from tests.support.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S, eventually
 
 SHARED = SharedConfig(HealthPolicy(3, 1_000), (Service("default", 8080, 80),))
-ADDRESS = "127.0.0.1:9090"
+ADDRESS, GONE = "127.0.0.1:9090", "127.0.0.1:9091"
 PRIVATE = ("127.0.0.1", "::1")
 
 
+@dataclass
 class Box:
     """A Box is one load balancer. Its control loop and servers are real; its Raft log and BPF maps are in memory."""
 
-    def __init__(
+    nodes: str
+    api: Server
+    node_api: NodeApi
+    gate: HeartbeatReceiver
+    controller: ControlLoop
+    floating: FloatingAddresses
+    operator: Operations
+    consensus: MemoryConsensus
+    dataplane: MemoryDataplane
+
+    async def add_peer(
         self,
-        nodes: int,
-        api: int,
-        controller: ControlLoop,
-        floating: FloatingAddresses,
-        operator: Operations,
-        consensus: MemoryConsensus,
-        dataplane: MemoryDataplane,
+        version: str = gale.__version__,
+        address: str = GONE,
+        api: str = "127.0.0.1:1",
+        shared: SharedConfig = SHARED,
     ) -> None:
-        self.nodes = f"127.0.0.1:{nodes}"
-        self.api = Server(f"127.0.0.1:{api}")
-        self.controller = controller
-        self.gate = controller.heartbeats
-        self.floating = floating
-        self.operator = operator
-        self.consensus = consensus
-        self.dataplane = dataplane
+        """Put another load balancer into the log. By default, its API does not answer."""
+        await self.consensus.propose(Announce(0, address, api, version, shared, False, False))
 
     async def announced_to(self, other: "Box") -> None:
         """Put this load balancer's API address into the other's log, so that the other can call it."""
-        await other.consensus.propose(
-            Announce(0, self.controller.address, self.api.address, gale.__version__, SHARED, False, False)
-        )
+        await other.add_peer(address=self.controller.address, api=self.api.address)
 
     def phase(self, name: str = "web") -> Phase | None:
         node = self.consensus.state.nodes.get(name)
@@ -118,8 +122,9 @@ async def load_balancer(
     operator = controller.operations(floating)
     controller.features.append(operator.statistics)
     nodes, api = grpc.aio.server(), grpc.aio.server()
-    ports = [server.add_insecure_port("127.0.0.1:0") for server in (nodes, api)]
-    add_NodeServiceServicer_to_server(NodeApi(ADDRESS, controller.heartbeats, listeners, PRIVATE), nodes)
+    for_nodes, for_api = (f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}" for server in (nodes, api))
+    node_api = NodeApi(ADDRESS, controller.heartbeats, listeners, PRIVATE)
+    add_NodeServiceServicer_to_server(node_api, nodes)
     management = ManagementApi(
         operator,
         quorum,
@@ -134,7 +139,17 @@ async def load_balancer(
     await api.start()
     loop = asyncio.create_task(controller.run())
     try:
-        yield Box(ports[0], ports[1], controller, floating, operator, consensus, dataplane)
+        yield Box(
+            for_nodes,
+            Server(for_api),
+            node_api,
+            controller.heartbeats,
+            controller,
+            floating,
+            operator,
+            consensus,
+            dataplane,
+        )
     finally:
         loop.cancel()
         stopping = [asyncio.create_task(server.stop(None)) for server in (nodes, api)]
@@ -162,4 +177,45 @@ async def node(
         await asyncio.wait_for(task, WAIT_S)
 
 
-GONE = "127.0.0.1:9091"
+@asynccontextmanager
+async def with_node(*arguments: Any, **options: Any) -> AsyncIterator[Box]:
+    """Run a load balancer that sends traffic to the node "web"."""
+    async with load_balancer(*arguments, **options) as box, node(box.nodes):
+        await eventually(lambda: box.phase() is Phase.ROUTING)
+        yield box
+        box.consensus.quorum = True  # Otherwise the node would wait in vain for its goodbye to be committed.
+
+
+@asynccontextmanager
+async def configured(*arguments: Any, **options: Any) -> AsyncIterator[Box]:
+    """Run a load balancer that accepts configuration changes, and has put its file into the log."""
+    async with load_balancer(*arguments, configures=True, **options) as box:
+        await eventually(lambda: box.consensus.state.revision == 1)
+        yield box
+
+
+@asynccontextmanager
+async def pair(**options: Any) -> AsyncIterator[tuple[Box, Box]]:
+    """Run two load balancers, each with a log of its own. The first one can call the second."""
+    both = (ADDRESS, GONE)
+    async with load_balancer(both, **options) as asked, load_balancer(both, GONE, **options) as other:
+        await other.announced_to(asked)
+        yield asked, other
+
+
+@pytest.fixture(name="box")
+async def box_with_node() -> AsyncIterator[Box]:
+    async with with_node() as box:
+        yield box
+
+
+@pytest.fixture(name="box")
+async def box_with_node_and_silent_peer() -> AsyncIterator[Box]:
+    async with with_node((ADDRESS, GONE)) as box:
+        yield box
+
+
+@pytest.fixture(name="box")
+async def configured_box(tmp_path: Path) -> AsyncIterator[Box]:
+    async with configured(directory=tmp_path) as box:
+        yield box

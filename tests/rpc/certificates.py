@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
 
 import grpc
 
@@ -15,9 +16,10 @@ from gale.net.rate_limit import API_LIMITS, Limits
 from gale.net.tls import Credentials
 from gale.rpc.node_service import NodeApi
 from gale.rpc.server import listen
+from gale.rpc.v1 import node_pb2
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from gale.types import NodeStatus
-from tests.support.ports import free_addresses
+from tests.support.ports import free_port
 
 
 class Folder:
@@ -62,23 +64,30 @@ class HeartbeatReceiver:
 
 
 @asynccontextmanager
+async def started(server: grpc.aio.Server) -> AsyncIterator[None]:
+    await server.start()
+    try:
+        yield
+    finally:
+        await server.stop(None)
+
+
+@asynccontextmanager
 async def serving(
     credentials: Credentials | None,
     *handlers: grpc.GenericRpcHandler,
     gate: HeartbeatReceiver | None = None,
     limits: Limits = API_LIMITS,
+    host: str = "127.0.0.1",
 ) -> AsyncIterator[str]:
     """Run a gRPC server the way gale-lb does, and yield its address."""
-    (address,) = free_addresses(1)
+    address = f"{host}:{free_port()}"
     server = await listen([address], limits, credentials)
     server.add_generic_rpc_handlers(handlers)
     if gate:
         add_NodeServiceServicer_to_server(NodeApi("127.0.0.1:9090", gate), server)
-    await server.start()
-    try:
+    async with started(server):
         yield address
-    finally:
-        await server.stop(None)
 
 
 def echo(service: str, methods: Sequence[str]) -> grpc.GenericRpcHandler:
@@ -89,3 +98,9 @@ def echo(service: str, methods: Sequence[str]) -> grpc.GenericRpcHandler:
 
     handlers = {method: grpc.unary_unary_rpc_method_handler(answer) for method in methods}
     return grpc.method_handlers_generic_handler(service, handlers)
+
+
+def heartbeat(**fields: Any) -> node_pb2.Check:
+    """Return a check from the healthy node "web", with these fields changed."""
+    usual = {"node": "web", "weight": 1, "reports_to": 1, "condition": node_pb2.CONDITION_SERVING}
+    return node_pb2.Check(**usual | fields)

@@ -1,9 +1,7 @@
 """Provides a load balancer with a join port and real TLS on loopback."""
 
 import asyncio
-import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -22,6 +20,7 @@ from gale.net.joining import JoinRequest, Reply, Token, ask, pinned_context
 from gale.net.tls import Credentials
 from gale.runtime.log import Refusals
 from tests.rpc.box import Box, load_balancer
+from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S
 
 LB, WEB = Identity(Role.LOAD_BALANCER, "127.0.0.1"), Identity(Role.NODE, "web-1")
@@ -57,7 +56,7 @@ class Cluster:
         return await ask(address, await pinned_context(address, token), request)
 
 
-@asynccontextmanager
+@pytest.fixture(name="cluster")
 async def joinable_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     monkeypatch.setattr(joining, "REFUSED_AFTER_S", 0.0)
     monkeypatch.setattr(joining, "HANDSHAKE_S", WAIT_S)
@@ -65,8 +64,7 @@ async def joinable_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> A
     ca, refusals = make_ca(ago(400)), Refusals("refused")
     tls = tls_files(tmp_path, ca, ago(0))
     config = parse_lb(tmp_path, '[public_interface]\nnet_interface_public = "eth0"')
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    (address,) = free_addresses(1)
     port = JoinPort(
         address, config, Authority(tls, tmp_path / "ca.key"), Credentials(tls.ca, tls.cert, tls.key), refusals
     )

@@ -10,27 +10,8 @@ from pathlib import Path
 
 import uvloop
 
-from gale.core.config.shared_config import HealthPolicy
-from gale.core.state.cluster_state import NodeInfo
 from gale.net.rate_limit import NODE_LIMITS
-from gale.rpc.node_service import NodeApi
-from gale.rpc.server import listen
-from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
-from gale.types import NodeStatus
-from tests.support.ports import free_addresses
-
-
-class HeartbeatReceiver:
-    """This fake reports every node as healthy."""
-
-    def policy(self) -> HealthPolicy:
-        return HealthPolicy()
-
-    def check(self, info: NodeInfo, serving: bool, reason: str = "") -> NodeStatus:
-        return NodeStatus("routing")
-
-    async def goodbye(self, info: NodeInfo) -> NodeStatus:
-        return NodeStatus("left")
+from tests.rpc.certificates import HeartbeatReceiver, serving
 
 
 def resident() -> int:
@@ -43,14 +24,10 @@ def say(what: object) -> None:
 
 
 async def main() -> None:
-    (address,) = free_addresses(1)
-    server = await listen([address], NODE_LIMITS)
-    add_NodeServiceServicer_to_server(NodeApi(address, HeartbeatReceiver()), server)
-    await server.start()
-    say(address)
-    while await asyncio.to_thread(sys.stdin.readline):
-        say(resident())
-    await server.stop(None)
+    async with serving(None, gate=HeartbeatReceiver(), limits=NODE_LIMITS) as address:
+        say(address)
+        while await asyncio.to_thread(sys.stdin.readline):
+            say(resident())
 
 
 if __name__ == "__main__":

@@ -2,8 +2,8 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -11,6 +11,8 @@ from typing import Any, TypeVar
 import gale
 from gale.cli.setup.files import allow_founding
 from gale.codec.log import LogCodec
+from gale.config import NodeConfig
+from gale.config.node import NodeTls
 from gale.core.cluster.handshake import Hello
 from gale.core.state.commands import Announce, AuditInfo
 from gale.errors import ConsensusError, RemoteError
@@ -19,6 +21,7 @@ from gale.lb.cluster.removal import RemovalMonitor
 from gale.lb.cluster.roster_keeper import RosterKeeper
 from gale.net.identities import Role
 from gale.net.rate_limit import API_LIMITS
+from gale.node.agent import NodeAgent
 from gale.raft.consensus import RaftConsensus
 from gale.raft.disk import Disk
 from gale.raft.tcp import TcpStreams
@@ -32,6 +35,7 @@ from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from gale.runtime.clock import SystemClock
 from gale.runtime.log import Refusals
+from gale.runtime.systemd import ServiceManager
 from tests.rpc.box import SHARED
 from tests.rpc.certificates import Folder
 from tests.rpc.ctl import ctl
@@ -165,6 +169,24 @@ class Site:
     async def ctl(self, member: Member, line: str, code: int = 0) -> str:
         ca, cert, key = (self.folder.path / name for name in ("ca.crt", "admin.crt", "admin.key"))
         return await ctl(Server(member.api), line, "--ca", ca, "--cert", cert, "--key", key, code=code)
+
+    @asynccontextmanager
+    async def agent(self, first: Member) -> AsyncIterator[NodeAgent]:
+        """Run the agent of a node whose file names only this load balancer."""
+        self.folder.issue(Role.NODE, "web")
+        files = NodeTls(*(self.folder.path / name for name in ("ca.crt", "web.crt", "web.key")))
+        config = NodeConfig("web", (first.api,), tls=files, address="127.0.0.9")
+        agent = NodeAgent(config, lambda: config, ServiceManager.of({}))
+        agent.open_wireguard()
+        agent.bind_ports()
+        agent.start()
+        working = asyncio.create_task(agent.work_until_stopped())
+        try:
+            yield agent
+        finally:
+            agent._leaving.set()
+            await working
+            await agent.say_goodbye()
 
     async def aclose(self) -> None:
         for member in self.members:

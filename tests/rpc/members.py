@@ -1,7 +1,8 @@
 """Provides a load balancer with two services that share their servers."""
 
-from contextlib import asynccontextmanager
 from functools import partial
+
+import pytest
 
 from gale.core.config.listed_node import ListedNode
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
@@ -9,9 +10,8 @@ from gale.core.machine.hosts import Host
 from gale.core.state.commands import Passed, Report
 from gale.core.state.listed_nodes import info_of
 from gale.rpc.management.service import ManagementApi
-from tests.rpc.box import ADDRESS, load_balancer
+from tests.rpc.box import ADDRESS, configured
 from tests.rpc.ctl import ctl
-from tests.support.timeouts import eventually
 
 A, B, C = "10.0.0.5", "10.0.0.6", "10.0.0.7"
 TEN_LINES = SharedConfig(
@@ -20,12 +20,11 @@ TEN_LINES = SharedConfig(
 MACHINE = Host("", "", ("10.0.0.2/24",), ("10.0.0.2",), frozenset({("0.0.0.0", 22, "tcp"), ("127.0.0.1", 25, "tcp")}))
 
 
-@asynccontextmanager
+@pytest.fixture(name="box")
 async def two_services(monkeypatch):
     """Yield a load balancer with the service `default`, and an operator's service `api` on the same servers."""
     monkeypatch.setattr("tests.rpc.box.ManagementApi", partial(ManagementApi, describe_host=lambda _: MACHINE))
-    async with load_balancer(shared=TEN_LINES, configures=True) as box:
-        await eventually(lambda: box.consensus.state.revision == 1)
+    async with configured(shared=TEN_LINES) as box:
         await passes(box)
         await ctl(box, f"service set api --port 8000 --target-port 8080 --node {A},{B}")
         yield box

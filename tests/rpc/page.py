@@ -15,7 +15,6 @@ from gale.core.config.service import Member
 from gale.core.config.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
 from gale.core.replication.log_limits import announced
 from gale.core.state.cluster_state import NodeInfo
-from gale.core.state.commands import Announce, Assign
 from gale.core.status.traffic import POINTS, STEP_MS, TrafficRecord
 from gale.core.steps import at_once
 from gale.errors import RemoteError
@@ -23,15 +22,13 @@ from gale.net.identities import Identity, Role
 from gale.rpc.fanout import Fanout
 from gale.rpc.management.status import local_status
 from gale.rpc.v1 import api_pb2 as pb
-from gale.runtime.log import Refusals
 from gale.types import Counters, Flow, Traffic
 from gale.web.http import Request, Response
-from gale.web.server import create_listeners, start_listeners
 from gale.web.site import Site
 from tests.rpc.box import Box, load_balancer
-from tests.rpc.floating import TERM
+from tests.rpc.floating import assign, grant_lease
+from tests.rpc.web import served
 from tests.support.browser import Page, chromium
-from tests.support.ports import free_addresses
 from tests.support.timeouts import eventually
 
 ME, SECOND, THIRD = (f"192.168.1.{last}:9090" for last in (2, 3, 4))
@@ -90,10 +87,12 @@ async def cluster(shared: SharedConfig = SHARED, peers: tuple[str, ...] = (SECON
     version = "0.2.0" if shared is SHARED else __version__
     async with load_balancer((ME,), ME, shared, configures=shared is not SHARED) as box:
         await eventually(lambda: len(box.consensus.state.shared.services) == len(shared.services))
-        for address in shared.floating:
-            await hold(box, address.name)
+        if shared.floating:
+            await assign(box, ME)
+            grant_lease(box, 3_600_000)
+            await eventually(lambda: bool(box.controller.local_status().leases))
         for other in peers:
-            await box.consensus.propose(Announce(0, other, "127.0.0.1:1", version, announced(shared, ()), False, False))
+            await box.add_peer(version, other, shared=announced(shared, ()))
         box.consensus.connected = frozenset({ME, SECOND})
         nodes = [NodeInfo(f"web-{number}", f"192.168.1.{10 + number}", reports_to=1) for number in range(1, 5)]
         for info in nodes:
@@ -101,15 +100,6 @@ async def cluster(shared: SharedConfig = SHARED, peers: tuple[str, ...] = (SECON
         box.gate.check(nodes[3], serving=False, reason=f"GET / says 503 {HOSTILE}")
         await eventually(lambda: box.phase("web-4") == "failed")
         yield box
-
-
-async def hold(box: Box, name: str) -> None:
-    """Make the load balancer the holder of a floating address, with a lease that lasts for an hour."""
-    log = box.consensus
-    await eventually(lambda: name in log.state.floating)
-    await log.propose(Assign(0, name, log.state.floating[name].index, ME, TERM, True, "it is new"))
-    log.leases.ends_ms[log.state.floating[name].index] = box.controller.clock.monotonic_ms() + 3_600_000
-    await eventually(lambda: bool(box.controller.local_status().leases))
 
 
 def routes(box: Box, info: NodeInfo) -> bool:
@@ -185,7 +175,6 @@ async def shown(
     With `rights`, requests are treated as if they had an operator's certificate. Chromium only sends a real one after
     asking a person.
     """
-    port = int(free_addresses(1)[0].rpartition(":")[2])
     async with cluster(shared, peers) as box:
         site = Site(box.operator, {}, own_addresses=lambda: ("192.0.2.2",), fanout=IdlePeers(box, peers, host_names))
 
@@ -202,15 +191,12 @@ async def shown(
                 forward(box, int(20 * age_s + 60 * math.sin(age_s / 9) + 12 * math.sin(age_s / 2.3)), drops)
                 await asyncio.sleep(0.1)
 
-        (listener,) = create_listeners(["127.0.0.1"], port, Refusals("web connection refused"), None)
-        start_listeners([listener], answer)
         busy = asyncio.create_task(traffic())
         try:
-            async with chromium(folder / "chromium") as page:
-                yield box, page, f"http://127.0.0.1:{port}/"
+            async with served(answer) as server, chromium(folder / "chromium") as page:
+                yield box, page, f"http://127.0.0.1:{server.port}/"
         finally:
             busy.cancel()
-            listener.close()
 
 
 def text(selector: str) -> str:

@@ -7,7 +7,13 @@ import os
 import pty
 import re
 import struct
+import sys
 import termios
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+
+from tests.rpc.box import Box
+from tests.support.ctl import PROGRAM
 
 OWN_TERMINAL = (
     "import fcntl, os, sys, termios; fcntl.ioctl(0, termios.TIOCSCTTY, 0); os.execv(sys.argv[1], sys.argv[1:])"
@@ -40,3 +46,25 @@ class Terminal:
         asyncio.get_running_loop().remove_reader(self.master)
         os.close(self.master)
         os.close(self.slave)
+
+
+@asynccontextmanager
+async def in_terminal(
+    box: Box, line: str, columns: int = 200, variables: Mapping[str, str] | None = None, **streams: int
+) -> AsyncIterator[tuple[Terminal, asyncio.subprocess.Process]]:
+    """Run gale-ctl in a terminal of its own, and kill it if it outlasts the block."""
+    terminal = Terminal(columns)
+    plain = {name: value for name, value in os.environ.items() if name not in ("NO_COLOR", "FORCE_COLOR", "COLUMNS")}
+    program = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-c", OWN_TERMINAL, *PROGRAM, *line.split()),
+        **dict.fromkeys(("stdin", "stdout", "stderr"), terminal.slave) | streams,
+        start_new_session=True,
+        env={**plain, "TERM": "xterm-256color", "GALE_SERVER": str(box.api), **(variables or {})},
+    )
+    try:
+        yield terminal, program
+    finally:
+        if program.returncode is None:
+            program.kill()
+            await program.wait()
+        terminal.close()

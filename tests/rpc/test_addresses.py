@@ -7,14 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-import gale
 from gale.core.floating.confirmation import STARTS
-from gale.core.state.commands import Announce, Assign
 from gale.rpc.management import addresses
-from gale.runtime.clock import SystemClock
 from tests.rpc.box import ADDRESS, Box, load_balancer
 from tests.rpc.ctl import run_ctl
-from tests.rpc.floating import FLOATING, OTHER, PUBLIC, SOURCE, TERM
+from tests.rpc.floating import FLOATING, OTHER, PUBLIC, SOURCE, assign, grant_lease
 from tests.support.timeouts import eventually
 
 
@@ -24,8 +21,8 @@ async def box() -> AsyncIterator[Box]:
     async with load_balancer(quorum=(ADDRESS, OTHER), shared=FLOATING) as box:
         await eventually(lambda: PUBLIC in box.consensus.state.floating)
         box.consensus.connected |= {OTHER}
-        await box.consensus.propose(Announce(0, OTHER, "127.0.0.1:1", "0.5.0", FLOATING, False, False))
-        await box.consensus.propose(Assign(0, PUBLIC, holding(box).index, ADDRESS, TERM, True, "it is new"))
+        await box.add_peer("0.5.0", shared=FLOATING)
+        await assign(box)
         assert holding(box).holder == ADDRESS
         await box.controller.scheduler.stepped()  # Its log lines must not get into the output of gale-ctl.
         yield box
@@ -36,12 +33,10 @@ def holding(box: Box):
 
 
 async def test_address_list_has_the_documented_fields_and_fails_without_a_lease(box: Box) -> None:
-    without = await run_ctl(box, "address", "list", "-o", "json")
-    assert without.returncode == 1  # nobody answers: there is no lease yet
-    box.consensus.leases.ends_ms[holding(box).index] = SystemClock().monotonic_ms() + 60_000
+    without = await run_ctl(box, "address list -o json", code=1)  # Nobody answers, because there is no lease yet.
+    grant_lease(box)
     await eventually(lambda: bool(box.controller.local_status().leases))
-    listed = await run_ctl(box, "address", "list", "-o", "json")
-    assert listed.returncode == 0
+    listed = await run_ctl(box, "address list -o json", code=0)
     (address,) = json.loads(listed.stdout)
     promised = {"address": PUBLIC, "public": [PUBLIC], "source": [SOURCE], "holder": ADDRESS, "to": "", "prefer": ""}
     assert promised.items() <= address.items()
@@ -86,7 +81,7 @@ async def test_a_move_to_a_load_balancer_that_does_not_answer_is_refused(
     box: Box, monkeypatch: pytest.MonkeyPatch, alive: bool
 ) -> None:
     monkeypatch.setattr(addresses, "CONFIRMATION_TIMEOUT_S", 0.1)
-    await box.consensus.propose(Announce(0, OTHER, "127.0.0.1:1", gale.__version__, FLOATING, False, False))
+    await box.add_peer(shared=FLOATING)
     state = box.consensus.state
     other = replace(state.load_balancers[OTHER], alive=alive)
     box.consensus.state = replace(state, load_balancers={**state.load_balancers, OTHER: other})

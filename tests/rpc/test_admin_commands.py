@@ -2,8 +2,6 @@
 
 import asyncio
 import re
-import time
-from collections.abc import AsyncIterator
 from dataclasses import replace
 
 import pytest
@@ -12,43 +10,27 @@ from gale.cli.command import Session
 from gale.cli.subcommands import events
 from gale.cli.subcommands.events import fetch, follow_events
 from gale.core.state.cluster_state import Phase
-from gale.core.state.commands import Announce
 from gale.errors import RemoteError
 from gale.lb.cluster.replica_monitor import DISK_FAULT
 from gale.node.drain import wait_until_drained
 from gale.rpc.client import ask, fetch_cluster_status, operator_link, set_drain
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Flow
-from tests.rpc.box import ADDRESS, SHARED, Box, load_balancer, node
+from tests.rpc.box import ADDRESS, GONE, Box, load_balancer, node, with_node
+from tests.rpc.box import box_with_node as box_with_node
 from tests.rpc.ctl import ctl, run_ctl
 from tests.support.ctl import PROGRAM, Ctl, Finished
 from tests.support.timeouts import WAIT_S, eventually
 
 pytestmark = pytest.mark.thorough("it waits for seconds")
 
-OTHER = "127.0.0.1:9091"
 
-
-@pytest.fixture
-async def box() -> AsyncIterator[Box]:
-    """Yield a load balancer that sends traffic to the node "web"."""
-    async with load_balancer() as box, node(box.nodes):
-        await eventually(lambda: box.phase() is Phase.ROUTING)
-        yield box
-        box.consensus.quorum = True
-
-
-async def test_a_drain_is_committed_before_its_response(box: Box) -> None:
+async def test_a_drain_is_committed_before_its_response_or_else_refused(box: Box) -> None:
     answer = await set_drain(box.api, "web", True, 3)
     assert (answer.phase, answer.drained, box.phase()) == ("draining", True, Phase.DRAINING)
     status = await fetch_cluster_status(box.api, 3)
     assert status["nodes"][0]["drained"]
     assert (await set_drain(box.api, "web", False, 3)).phase == "routing"
-
-
-async def test_a_rejected_or_uncommitted_command_says_why(box: Box) -> None:
-    with pytest.raises(RemoteError, match="no node is called wbe"):
-        await set_drain(box.api, "wbe", True, 3)
     box.consensus.quorum = False
     with pytest.raises(RemoteError, match="not committed: there is no leader"):
         await set_drain(box.api, "web", True, 3)
@@ -88,22 +70,12 @@ async def test_a_node_that_is_leaving_waits_for_its_flows() -> None:
         await eventually(lambda: session.flows == 1)
         assert box.phase() is Phase.DRAINING
         (status,) = (await fetch_cluster_status(box.api, 3))["nodes"]
-        assert (status["phase"], status["drained"], status["reason"]) == (
-            "draining",
-            False,
-            "its gale-node is stopping",
-        )
+        assert (status["phase"], status["drained"]) == ("draining", False)
+        assert status["reason"] == "its gale-node is stopping"
         assert not waiting.done()
         await eventually(lambda: messages[-1:] == ["draining: 1 flows are left"])
         box.dataplane.flows.all = []
         await asyncio.wait_for(waiting, WAIT_S)
-        box.dataplane.flows.all = [flow]
-        await eventually(lambda: session.flows == 1)
-        began_s = time.monotonic()
-        await wait_until_drained([session], hurry, 0.5, messages.append)
-        assert time.monotonic() - began_s > 0.4
-        hurry.set()
-        await asyncio.wait_for(wait_until_drained([session], hurry, 3_600, messages.append), WAIT_S)
     assert box.phase() is Phase.LEFT
 
 
@@ -118,13 +90,6 @@ async def test_a_drain_that_the_kernel_does_not_have_yet_is_waited_for(box: Box)
     await eventually(lambda: box.operator.flows_left("web") == 0)
     (part,) = (await ask(box.api, "GetDraining", pb.GetDrainingRequest(node="web"), 3)).load_balancers
     assert (part.HasField("flows"), part.flows) == (True, 0)
-
-
-async def test_a_ban_lasts_until_it_is_lifted_and_then_the_node_joins_again(box: Box) -> None:
-    banned = await ask(box.api, "SetBan", pb.SetBanRequest(node="web", on=True, why="it burns"), 3)
-    assert (banned.phase, banned.HasField("banned_until")) == ("banned", False)
-    await ask(box.api, "SetBan", pb.SetBanRequest(node="web"), 3)
-    await eventually(lambda: box.phase() is Phase.ROUTING)
 
 
 async def test_events_record_who_gave_a_command_and_why(box: Box) -> None:
@@ -178,40 +143,35 @@ async def test_following_events_shows_each_one_once_when_the_quorum_renumbers_th
 
 
 async def test_a_command_is_refused_while_an_older_load_balancer_does_not_know_it(box: Box) -> None:
-    older = Announce(0, "127.0.0.1:9091", "127.0.0.1:1", "0.1.9", SHARED, enforces=False, leads=False)
-    await box.consensus.propose(older)
+    await box.add_peer("0.1.9")
     with pytest.raises(RemoteError, match=r"127.0.0.1:9091 runs gale 0.1.9, which does not know this command"):
         await ask(box.api, "SetWeight", pb.SetWeightRequest(node="web", weight=5), 3)
     assert (await set_drain(box.api, "web", True, 3)).drained
 
 
 async def test_any_load_balancer_can_transfer_the_leadership() -> None:
-    quorum = (ADDRESS, OTHER)
-    async with load_balancer(quorum) as leader, load_balancer(quorum, OTHER) as other:
+    quorum = (ADDRESS, GONE)
+    async with load_balancer(quorum) as leader, load_balancer(quorum, GONE) as other:
         for box in (leader, other):
             box.consensus.connected, box.consensus.leader = frozenset(quorum), ADDRESS
             await leader.announced_to(box)
             await other.announced_to(box)
-        asking = asyncio.create_task(ask(other.api, "HandOver", pb.HandOverRequest(to=OTHER, why="tea"), 5))
-        await eventually(lambda: leader.consensus.leader == OTHER)
+        asking = asyncio.create_task(ask(other.api, "HandOver", pb.HandOverRequest(to=GONE, why="tea"), 5))
+        await eventually(lambda: leader.consensus.leader == GONE)
         assert not asking.done()
-        other.consensus.leader = OTHER
-        assert (await asking).leader == OTHER
-        requested = [event for event in other.consensus.state.transitions if event.after == f"to be {OTHER}"]
+        other.consensus.leader = GONE
+        assert (await asking).leader == GONE
+        requested = [event for event in other.consensus.state.transitions if event.after == f"to be {GONE}"]
         assert [event.cause for event in requested] == ["an operator asks for it: tea"]
-        assert (await ask(leader.api, "HandOver", pb.HandOverRequest(to=OTHER), 5)).leader == OTHER
+        assert (await ask(leader.api, "HandOver", pb.HandOverRequest(to=GONE), 5)).leader == GONE
 
 
 async def test_a_failed_leadership_transfer_is_recorded_as_an_event(box: Box) -> None:
     with pytest.raises(RemoteError, match="there is nobody to hand over to"):
         await ask(box.api, "HandOver", pb.HandOverRequest(why="tea"), 5)
     ordered, ended = box.consensus.state.transitions[-2:]
-    assert (ordered.after, ended.subject, ended.before, ended.after) == (
-        "to be another one",
-        "leader",
-        "to be another one",
-        ADDRESS,
-    )
+    assert ordered.after == ended.before == "to be another one"
+    assert (ended.subject, ended.after) == ("leader", ADDRESS)
     assert ended.cause.startswith("it was not handed over: there is nobody to hand over to")
     assert ended.who == ordered.who == "somebody at 127.0.0.1"
 
@@ -246,6 +206,7 @@ CASES = (
     ("node ban web --for 10m", 0, "node web: banned until 20"),
     ("node ban web --for soon", 2, "'soon': write e.g."),
     ("node ban wbe -o json", 1, '{"error": "SERVER: no node is called wbe", "code": 1}'),
+    ("node drain wbe -o yaml", 1, '{"error": "SERVER: no node is called wbe", "code": 1}'),
     ("node unban web -o json", 0, '"phase": "joining"'),
     ("events -o json", 0, '"subject": "node web"'),
     ("cluster status --strong --details", 0, "of 1 nodes healthy"),
@@ -255,11 +216,9 @@ CASES = (
 @pytest.mark.parametrize(("command", "was_sent"), [("cluster remove 127.0.0.1", False), ("node weight web 3", True)])
 async def test_without_a_quorum_a_command_says_what_to_do(monkeypatch, command: str, was_sent: bool) -> None:
     monkeypatch.setattr("gale.cli.command.PATIENCE_S", 0.01)
-    async with load_balancer(quorum=(ADDRESS, "127.0.0.2:9090")) as box, node(box.nodes):
-        await eventually(lambda: box.phase() is Phase.ROUTING)
+    async with with_node(quorum=(ADDRESS, "127.0.0.2:9090")) as box:
         box.consensus.quorum = False
         refusal = await ctl(box, command, code=1)
-        box.consensus.quorum = True
     assert refusal.startswith("gale-ctl: there is no quorum")
     assert "gale-ctl cluster recover" in refusal
     assert ("may still take effect" in refusal) == was_sent
@@ -281,6 +240,7 @@ async def test_gale_ctl_prints_the_outcome_or_one_line(box: Box) -> None:
         output = result.stderr if code else result.stdout
         assert words.replace("SERVER", str(box.api)) in output, (arguments, output)
         assert code != 1 or len(output.splitlines()) == 1
+    await eventually(lambda: box.phase() is Phase.ROUTING, "the node joins again after its ban")
 
 
 async def test_gale_ctl_as_a_program(box: Box) -> None:

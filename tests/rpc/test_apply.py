@@ -7,13 +7,13 @@ from unittest import mock
 import pytest
 
 from gale.config import EffectiveConfig, load_lb
-from gale.core.state.commands import Announce, Barrier, Configure
+from gale.core.state.commands import Barrier, Configure
 from gale.errors import RemoteError
 from gale.rpc.client import TABLES_MAX, ask, in_pieces
 from gale.rpc.v1 import api_pb2 as pb
-from tests.rpc.box import load_balancer
+from tests.rpc.box import configured
 from tests.rpc.ctl import ctl
-from tests.support.timeouts import WAIT_S, eventually
+from tests.support.timeouts import WAIT_S
 
 SAMPLE = load_lb(Path(__file__).parents[2] / "cmd/lb.toml")
 SHOP = """
@@ -27,8 +27,7 @@ check = { http = "/up", headers = { Authorization = "[bold]secret" } }
 
 @pytest.fixture
 async def box():
-    async with load_balancer(configures=True, in_force=EffectiveConfig(own_tables=SAMPLE.own_tables)) as box:
-        await eventually(lambda: box.consensus.state.revision == 1)
+    async with configured(in_force=EffectiveConfig(own_tables=SAMPLE.own_tables)) as box:
         yield box
 
 
@@ -57,14 +56,10 @@ async def test_an_unchanged_apply_at_the_present_revision_adds_no_entry(box):
     ],
 )
 async def test_new_keys_and_values_wait_for_the_last_upgrade(box, keys, shown):
-    async def announce(version):
-        shared = box.consensus.state.shared
-        await box.consensus.propose(Announce(0, "127.0.0.1:9091", "127.0.0.1:1", version, shared, False, False))
-
-    await announce("0.4.0")
+    await box.add_peer("0.4.0", shared=box.consensus.state.shared)
     await ctl(box, "service set web --port 443 --set balance=least_connections --set proxy_protocol=true")
     assert "runs gale 0.4.0, which does not know" in await ctl(box, f"service set db --port 5432 {keys}", code=1)
-    await announce("0.5.0")
+    await box.add_peer("0.5.0", shared=box.consensus.state.shared)
     await ctl(box, f"service set db --port 5432 {keys}")
     assert shown in await ctl(box, "service show db", code=1)
 
@@ -106,15 +101,11 @@ async def test_an_export_is_the_same_configuration(box, tmp_path):
 
 
 async def test_a_service_is_handed_to_the_file_once_every_load_balancer_can_follow(box):
-    async def announce(version):
-        shared = box.consensus.state.shared
-        await box.consensus.propose(Announce(0, "127.0.0.1:9091", "127.0.0.1:1", version, shared, False, False))
-
     await ctl(box, "service set web --port 81")
     await ctl(box, "service set shop --port 82 --owner team")
-    await announce("0.8.0")
+    await box.add_peer("0.8.0", shared=box.consensus.state.shared)
     assert "belongs to operator, and load balancer" in await ctl(box, "config adopt", code=1)
-    await announce("0.9.0")
+    await box.add_peer("0.9.0", shared=box.consensus.state.shared)
     assert "service web: owner operator -> lb.toml\ndry run" in await ctl(box, "config adopt --dry-run")
     assert "service web: owner operator -> lb.toml\ncommitted" in await ctl(box, "config adopt")
     assert "nothing changes" in await ctl(box, "config adopt web")
@@ -126,8 +117,7 @@ async def test_a_service_is_handed_to_the_file_once_every_load_balancer_can_foll
 async def test_a_file_is_compared_with_the_entries_of_other_owners_that_it_copies(tmp_path):
     file = tmp_path / "lb.toml"
     in_force = EffectiveConfig(SAMPLE.must_agree, own=SAMPLE.own, own_tables=SAMPLE.own_tables)
-    async with load_balancer(shared=SAMPLE.shared, configures=True, in_force=in_force) as box:
-        await eventually(lambda: box.consensus.state.revision == 1)
+    async with configured(shared=SAMPLE.shared, in_force=in_force) as box:
         file.write_text(SHOP + '[[node]]\nname = "own"\naddress = "10.0.0.5"\n')
         await ctl(box, f"apply {file}")
         file.write_text(await ctl(box, "config export"))

@@ -22,7 +22,7 @@ from gale.rpc.server import listen
 from gale.rpc.v1 import node_pb2 as pb
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
 from tests.rpc.box import ADDRESS, Box, load_balancer
-from tests.rpc.certificates import Folder
+from tests.rpc.certificates import Folder, heartbeat, started
 from tests.support.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("many servers")
@@ -43,12 +43,8 @@ class Queue(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 async def serving(box: Box, server: grpc.aio.Server) -> AsyncIterator[SelfCall]:
     add_NodeServiceServicer_to_server(NodeApi(ADDRESS, box.gate), server)
     self_call = SelfCall(server)
-    await server.start()
-    try:
-        async with asyncio.timeout(WAIT_S):
-            yield self_call
-    finally:
-        await server.stop(None)
+    async with started(server), asyncio.timeout(WAIT_S):
+        yield self_call
 
 
 async def test_a_silent_node_is_taken_out_only_when_the_queue_moves() -> None:
@@ -70,7 +66,7 @@ async def test_a_silent_node_is_taken_out_only_when_the_queue_moves() -> None:
 @pytest.mark.parametrize(("tls", "refusal"), [(False, "IPv4 only"), (True, "TLS 1.3 only")])
 async def test_the_socket_answers_self_calls_and_admits_no_node(tmp_path: Path, tls: bool, refusal: str) -> None:
     async def checks() -> AsyncIterator[pb.Check]:
-        yield pb.Check(node="web", weight=1, reports_to=1, condition=pb.CONDITION_SERVING)
+        yield heartbeat()
 
     credentials = Folder(tmp_path).load_balancer() if tls else None
     async with load_balancer() as box, serving(box, await listen([], NODE_LIMITS, credentials)) as self_call:

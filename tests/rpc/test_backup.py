@@ -13,20 +13,13 @@ from gale.core.config.config_change import FILE
 from gale.core.config.shared_config import Service, SharedConfig
 from gale.core.forwarding.ban_table import BanTable, ClientBan
 from gale.core.steps import at_once
-from gale.rpc.auth import ADMINS, ALLOWED
 from gale.rpc.management.pages import PAGE_BYTES, paginate, truncate_lines
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1.api_pb2_grpc import ManagementServiceStub
-from tests.rpc.box import Box, load_balancer
+from tests.rpc.box import Box, configured
+from tests.rpc.box import configured_box as configured_box
 from tests.rpc.ctl import ctl, run_ctl
-from tests.support.timeouts import WAIT_S, eventually
-
-
-@pytest.fixture
-async def box(tmp_path: Path):
-    async with load_balancer(configures=True, directory=tmp_path) as box:
-        await eventually(lambda: box.consensus.state.revision == 1)
-        yield box
+from tests.support.timeouts import WAIT_S
 
 
 async def test_a_restore_over_a_cluster_in_use_needs_force_and_can_be_undone(box: Box, tmp_path: Path) -> None:
@@ -70,11 +63,6 @@ async def test_without_a_quorum_only_a_local_backup_is_made(box: Box, tmp_path: 
     assert "revision 1" in await ctl(box, f"backup {tmp_path}/file --local")
 
 
-def test_only_admins_can_back_up_restore_and_export() -> None:
-    for call in ("GetBackup", "RestoreBackup", "ExportConfig"):
-        assert ALLOWED.get(f"/gale.v1.ManagementService/{call}", ADMINS) == ADMINS
-
-
 async def pages(call, request) -> list:
     result = [await call(request, timeout=WAIT_S)]
     while result[-1].next_page_token:
@@ -95,8 +83,7 @@ async def test_a_plain_client_reads_large_answers_in_pages_and_a_large_state_is_
         listed = await pages(stub.GetClientBans, pb.GetClientBansRequest(page_size=100_000))
     assert len({ban.network for page in listed for ban in page.bans}) == listed[-1].total == 45_000
     await ctl(box, f"backup {tmp_path}/file")
-    async with load_balancer(configures=True, directory=tmp_path) as new:
-        await eventually(lambda: new.consensus.state.revision == 1)
+    async with configured(directory=tmp_path) as new:
         assert "45000 banned clients" in await ctl(new, f"restore {tmp_path}/file")
         assert new.consensus.state.bans == box.consensus.state.bans
 
@@ -122,10 +109,8 @@ def test_a_long_text_is_continued_on_the_next_page() -> None:
     result = at_once(paginate(answer, 1_000))
     assert max(page.ByteSize() for page in result) <= PAGE_BYTES + 100
     assert "".join(page.tables for page in result) == answer.tables
-    assert ({page.revision for page in result}, [owner for page in result for owner in page.owners]) == (
-        {7},
-        ["a", "b"],
-    )
+    assert {page.revision for page in result} == {7}
+    assert [owner for page in result for owner in page.owners] == ["a", "b"]
 
 
 def test_the_part_of_a_load_balancer_is_continued_on_the_next_page() -> None:

@@ -10,13 +10,11 @@ from pathlib import Path
 import pytest
 
 from gale.cli.subcommands.support_bundle import COMMANDS, without_keys
-from gale.core.state.cluster_state import Phase
 from gale.net.certificates import make_ca
 from gale.rpc.client import Server
-from tests.rpc.box import ADDRESS, load_balancer, node
+from tests.rpc.box import ADDRESS, with_node
 from tests.rpc.ctl import ctl
 from tests.support.ports import free_addresses
-from tests.support.timeouts import eventually
 
 ASKED = {"status.json", "counters.json", "configuration.json", "services.json", "events.json"}
 FOUND = {"versions.json", "README.txt", "interfaces.txt", "journal.txt"}
@@ -53,8 +51,7 @@ def texts(file: Path) -> dict[str, str]:
 @pytest.mark.thorough("it waits for seconds")
 async def test_a_bundle_has_what_a_report_needs_and_no_key(tmp_path: Path, key: str) -> None:
     file = tmp_path / "bundle.tar.gz"
-    async with load_balancer() as box, node(box.nodes):
-        await eventually(lambda: box.phase() is Phase.ROUTING)
+    async with with_node() as box:
         output = await ctl(box, "support-bundle", "--file", str(file))
         assert "read it before you send it" in output
         assert "File exists" in await ctl(box, "support-bundle", "--file", str(file), code=1)

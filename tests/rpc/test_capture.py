@@ -118,9 +118,9 @@ async def test_an_older_load_balancer_is_named(box: Box, monkeypatch: pytest.Mon
         assert "not capturing: its version cannot capture packets: upgrade it" in await ctl(box, "capture --count 1")
 
 
-@pytest.mark.parametrize(
-    ("options", "complaint"),
-    [
+async def test_mistakes(box: Box) -> None:
+    prepare(box)
+    for options, complaint in (
         ("--client nobody", "client 'nobody': write e.g."),
         ("--client 198.51.100.7:40000", "without a port"),
         ("--service shop", "no service is called shop"),
@@ -128,10 +128,7 @@ async def test_an_older_load_balancer_is_named(box: Box, monkeypatch: pytest.Mon
         ("--duration soon", "write e.g."),
         ("-w /no/such/folder/file", "it cannot be written: No such file"),
         ("-w /dev/full", "it cannot be written: No space left"),
-    ],
-)
-async def test_mistakes(box: Box, options: str, complaint: str) -> None:
-    prepare(box)
-    done = await run_ctl(box, f"capture {options}", code=(1, 2))
-    (line,) = done.output.splitlines()
-    assert complaint in line
+    ):
+        done = await run_ctl(box, f"capture {options}", code=(1, 2))
+        (line,) = done.output.splitlines()
+        assert complaint in line

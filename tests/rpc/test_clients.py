@@ -14,21 +14,14 @@ from gale.core.changes import validation
 from gale.core.config.config_change import Change
 from gale.core.forwarding.ban_table import ClientBan
 from gale.core.replication.log_limits import ENTRY_MAX
-from gale.core.state.commands import Announce, AuditInfo, BanClients, Proposal, ProposalId
+from gale.core.state.commands import AuditInfo, BanClients, Proposal, ProposalId
 from gale.lb.loop.event_log import classify_stored_subject
 from gale.rpc.v1 import state_pb2
-from tests.rpc.box import SHARED, load_balancer
+from tests.rpc.box import configured_box as configured_box
 from tests.rpc.ctl import ctl
 from tests.support.timeouts import eventually
 
 MANY = [f"2001:db8:aaaa:bbbb:cccc:dddd:{number:x}:1000/120" for number in range(0x1000, 0x1000 + 700)]
-
-
-@pytest.fixture
-async def box():
-    async with load_balancer(configures=True) as box:
-        await eventually(lambda: box.consensus.state.revision == 1)
-        yield box
 
 
 def restored(state):
@@ -38,7 +31,7 @@ def restored(state):
     return reader.finish()[0]
 
 
-async def test_ban_list_unban(box):
+async def test_a_ban_is_listed_until_it_is_lifted_or_ends(box):
     assert await ctl(box, "client ban 203.0.113.0/24") == "client 203.0.113.0/24: banned until unban\n"
     assert "client 203.0.113.7: banned until 20" in await ctl(box, "client ban 203.0.113.7/32 --for 1h --why [/b]guess")
     await eventually(lambda: len(box.dataplane.view.bans) == 2)
@@ -50,13 +43,9 @@ async def test_ban_list_unban(box):
     assert "ban lifted\nstill banned as part of 203.0.113.0/24" in await ctl(box, "client unban 203.0.113.7")
     assert "no such ban" in await ctl(box, "client unban ::1")
     await eventually(lambda: len(box.dataplane.view.bans) == 1)
-
-
-async def test_a_ban_ends_by_itself(box):
-    await ctl(box, "client ban 192.0.2.1")
     await ctl(box, "client ban 2001:DB8:0::7 --for 20ms")
     await eventually(lambda: box.consensus.state.transitions[-1].cause == "the ban has ended")
-    await eventually(lambda: list(dict(box.dataplane.view.bans.items())) == ["192.0.2.1"])
+    await eventually(lambda: list(dict(box.dataplane.view.bans.items())) == ["203.0.113.0/24"])
 
 
 @pytest.mark.thorough("its input is large")
@@ -97,13 +86,13 @@ async def test_a_client_stays_banned_until_the_ban_of_its_last_owner_has_ended(b
 
 
 async def test_owners_do_not_lift_each_others_bans_during_an_upgrade(box):
-    await box.consensus.propose(Announce(0, "127.0.0.1:9091", "127.0.0.1:1", "0.4.0", SHARED, False, False))
+    await box.add_peer("0.4.0")
     await ctl(box, "client ban 192.0.2.1 --owner long --why long --for 100h")
     await ctl(box, "client ban 192.0.2.1 192.0.2.2 --owner short --why short --for 1h")
     assert owners(box) == [("192.0.2.1", ""), ("192.0.2.2", "")], "0.4.0 must reach the same state"
     await ctl(box, "client unban --all --owner short --why short")
     assert [ban.why for _, ban in box.consensus.state.bans.items()] == ["long"]
-    await box.consensus.propose(Announce(0, "127.0.0.1:9091", "127.0.0.1:1", "0.5.0", SHARED, False, False))
+    await box.add_peer("0.5.0")
     await ctl(box, "client unban 192.0.2.1 --owner long --why long")
     assert not box.consensus.state.bans
 
@@ -186,5 +175,5 @@ async def test_invalid_bans_and_lists_are_refused_in_one_line(box):
     ):
         (error,) = (await ctl(box, line, code=code)).splitlines()
         assert words in error
-    await box.consensus.propose(Announce(0, "127.0.0.1:9091", "127.0.0.1:1", "0.3.0", SHARED, False, False))
+    await box.add_peer("0.3.0")
     assert "runs gale 0.3.0" in await ctl(box, "client ban 10.0.0.1", code=1)

@@ -1,9 +1,11 @@
 """Tests a real gale-node session and real API calls against an in-memory load balancer, over gRPC on loopback."""
 
 import asyncio
+import threading
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any
 
 import grpc
@@ -16,21 +18,21 @@ from gale.core.config.shared_config import HealthPolicy
 from gale.core.state.cluster_state import Phase
 from gale.core.state.commands import Announce
 from gale.dataplane.settings import Listener
-from gale.errors import HostError, NoAnswerError, RemoteError
+from gale.errors import HostError, NoAnswerError
 from gale.net.prober import Prober
 from gale.net.rate_limit import NODE_LIMITS
+from gale.node.prepare.preparer import Preparer
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
 from gale.node.session import relevant_config
 from gale.rpc.auth import peer_address
 from gale.rpc.client import Server, fetch_cluster_status, node_link
-from gale.rpc.node_service import REASON_MAX, NodeApi, node_info
+from gale.rpc.node_service import REASON_MAX, node_info
 from gale.rpc.server import listen
 from gale.rpc.v1 import node_pb2, node_pb2_grpc
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
-from gale.runtime.clock import SystemClock
-from tests.rpc.box import ADDRESS, PRIVATE, SHARED, load_balancer, node
-from tests.support.control_loop import ControlLoop
-from tests.support.fakes import MemoryConsensus, MemoryDataplane
+from tests.rpc.box import ADDRESS, GONE, PRIVATE, SHARED, load_balancer, node, with_node
+from tests.rpc.certificates import heartbeat, started
+from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S, eventually
 
 pytestmark = pytest.mark.thorough("many servers")
@@ -45,11 +47,12 @@ async def test_a_load_balancer_may_have_a_name_that_only_the_machines_own_resolv
         await eventually(lambda: box.phase() is Phase.ROUTING)
 
 
-async def test_a_node_may_choose_the_address_that_it_calls_from() -> None:
+async def test_a_node_may_choose_the_address_that_it_calls_from_and_leaves_with_a_goodbye() -> None:
     async with load_balancer() as box:
         async with node(box.nodes, source="127.0.0.77"):
             await eventually(lambda: box.phase() is Phase.ROUTING)
-            assert box.consensus.state.nodes["web"].info.address == "127.0.0.77"
+            info = box.consensus.state.nodes["web"].info
+            assert (info.address, info.reports_to) == ("127.0.0.77", 1)
             async with node(box.nodes) as other:  # the same name from another address
                 await eventually(lambda: other.counted.refusals > 0)
                 (reason,) = box.controller.health.refusals.reasons.values()
@@ -66,17 +69,6 @@ async def test_a_source_address_of_another_machine_is_reported() -> None:
                 pass
 
 
-async def test_a_node_routes_after_its_checks_and_leaves_with_a_goodbye() -> None:
-    async with load_balancer() as box:
-        async with node(box.nodes):
-            await eventually(lambda: box.phase() is Phase.ROUTING)
-            known = box.consensus.state.nodes["web"]
-            assert (known.info.address, known.info.weight, known.info.reports_to) == ("127.0.0.1", 2, 1)
-            assert known.info.address6 == "2001:db8::11"
-        assert box.phase() is Phase.LEFT
-        assert known.fails == 0
-
-
 async def test_a_node_changes_its_weight_without_leaving() -> None:
     config = NodeConfig("web", ("",), weight=9, backup=True)  # The session keeps its addresses.
     async with load_balancer(shared=RARELY) as box, node(box.nodes) as session:
@@ -89,8 +81,7 @@ async def test_a_node_changes_its_weight_without_leaving() -> None:
 
 
 async def test_a_node_learns_a_shorter_timeout_without_failing() -> None:
-    async with load_balancer() as box, node(box.nodes):
-        await eventually(lambda: box.phase() is Phase.ROUTING)
+    async with with_node() as box:
         shared = replace(SHARED, health=replace(SHARED.health, checks_timeout_ms=240))  # less than the interval so far
         box.controller.local.announce(Announce(0, ADDRESS, "127.0.0.1:1", "0.1.0", shared, enforces=False, leads=False))
         await asyncio.sleep(1.6)  # This is 600 ms longer than the previous timeout.
@@ -99,60 +90,39 @@ async def test_a_node_learns_a_shorter_timeout_without_failing() -> None:
 
 
 async def test_a_stream_ends_if_the_settings_changed_just_before_it_began() -> None:
-    announce = Announce(0, ADDRESS, "127.0.0.1:1", gale.__version__, SHARED, enforces=False, leads=False)
-    gate = ControlLoop(announce, MemoryConsensus(ADDRESS), MemoryDataplane(), SystemClock()).heartbeats
-    api, server = NodeApi(ADDRESS, gate), grpc.aio.server()
-    port = server.add_insecure_port("127.0.0.1:0")
-    add_NodeServiceServicer_to_server(api, server)
-    await server.start()
-
     async def open_stream(revision: str, checks: int) -> grpc.aio.StreamStreamCall:
         """Open a stream, and exchange this many checks and replies on it."""
-        serving = node_pb2.CONDITION_SERVING
         stream = stub.Checks()
         for _ in range(checks):
-            await stream.write(node_pb2.Check(node="web", weight=1, reports_to=1, condition=serving, revision=revision))
+            await stream.write(heartbeat(revision=revision))
             assert await stream.read() is not grpc.aio.EOF
         return stream
 
-    try:
-        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-            stub = node_pb2_grpc.NodeServiceStub(channel)
-            stale = (await stub.GetConfig(node_pb2.GetConfigRequest())).revision
-            api.renew((), PRIVATE)
-            stream = await open_stream(stale, checks=1)
-            assert await asyncio.wait_for(stream.read(), WAIT_S) is grpc.aio.EOF
-            await open_stream((await stub.GetConfig(node_pb2.GetConfigRequest())).revision, checks=3)
-            await open_stream("", checks=3)  # Nodes before 0.5 send no revision.
-    finally:
-        await server.stop(None)
+    async with load_balancer() as box, grpc.aio.insecure_channel(box.nodes) as channel:
+        stub = node_pb2_grpc.NodeServiceStub(channel)
+        stale = (await stub.GetConfig(node_pb2.GetConfigRequest())).revision
+        box.node_api.renew((), PRIVATE[:1])
+        stream = await open_stream(stale, checks=1)
+        assert await asyncio.wait_for(stream.read(), WAIT_S) is grpc.aio.EOF
+        await open_stream((await stub.GetConfig(node_pb2.GetConfigRequest())).revision, checks=3)
+        await open_stream("", checks=3)  # Nodes before 0.5 send no revision.
 
 
-async def test_an_unhealthy_node_fails_at_once_and_returns_after_its_checks() -> None:
+async def test_an_unhealthy_node_fails_at_once_and_the_status_says_why() -> None:
     prober = Prober(Check(tcp=1), 1, 1)
     async with load_balancer(shared=RARELY) as box, node(box.nodes, prober):
         prober.record_result(None)
         await eventually(lambda: box.phase() is Phase.ROUTING)
-        prober.record_result("no answer")
-        assert prober.serving  # A single failure may be chance.
-        prober.record_result("no answer")
-        await eventually(lambda: box.phase() is Phase.FAILED)
-        prober.record_result(None)
-        await eventually(lambda: box.phase() is Phase.ROUTING)
-
-
-async def test_the_status_says_why_a_node_does_not_serve() -> None:
-    prober = Prober(Check(tcp=1), 1, 1)
-    async with load_balancer() as box, node(box.nodes, prober):
-        prober.record_result(None)
-        await eventually(lambda: box.phase() is Phase.ROUTING)
         for _ in range(2):
+            assert prober.serving  # A single failure may be chance.
             prober.record_result("no\nanswer\x1b" + "!" * 300)
         await eventually(lambda: box.phase() is Phase.FAILED)
         (known,) = (await fetch_cluster_status(box.api, 3))["nodes"]
         assert known["reason"].startswith("does not serve: the service is unhealthy: no answer !!!")
         assert known["reason"].isprintable()
         assert len(known["reason"]) == len("does not serve: ") + REASON_MAX
+        prober.record_result(None)
+        await eventually(lambda: box.phase() is Phase.ROUTING)
 
 
 async def test_a_node_learns_the_listeners_of_the_load_balancer() -> None:
@@ -185,26 +155,21 @@ async def test_a_node_that_is_not_prepared_does_not_route() -> None:
 
 
 async def test_a_node_finds_a_load_balancer_that_starts_later() -> None:
-    async with load_balancer() as gone:
-        address = gone.nodes
-    async with node(address):
-        consensus = MemoryConsensus(ADDRESS)
-        announce = Announce(0, ADDRESS, "127.0.0.1:1", "0.1.0", SHARED, enforces=False, leads=False)
-        controller = ControlLoop(announce, consensus, MemoryDataplane(), SystemClock())
+    (address,) = free_addresses(1)
+    async with load_balancer() as box, AsyncExitStack() as later, node(address) as session:
+        await eventually(lambda: session.failure)
         server = await listen([address], NODE_LIMITS)
-        add_NodeServiceServicer_to_server(NodeApi(ADDRESS, controller.heartbeats), server)
-        await server.start()
-        loop = asyncio.create_task(controller.run())
-        await eventually(lambda: "web" in consensus.state.nodes and consensus.state.nodes["web"].phase is Phase.ROUTING)
-    loop.cancel()
-    await server.stop(None)
-
-
-async def test_the_status_has_the_documented_fields() -> None:
-    other = "127.0.0.1:9091"
-    async with load_balancer((ADDRESS, other)) as box, node(box.nodes):
+        add_NodeServiceServicer_to_server(box.node_api, server)
+        await later.enter_async_context(started(server))
         await eventually(lambda: box.phase() is Phase.ROUTING)
+
+
+async def test_the_status_has_the_documented_fields_and_needs_no_quorum() -> None:
+    async with with_node((ADDRESS, GONE)) as box:
         status = await fetch_cluster_status(box.api, 3)
+        box.consensus.quorum = False
+        alone = await fetch_cluster_status(box.api, 3)
+    assert (alone["leader"], alone["quorum"], alone["nodes"][0]["phase"]) == (None, False, "routing")
     lists = {"load_balancers", "nodes", "degraded", "unheld", "voters"}
     texts = {"leader", "asked", "recover_on", "not_recoverable"}
     assert set(status) == {"term", "quorum", "generation", "applied_index", *texts, *lists}
@@ -239,7 +204,7 @@ async def test_the_status_has_the_documented_fields() -> None:
         "withdrawn": [],
         "routed_clients": None,
     }
-    assert (remote["address"], remote["role"]) == (other, "unreachable")
+    assert (remote["address"], remote["role"]) == (GONE, "unreachable")
     assert "is gale-lb running there?" in remote["reason"]
     since = status["nodes"][0].pop("since")
     assert timedelta(0) <= datetime.now(UTC) - datetime.fromisoformat(since) < timedelta(seconds=10)
@@ -262,21 +227,6 @@ async def test_the_status_has_the_documented_fields() -> None:
             "state": "routing",
         }
     ]
-
-
-async def test_without_a_quorum_status_says_so_and_still_answers() -> None:
-    async with load_balancer() as box, node(box.nodes):
-        await eventually(lambda: box.phase() is Phase.ROUTING)
-        box.consensus.quorum = False
-        status = await fetch_cluster_status(box.api, 3)
-        box.consensus.quorum = True
-    assert (status["leader"], status["quorum"]) == (None, False)
-    assert status["nodes"][0]["phase"] == "routing"
-
-
-async def test_a_refused_connection_is_a_one_line_error() -> None:
-    with pytest.raises(RemoteError, match=r"127\.0\.0\.1:1: no connection: is gale-lb running there"):
-        await fetch_cluster_status(Server("127.0.0.1:1"), 2)
 
 
 async def test_a_port_in_use_is_a_one_line_error() -> None:
@@ -306,23 +256,16 @@ async def test_a_port_in_use_is_a_one_line_error() -> None:
     ],
 )
 def test_a_malformed_check_is_refused(change: dict[str, Any], words: str) -> None:
-    good: dict[str, Any] = {"node": "web", "weight": 1, "reports_to": 1, "condition": node_pb2.CONDITION_SERVING}
-    assert node_info(node_pb2.Check(**good), "10.0.0.1").id == "web"
     with pytest.raises(ValueError, match=words):
-        node_info(node_pb2.Check(**{**good, **change}), "10.0.0.1")
+        node_info(heartbeat(**change), "10.0.0.1")
 
 
 def test_an_ipv6_address_is_normalised() -> None:
-    check = node_pb2.Check(
-        node="web", weight=1, reports_to=1, condition=node_pb2.CONDITION_SERVING, address6="2001:DB8:0::11"
-    )
-    assert node_info(check, "10.0.0.1").address6 == "2001:db8::11"
+    assert node_info(heartbeat(address6="2001:DB8:0::11"), "10.0.0.1").address6 == "2001:db8::11"
 
 
 async def test_a_quiet_check_gets_a_reply_only_when_the_status_changes() -> None:
-    serving = node_pb2.Check(
-        node="web", weight=1, reports_to=1, condition=node_pb2.CONDITION_SERVING, services=["default"], quiet=True
-    )
+    check = partial(heartbeat, services=["default"], quiet=True)
     async with load_balancer() as box, grpc.aio.insecure_channel(box.nodes) as channel:
         stream, phases = node_pb2_grpc.NodeServiceStub(channel).Checks(), []
 
@@ -332,17 +275,12 @@ async def test_a_quiet_check_gets_a_reply_only_when_the_status_changes() -> None
 
         listening = asyncio.create_task(listen_in())
         for _ in range(8):
-            await stream.write(serving)
+            await stream.write(check())
             await asyncio.sleep(0.1)
         await eventually(lambda: phases[-1:] == ["routing"])
         assert phases == ["unknown", "joining", "routing"]
         for changes in ({"quiet": False}, {"weight": 2}, {"condition": node_pb2.CONDITION_GOODBYE}):
-            check = node_pb2.Check()
-            check.CopyFrom(serving)
-            check.MergeFrom(node_pb2.Check(**changes))
-            if not changes.get("quiet", True):
-                check.quiet = False
-            await stream.write(check)
+            await stream.write(check(**changes))
             await asyncio.sleep(0.1)
         await listening
         assert box.consensus.state.nodes["web"].info.weight == 2
@@ -394,3 +332,29 @@ async def test_an_agent_does_not_doubt_a_port_that_has_answered() -> None:
             await eventually(lambda: bool(session.phase))
         await eventually(lambda: "no connection" in session.failure)
     assert "node_port" not in session.failure
+
+
+@pytest.mark.parametrize("reloads", [False, True])
+async def test_a_node_stays_healthy_while_it_prepares_for_a_change(reloads, monkeypatch):
+    """Preparing the machine can take longer than `checks_timeout`."""
+    began, may_end, prepare = threading.Event(), threading.Event(), Preparer.prepare
+
+    def prepare_slowly(preparer, configs):
+        began.set()
+        may_end.wait(WAIT_S)
+        return prepare(preparer, configs)
+
+    async with load_balancer() as box, node(box.nodes) as session:
+        await eventually(lambda: box.phase() is Phase.ROUTING)
+        monkeypatch.setattr(Preparer, "prepare", prepare_slowly)
+        if reloads:
+            session.reload(replace(session._config, services=("default",)))
+        box.node_api.renew((), ("127.0.0.1",))
+        try:
+            await eventually(began.is_set)
+            await asyncio.sleep(2 * SHARED.health.checks_timeout_ms / 1_000)
+            assert box.phase() is Phase.ROUTING
+            assert box.consensus.state.nodes["web"].info.services == ()
+        finally:
+            may_end.set()
+        await eventually(lambda: box.consensus.state.nodes["web"].info.services == session._config.services)

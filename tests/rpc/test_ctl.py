@@ -3,10 +3,9 @@
 import asyncio
 import json
 import os
-import pty
 import socket
 import threading
-from collections.abc import AsyncIterator
+from asyncio.subprocess import PIPE
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
@@ -20,24 +19,17 @@ from gale.cli.ctl import main as gale_ctl
 from gale.cli.lab import main as gale_lab
 from gale.cli.lb import main as gale_lb
 from gale.cli.node import main as gale_node
-from gale.core.state.cluster_state import Phase
 from gale.errors import NoAnswerError
 from gale.rpc.client import Server
-from tests.rpc.box import Box, load_balancer, node
+from tests.rpc.box import Box, load_balancer
+from tests.rpc.box import box_with_node as box_with_node
 from tests.rpc.ctl import ctl, run_ctl
+from tests.rpc.pseudo_terminal import in_terminal
 from tests.support.ctl import PROGRAM, Ctl
 from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S, eventually
 
-HOME = b"\x1b[H"
-
-
-@pytest.fixture
-async def box() -> AsyncIterator[Box]:
-    """Yield a load balancer that sends traffic to the node "web"."""
-    async with load_balancer() as box, node(box.nodes):
-        await eventually(lambda: box.phase() is Phase.ROUTING)
-        yield box
+HOME = "\x1b[H"
 
 
 async def test_json_and_yaml_say_the_same(box: Box) -> None:
@@ -46,23 +38,18 @@ async def test_json_and_yaml_say_the_same(box: Box) -> None:
     assert yaml.safe_load(await ctl(box, "node", "list", "-o", "yaml")) == plain
 
 
+async def watch(box: Box, line: str) -> asyncio.subprocess.Process:
+    words = [*line.split(), "--watch=0.1", "--server", str(box.api)]
+    return await asyncio.create_subprocess_exec(*PROGRAM, *words, stdout=PIPE, stderr=PIPE)
+
+
 @pytest.mark.thorough("it starts another Python")
-@pytest.mark.parametrize("output", ["json", "yaml"])
-async def test_watch_repeats_a_query_until_it_is_stopped_and_survives_errors(output: str) -> None:
-    async with load_balancer() as box:
-        words = ["cluster", "status", "--watch=0.1", "--timeout", "5", "-o", output, "--server", str(box.api)]
-        program = await asyncio.create_subprocess_exec(
-            *PROGRAM,
-            *words,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE,
-        )
-        assert program.stdout
-        assert program.stderr
-        async with asyncio.timeout(WAIT_S):
-            begin = b"---\n" if output == "yaml" else b"{"
-            lines = [await program.stdout.readline() for _ in range(3)]
-            assert lines[0].startswith(begin)
+@pytest.mark.parametrize(("output", "begin"), [("json", b"{"), ("yaml", b"---\n")])
+async def test_watch_repeats_a_query_until_it_is_stopped_and_survives_errors(output: str, begin: bytes) -> None:
+    async with load_balancer() as box, asyncio.timeout(WAIT_S):
+        program = await watch(box, f"cluster status --timeout 5 -o {output}")
+        lines = [await program.stdout.readline() for _ in range(3)]
+        assert lines[0].startswith(begin)
     async with asyncio.timeout(WAIT_S):  # the load balancer is gone
         for _ in range(2):
             assert json.loads(await program.stderr.readline())["code"] == NoAnswerError.exit_code
@@ -71,11 +58,21 @@ async def test_watch_repeats_a_query_until_it_is_stopped_and_survives_errors(out
     assert program.returncode == 0
 
 
+@pytest.mark.thorough("it starts another Python")
+async def test_watched_counters_have_rates_from_the_second_reading_on(box: Box) -> None:
+    program = await watch(box, "counters -o json")
+    async with asyncio.timeout(WAIT_S):
+        lines = [json.loads(await program.stdout.readline()) for _ in range(3)]
+        program.send_signal(2)
+        _, errors = await program.communicate()
+    assert (program.returncode, errors) == (0, b"")
+    assert [line["load_balancers"][0]["seconds"] is None for line in lines] == [True, False, False]
+
+
 async def test_exit_codes_distinguish_unhealthy_wrong_usage_and_no_answer(box: Box) -> None:
     box.consensus.quorum = False
     assert "NO QUORUM" in await ctl(box, "cluster", "status", code=1)
     box.consensus.quorum = True
-    assert "no node is called wbe" in await ctl(box, "node", "drain", "wbe", code=1)
     assert "'xml' is not one of" in await ctl(box, "node", "list", "-o", "xml", code=2)
     nowhere = Server(free_addresses(1)[0])
     error = await ctl(nowhere, "node", "list", code=3)
@@ -118,13 +115,6 @@ def close_each(server: socket.socket) -> None:
             connection, _ = server.accept()
             connection.recv(1)
             connection.close()
-
-
-async def test_an_error_is_one_line_of_json_for_scripts(box: Box) -> None:
-    for output in ("json", "yaml"):
-        error = await ctl(box, "node", "drain", "wbe", "-o", output, code=1)
-        assert yaml.safe_load(error) == {"error": f"{box.api}: no node is called wbe", "code": 1}
-        assert error.count("\n") == 1
 
 
 @pytest.mark.parametrize(
@@ -181,70 +171,42 @@ def test_the_hints_of_the_lab_have_its_prefix() -> None:
 
 @pytest.mark.thorough("it starts another Python")
 async def test_watch_overwrites_the_previous_output_without_clearing_the_terminal(box: Box) -> None:
-    master, slave = pty.openpty()
-    try:
-        program = await asyncio.create_subprocess_exec(
-            *PROGRAM,
-            *("node", "list", "--watch=0.1", "--server", str(box.api)),
-            stdout=slave,
-            env={**os.environ, "TERM": "xterm-256color", "COLUMNS": "200"},
-        )
-        shown = b""
-        async with asyncio.timeout(WAIT_S):
-            while shown.count(HOME) < 3:
-                shown += await asyncio.to_thread(os.read, master, 1 << 16)
+    async with in_terminal(box, "node list --watch=0.1") as (terminal, program):
+        await eventually(lambda: terminal.text.count(HOME) >= 3)
         program.send_signal(2)
         assert await asyncio.wait_for(program.wait(), WAIT_S) == 0
-    finally:
-        os.close(master)
-        os.close(slave)
-    assert b"\x1b[2J" not in shown
-    _, reading, *_ = shown.split(HOME)
-    lines = reading.removesuffix(b"\x1b[J").split(b"\r\n")[:-1]
+    assert "\x1b[2J" not in terminal.text
+    _, reading, *_ = terminal.text.split(HOME)
+    lines = reading.removesuffix("\x1b[J").split("\r\n")[:-1]
     assert len(lines) == 2
-    assert all(line.endswith(b"\x1b[K") for line in lines)
+    assert all(line.endswith("\x1b[K") for line in lines)
 
 
 @pytest.mark.thorough("it starts another Python")
 @pytest.mark.parametrize(("variables", "coloured"), [({}, True), ({"NO_COLOR": "1"}, False)])
 async def test_colours_are_for_terminals(box: Box, variables: dict[str, str], coloured: bool) -> None:
-    plain = {name: value for name, value in os.environ.items() if name not in ("NO_COLOR", "FORCE_COLOR")}
-    master, slave = pty.openpty()
-    try:
-        program = await asyncio.create_subprocess_exec(
-            *PROGRAM,
-            *("node", "list", "--server", str(box.api)),
-            stdout=slave,
-            env={**plain, "TERM": "xterm-256color", "COLUMNS": "200", **variables},
-        )
+    async with in_terminal(box, "node list", variables=variables) as (terminal, program):
         assert await asyncio.wait_for(program.wait(), WAIT_S) == 0
-        shown = os.read(master, 1 << 16)
-    finally:
-        os.close(master)
-        os.close(slave)
-    assert b"web" in shown
-    assert (b"\x1b[32m" in shown) == coloured
-    assert b"\x1b[" not in (await ctl(box, "node", "list")).encode()
+        await eventually(lambda: "web" in terminal.text and "healthy" in terminal.text)
+    assert ("\x1b[32m" in terminal.text) == coloured
+    assert "\x1b[" not in await ctl(box, "node", "list")
 
 
-@pytest.mark.parametrize(
-    ("verb", "begun", "name"),
-    [
+async def test_names_are_completed(box: Box) -> None:
+    for verb, begun, name in (
         ("node drain", "w", "web"),
         ("service show", "d", "default"),
         ("flows list --service", "def", "default"),
         ("cluster transfer", "127", "127.0.0.1"),
-    ],
-)
-async def test_names_are_completed(box: Box, verb: str, begun: str, name: str) -> None:
-    words = ["gale-ctl", *verb.split()[:2], "--server", str(box.api), *verb.split()[2:], begun]
-    variables = {
-        "_GALE_CTL_COMPLETE": "bash_complete",
-        "COMP_WORDS": " ".join(words),
-        "COMP_CWORD": str(len(words) - 1),
-    }
-    done = await asyncio.to_thread(Ctl(environment=variables).run, "")
-    assert done.stdout == f"plain,{name}\n"
+    ):
+        words = ["gale-ctl", *verb.split()[:2], "--server", str(box.api), *verb.split()[2:], begun]
+        variables = {
+            "_GALE_CTL_COMPLETE": "bash_complete",
+            "COMP_WORDS": " ".join(words),
+            "COMP_CWORD": str(len(words) - 1),
+        }
+        done = await asyncio.to_thread(Ctl(environment=variables).run, "")
+        assert done.stdout == f"plain,{name}\n"
 
 
 @pytest.mark.parametrize(
@@ -257,15 +219,13 @@ async def test_names_are_completed(box: Box, verb: str, begun: str, name: str) -
     ],
 )
 def test_an_argument_that_is_not_utf8_is_a_usage_error(words: tuple[str, ...], named: str) -> None:
-    ended = Ctl().run(*words, code=None)
-    assert ended.returncode == 2
+    ended = Ctl().run(*words, code=2)
     assert f"invalid value for '{named}'" in ended.stderr
     assert "is not UTF-8" in ended.stderr
 
 
 def test_gale_server_must_be_utf8_too() -> None:
-    ended = Ctl(environment={"GALE_SERVER": "unix:/tmp/gr\udcfcn"}).run("cluster status", code=None)
-    assert ended.returncode == 2
+    ended = Ctl(environment={"GALE_SERVER": "unix:/tmp/gr\udcfcn"}).run("cluster status", code=2)
     assert "is not UTF-8" in ended.stderr
 
 
@@ -275,10 +235,10 @@ def test_a_path_need_not_be_utf8(tmp_path: Path) -> None:
     assert (directory / "ca.crt").exists()
 
 
-@pytest.mark.parametrize("user", ["jürgen", "j\udcfcrgen", "o neill\n"])
-async def test_any_user_name_works(box: Box, monkeypatch: pytest.MonkeyPatch, user: str) -> None:
-    monkeypatch.setenv("SUDO_USER", user)
-    assert "web" in await ctl(box, "node", "list")
+async def test_any_user_name_works(box: Box, monkeypatch: pytest.MonkeyPatch) -> None:
+    for user in ("jürgen", "j\udcfcrgen", "o neill\n"):
+        monkeypatch.setenv("SUDO_USER", user)
+        assert "web" in await ctl(box, "node", "list")
 
 
 async def test_host_names_are_resolved_by_the_system_resolver(box: Box) -> None:

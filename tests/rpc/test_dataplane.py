@@ -2,24 +2,23 @@
 
 import asyncio
 import json
+import re
 import socket
-from collections.abc import AsyncIterator
 from dataclasses import replace
 
 import pytest
 
 from gale.core.config.shared_config import Service
-from gale.core.state.cluster_state import NodeInfo, Phase
-from gale.core.state.commands import Announce
+from gale.core.state.cluster_state import NodeInfo
 from gale.errors import DataplaneError, RemoteError
 from gale.rpc.client import Server, ask, fetch_cluster_status
 from gale.rpc.management.dataplane import explanations_to_dicts
 from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Counters, Explanation, FlowEntry, Header, PacketQuery, Traffic
-from tests.rpc.box import ADDRESS, GONE, SHARED, Box, load_balancer, node
+from tests.rpc.box import ADDRESS, GONE, SHARED, Box, load_balancer, pair
+from tests.rpc.box import box_with_node_and_silent_peer as box_with_node_and_silent_peer
 from tests.rpc.ctl import ctl
-from tests.support.ctl import PROGRAM
 from tests.support.fakes import MemoryDataplane
 from tests.support.timeouts import WAIT_S, eventually
 
@@ -42,24 +41,10 @@ OPENED = Explanation(
 KNOWN = replace(OPENED, verdict="forwarded", flow=FlowEntry(40_001, "established", 2.5))
 
 
-@pytest.fixture
-async def box() -> AsyncIterator[Box]:
-    """Yield a load balancer that sends traffic to the node "web". A second one in its quorum does not answer."""
-    async with load_balancer((ADDRESS, GONE)) as box, node(box.nodes):
-        await eventually(lambda: box.phase() is Phase.ROUTING)
-        yield box
-
-
-def request(question: PacketQuery, here: bool = False) -> pb.ExplainRequest:
-    return pb.ExplainRequest(
-        source=question.source,
-        source_port=question.source_port,
-        destination=question.destination,
-        destination_port=question.destination_port,
-        protocol=question.protocol,
-        server_name=question.server_name,
-        here=here,
-    )
+async def explained(box: Box, question: PacketQuery = MIDDLE, here: bool = False, timeout_s: float = 3) -> list[dict]:
+    fields = ("source", "source_port", "destination", "destination_port", "protocol", "server_name")
+    request = pb.ExplainRequest(here=here, **{name: getattr(question, name) for name in fields})
+    return explanations_to_dicts((await ask(box.api, "Explain", request, timeout_s)).load_balancers)
 
 
 async def test_counters_have_names_and_come_from_every_load_balancer(box: Box) -> None:
@@ -80,8 +65,7 @@ async def test_counters_have_names_and_come_from_every_load_balancer(box: Box) -
 
 async def test_a_packet_is_explained_as_part_of_its_flow_or_else_as_a_first_packet(box: Box) -> None:
     box.dataplane.explanations = {MIDDLE: NO_FLOW, FIRST: OPENED}
-    answer = await ask(box.api, "Explain", request(MIDDLE), 3)
-    mine, gone = explanations_to_dicts(answer.load_balancers)
+    mine, gone = await explained(box)
     assert mine == {
         "warning": "",
         "limit": "",
@@ -106,25 +90,13 @@ async def test_a_packet_is_explained_as_part_of_its_flow_or_else_as_a_first_pack
     assert (gone["address"], gone["verdict"]) == (GONE, "")
     assert "no connection" in gone["error"]
     box.dataplane.explanations[MIDDLE] = KNOWN
-    (known,) = explanations_to_dicts((await ask(box.api, "Explain", request(MIDDLE, here=True), 3)).load_balancers)
+    (known,) = await explained(box, here=True)
     assert (known["opening"], known["verdict"]) == (False, "forwarded")
     assert known["flow"] == {"source_port": 40_001, "state": "established", "quiet_s": 2.5}
 
 
-async def test_steps_that_a_packet_does_not_reach_are_absent(box: Box) -> None:
-    (part,) = explanations_to_dicts((await ask(box.api, "Explain", request(MIDDLE, here=True), 3)).load_balancers)
-    assert (part["verdict"], part["slot"], part["node"], part["flow"], part["headers"]) == (
-        "no_service",
-        None,
-        "",
-        None,
-        [],
-    )
-
-
-@pytest.mark.parametrize(
-    ("question", "words"),
-    [
+async def test_an_invalid_packet_is_refused(box: Box) -> None:
+    for question, words in (
         (replace(MIDDLE, source="x"), "'x' does not appear to be an IPv4 or IPv6 address: write e.g. 192.0.2.1"),
         (
             replace(MIDDLE, destination="2001:db8::1"),
@@ -136,23 +108,10 @@ async def test_steps_that_a_packet_does_not_reach_are_absent(box: Box) -> None:
         (replace(MIDDLE, server_name="*.example"), "a client sends no wildcard"),
         (replace(MIDDLE, server_name="\x1b[2J"), "server name '\\x1b[2J': not a server name"),
         (replace(MIDDLE, protocol="udp", server_name="a.example"), "gale reads server names only in TCP"),
-    ],
-)
-async def test_an_invalid_packet_is_refused(box: Box, question: PacketQuery, words: str) -> None:
-    with pytest.raises(RemoteError, match="refused: ") as refusal:
-        await ask(box.api, "Explain", request(question), 3)
-    assert words in str(refusal.value)
-
-
-async def test_verify_reports_differences_once_and_repairs_them(box: Box) -> None:
-    box.dataplane.differences = ("node 1: address 10.0.0.9 instead of 10.0.0.1", "slots of default: 3 differ")
-    answer = await ask(box.api, "VerifyDataplane", pb.VerifyDataplaneRequest(), 3)
-    mine, gone = parts_to_dicts(answer)
-    assert mine == {"address": ADDRESS, "error": "", "differences": [*answer.load_balancers[0].differences]}
-    assert len(mine["differences"]) == 2
-    assert "no connection" in gone["error"]
-    again = await ask(box.api, "VerifyDataplane", pb.VerifyDataplaneRequest(here=True), 3)
-    assert parts_to_dicts(again) == [{"address": ADDRESS, "error": "", "differences": []}]
+    ):
+        with pytest.raises(RemoteError, match="refused: ") as refusal:
+            await explained(box, question)
+        assert words in str(refusal.value)
 
 
 async def test_a_kernel_error_appears_in_that_load_balancers_part(box: Box, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,23 +125,22 @@ async def test_a_kernel_error_appears_in_that_load_balancers_part(box: Box, monk
 
 async def test_two_load_balancers_each_explain_for_themselves() -> None:
     """The load balancer that is asked finds the other through the API address that it announced."""
-    async with load_balancer((ADDRESS, GONE)) as asked, load_balancer((ADDRESS, GONE), me=GONE) as other:
-        await other.announced_to(asked)
+    async with pair() as (asked, _):
         asked.dataplane.explanations = {MIDDLE: KNOWN}
-        answer = await ask(asked.api, "Explain", request(MIDDLE), 3)
-        first, second = explanations_to_dicts(answer.load_balancers)
-        assert (first["address"], first["verdict"]) == (ADDRESS, "forwarded")
-        assert (second["address"], second["verdict"], second["error"]) == (GONE, "no_service", "")
+        first, second = await explained(asked)
+    assert (first["address"], first["verdict"]) == (ADDRESS, "forwarded")
+    assert (second["address"], second["verdict"], second["error"]) == (GONE, "no_service", "")
+    steps_not_reached = second["slot"], second["node"], second["flow"], second["headers"]
+    assert steps_not_reached == (None, "", None, [])
 
 
 async def test_a_hanging_load_balancer_does_not_delay_an_explanation() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         async with load_balancer((ADDRESS, GONE)) as box:
             there = f"127.0.0.1:{silent.getsockname()[1]}"
-            await box.consensus.propose(Announce(0, GONE, there, "0.1.0", SHARED, False, False))
+            await box.add_peer("0.1.0", api=there)
             async with asyncio.timeout(WAIT_S):
-                answer = await ask(box.api, "Explain", request(MIDDLE), 30)
-    mine, other = explanations_to_dicts(answer.load_balancers)
+                mine, other = await explained(box, timeout_s=30)
     assert mine["verdict"] == "no_service"
     assert other["error"] == f"{there}: no answer in time: is that machine up, and is the port open in its firewall?"
 
@@ -215,14 +173,7 @@ async def test_gale_ctl_explains(box: Box, flowless: str) -> None:
     v6 = PacketQuery("2001:db8::1", 1, "2001:db8::10", 53, "udp")
     box.dataplane.explanations = {MIDDLE: replace(NO_FLOW, verdict=flowless), FIRST: OPENED, v6: KNOWN}
     table = await ctl(box, "explain", "192.0.2.1:40000", "203.0.113.10:8080")
-    for words in (
-        "opened",
-        "first packet of a new flow",
-        "the first of a flow",
-        "default, l4",
-        "77",
-        "web at 127.0.0.1",
-    ):
+    for words in (OPENED.verdict, OPENED.meaning, "the first of a flow", "default, l4", "77", "web at 127.0.0.1"):
         assert words in table
     assert "no connection" in table
     result = json.loads(
@@ -231,13 +182,13 @@ async def test_gale_ctl_explains(box: Box, flowless: str) -> None:
     assert [part["verdict"] for part in result["load_balancers"]] == ["forwarded", ""]
 
 
-@pytest.mark.parametrize("client", ["192.0.2.1", "2001:db8::1", "[2001:DB8::1]"])
-async def test_gale_ctl_chooses_the_port_of_a_client(box: Box, client: str) -> None:
+async def test_gale_ctl_chooses_the_port_of_a_client(box: Box) -> None:
     v6 = PacketQuery("2001:db8::1", 40_000, "2001:db8::10", 53)
     box.dataplane.explanations = {MIDDLE: KNOWN, v6: KNOWN}
-    target = "[2001:db8::10]:53" if ":" in client else "203.0.113.10:8080"
-    result = json.loads(await ctl(box, "explain", client, target, "-o", "json"))
-    assert (result["load_balancers"][0]["verdict"], result["source_port"]) == ("forwarded", 40_000)
+    for client in ("192.0.2.1", "2001:db8::1", "[2001:DB8::1]"):
+        target = "[2001:db8::10]:53" if ":" in client else "203.0.113.10:8080"
+        result = json.loads(await ctl(box, "explain", client, target, "-o", "json"))
+        assert (result["load_balancers"][0]["verdict"], result["source_port"]) == ("forwarded", 40_000)
 
 
 @pytest.mark.parametrize(
@@ -303,29 +254,16 @@ async def test_gale_ctl_counts_with_rates(box: Box) -> None:
     assert "opened" not in table
 
 
-async def test_gale_ctl_watches_until_it_is_stopped(box: Box) -> None:
-    command = [*PROGRAM, "counters", "--watch", "0.1", "-o", "json"]
-    program = await asyncio.create_subprocess_exec(
-        *command, "--server", str(box.api), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
-    )
-    assert program.stdout
-    async with asyncio.timeout(WAIT_S):
-        lines = [json.loads(await program.stdout.readline()) for _ in range(3)]
-        program.send_signal(2)
-        _, err = await program.communicate()
-    assert (program.returncode, err) == (0, b"")
-    assert [line["load_balancers"][0]["seconds"] is None for line in lines] == [True, False, False]
-
-
 async def test_gale_ctl_verifies_and_its_exit_code_says_whether_something_differed() -> None:
     async with load_balancer() as box:
         await eventually(lambda: bool(box.dataplane.attachments))  # it has verified by then
-        box.dataplane.differences = ("node 1: gone",)
-        assert f"{ADDRESS}: repaired: node 1: gone" in await ctl(box, "dataplane", "verify", code=1)
+        box.dataplane.differences = differences = ("node 1: gone", "slots of default: 3 differ")
+        shown = await ctl(box, "dataplane", "verify", code=1)
+        assert all(f"{ADDRESS}: repaired: {difference}" in shown for difference in differences)
         assert f"{ADDRESS}: no differences" in await ctl(box, "dataplane", "verify")
         result = json.loads(await ctl(box, "dataplane", "verify", "-o", "json"))
         assert result == {"load_balancers": [{"address": ADDRESS, "error": "", "differences": []}]}
 
 
 async def test_a_load_balancer_that_does_not_answer_is_not_verified(box: Box) -> None:
-    assert f"{GONE}: " in await ctl(box, "dataplane", "verify", code=1)
+    assert re.search(f"{GONE}: .*no connection", await ctl(box, "dataplane", "verify", code=1))

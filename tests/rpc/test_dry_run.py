@@ -9,16 +9,17 @@ import pytest
 
 from gale.cli.ctl import main
 from gale.core.cluster.roster import VOTER, Roster, RosterEntry
-from gale.core.state.commands import AddJoinToken, Admit, Announce, Assign, NotServing, Report, SetRoster
+from gale.core.state.commands import AddJoinToken, Admit, NotServing, Report, SetRoster
 from gale.errors import RefusedError
 from gale.rpc.client import ask
 from gale.rpc.management.previews import PreviewMethods
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Flow
-from tests.rpc.box import ADDRESS, load_balancer
+from tests.rpc.box import ADDRESS, configured, load_balancer
 from tests.rpc.ctl import ctl
-from tests.rpc.floating import FLOATING, OTHER, PUBLIC, TERM
-from tests.rpc.members import TEN_LINES, A, B, C, passes, two_services
+from tests.rpc.floating import FLOATING, OTHER, PUBLIC, assign
+from tests.rpc.members import TEN_LINES, A, B, C, passes
+from tests.rpc.members import two_services as two_services
 from tests.rpc.wireguard import FakeWireGuard
 from tests.support.timeouts import WAIT_S, eventually
 
@@ -62,12 +63,6 @@ DRY_RUNS = {
 }
 
 
-@pytest.fixture
-async def box(monkeypatch):
-    async with two_services(monkeypatch) as box:
-        yield box
-
-
 def commands(group: click.Group, path: str = "") -> Iterator[tuple[str, set[str]]]:
     """Yield every command with its options."""
     context = click.Context(group)
@@ -100,8 +95,8 @@ async def test_a_dry_run_describes_the_change_and_commits_nothing():
             roster = roster.with_entry(RosterEntry(address, address, VOTER))
             await consensus.propose(SetRoster(0, roster))
         # A newer version would have to confirm that it has the flows of the address.
-        await consensus.propose(Announce(0, OTHER, str(box.api), "0.5.0", shared, False, False))
-        await consensus.propose(Assign(0, PUBLIC, consensus.state.floating[PUBLIC].index, ADDRESS, TERM, True, "new"))
+        await box.add_peer("0.5.0", api=str(box.api), shared=shared)
+        await assign(box)
         await consensus.propose(Admit(0, "guest", "A" * 43 + "=", "10.99.0.9"))
         await consensus.propose(AddJoinToken(0, "0123abcd", "node", bytes(32), 1 << 30))
         box.dataplane.flows.all = [Flow("192.0.2.9", 40_000, "tcp", "api", PUBLIC, 8000, 1, 2_000, "established", 0.0)]
@@ -126,8 +121,7 @@ async def test_a_dry_run_of_a_recovery_does_not_recover(box):
 
 async def test_an_older_load_balancer_refuses_a_dry_run_and_still_takes_the_command(monkeypatch):
     monkeypatch.delattr(PreviewMethods, "PreviewCommand")
-    async with load_balancer(shared=TEN_LINES, configures=True) as box:
-        await eventually(lambda: box.consensus.state.revision == 1)
+    async with configured(shared=TEN_LINES) as box:
         await passes(box)
         assert "needs gale 0.6" in await ctl(box, f"node ban {A} --dry-run", code=1)
         assert box.phase(A) == "routing"

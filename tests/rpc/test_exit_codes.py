@@ -2,30 +2,22 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
 
 import pytest
 
-import gale
 from gale.core.state.cluster_state import Phase
-from gale.core.state.commands import Announce, Assign, SetAlive
+from gale.core.state.commands import SetAlive
 from gale.errors import ConsensusError, ErrorKind, RefusedError
 from gale.rpc.calls import PreconditionError
 from gale.rpc.client import ask
 from gale.rpc.v1 import api_pb2 as pb
-from tests.rpc.box import ADDRESS, SHARED, Box, load_balancer, node
+from tests.rpc.box import ADDRESS, SHARED, Box, configured, load_balancer, node
+from tests.rpc.box import configured_box as configured_box
 from tests.rpc.ctl import run_ctl
-from tests.rpc.floating import FLOATING, OTHER, PUBLIC, TERM
+from tests.rpc.floating import FLOATING, OTHER, PUBLIC, assign
 from tests.support.timeouts import WAIT_S, eventually
 
 PATIENT = ("--timeout", str(WAIT_S))
-
-
-@pytest.fixture
-async def box() -> AsyncIterator[Box]:
-    async with load_balancer(configures=True) as box:
-        await eventually(lambda: box.consensus.state.config_in_log)
-        yield box
 
 
 @pytest.mark.parametrize("command", ["service set db --port 5432", "client ban 192.0.2.7", "config undo"])
@@ -135,13 +127,12 @@ async def announce_other(box: Box, shared, api: str, alive: bool) -> None:
     """Add a load balancer to the log whose API does not answer."""
     box.consensus.connected = frozenset({ADDRESS, OTHER} if alive else {ADDRESS})
     box.consensus.leader = OTHER  # A leader would move the address away from a lost holder.
-    await box.consensus.propose(Announce(0, OTHER, api, gale.__version__, shared, False, False))
+    await box.add_peer(api=api, shared=shared)
     await box.consensus.propose(SetAlive(0, OTHER, alive))
 
 
 async def test_a_change_does_not_wait_for_a_load_balancer_that_is_down() -> None:
-    async with load_balancer(quorum=(ADDRESS, OTHER), configures=True) as box:
-        await eventually(lambda: box.consensus.state.config_in_log)
+    async with configured(quorum=(ADDRESS, OTHER)) as box:
         await announce_other(box, SHARED, "127.0.0.1:1", alive=False)
         done = await run_ctl(box, "service", "set", "web", "--port", "81", *PATIENT)
     assert done.returncode == 0
@@ -151,8 +142,7 @@ async def test_a_change_does_not_wait_for_a_load_balancer_that_is_down() -> None
 @pytest.mark.thorough("it waits for a timeout")
 async def test_a_slow_load_balancer_is_not_called_unreachable() -> None:
     silent = await asyncio.start_server(lambda reader, writer: None, "127.0.0.1", 0)
-    async with silent, load_balancer(quorum=(ADDRESS, OTHER), configures=True) as box:
-        await eventually(lambda: box.consensus.state.config_in_log)
+    async with silent, configured((ADDRESS, OTHER)) as box:
         await announce_other(box, SHARED, f"127.0.0.1:{silent.sockets[0].getsockname()[1]}", alive=True)
         done = await run_ctl(box, "service", "set", "web", "--port", "81", "--timeout", "3")
     assert done.returncode == 1
@@ -175,8 +165,7 @@ async def test_a_drain_needs_the_count_of_every_load_balancer_that_forwards(shar
         await eventually(lambda: box.phase() is Phase.ROUTING and (not holder or box.consensus.state.floating))
         await announce_other(box, shared, "127.0.0.1:1", alive)
         if holder:
-            index = box.consensus.state.floating[PUBLIC].index
-            await box.consensus.propose(Assign(0, PUBLIC, index, holder, TERM, True, "it is new"))
+            await assign(box, holder)
         await run_ctl(box, "node", "drain", "web")
         await eventually(lambda: box.operator.flows_left("web") == 0)
         done = await run_ctl(box, "node", "drain", "web", "--wait", "--within", "1ms")
@@ -200,7 +189,7 @@ async def test_a_transfer_has_failed_if_a_third_load_balancer_was_elected() -> N
     third = "127.0.0.1:9092"
     async with load_balancer(quorum=(ADDRESS, OTHER, third)) as box:
         box.consensus.connected |= {OTHER, third}
-        await box.consensus.propose(Announce(0, OTHER, "127.0.0.1:1", gale.__version__, SHARED, False, False))
+        await box.add_peer()
         box.operator.hand_over = lambda to: box.consensus.hand_over(third)
         done = await run_ctl(box, "cluster", "transfer", OTHER)
     assert (done.returncode, done.stdout) == (1, f"leader {third}: it was elected instead of {OTHER}\n")

@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-import gale
 from gale.core.floating.flow_sharing import NEVER_MS
-from gale.core.state.commands import Announce, Assign, Barrier, MoveAddress, Release
+from gale.core.state.commands import Barrier, MoveAddress, Release
 from gale.errors import RemoteError
 from gale.lb.floating import flow_receiver, flow_sender
 from gale.net.identities import Role
@@ -26,12 +25,11 @@ from gale.rpc.source_address import copy_stream
 from gale.rpc.v1 import flows_pb2 as pb
 from gale.rpc.v1.api_pb2 import MoveAddressRequest
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
-from gale.runtime.clock import SystemClock
 from gale.types import SHARED_FLOW_SIZE, FlowSyncMessage, MirrorToken, SharedFlows
 from tests.rpc.box import ADDRESS, Box, load_balancer
-from tests.rpc.certificates import Folder, echo, serving
+from tests.rpc.certificates import Folder, echo, serving, started
 from tests.rpc.ctl import run_ctl
-from tests.rpc.floating import FLOATING, OTHER, PUBLIC, TERM
+from tests.rpc.floating import FLOATING, OTHER, PUBLIC, assign, grant_lease
 from tests.support.fakes import MemorySharing
 from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S, eventually
@@ -46,11 +44,8 @@ async def api(holder: Box, address: str, credentials: Credentials | None = None)
     """Serve the holder's API at this address, the way gale-lb does."""
     server = await listen([address], API_LIMITS, credentials)
     add_ManagementServiceServicer_to_server(ManagementApi(holder.operator, QUORUM, 1, credentials), server)
-    await server.start()
-    try:
+    async with started(server):
         yield
-    finally:
-        await server.stop(None)
 
 
 @pytest.fixture
@@ -66,10 +61,6 @@ async def next_holder() -> AsyncIterator[Box]:
 def holder(next_holder: Box) -> Box:
     grant_lease(next_holder)
     return next_holder
-
-
-def grant_lease(box: Box) -> None:
-    box.consensus.leases.ends_ms[box.consensus.state.floating[PUBLIC].index] = SystemClock().monotonic_ms() + 60_000
 
 
 @asynccontextmanager
@@ -96,9 +87,19 @@ async def introduce(box: Box, other: str, address: str) -> None:
     """Announce the other load balancer in the log, and assign the address to the first one."""
     await eventually(lambda: PUBLIC in box.consensus.state.floating)
     box.consensus.connected |= {other}
-    await box.consensus.propose(Announce(0, other, address, gale.__version__, FLOATING, False, False))
-    index = box.consensus.state.floating[PUBLIC].index
-    await box.consensus.propose(Assign(0, PUBLIC, index, ADDRESS, TERM, True, "it is new"))
+    await box.add_peer(address=other, api=address, shared=FLOATING)
+    await assign(box)
+
+
+@asynccontextmanager
+async def receiver_of(holder: Box, link: asyncio.Event | None = None) -> AsyncIterator[Box]:
+    (address,) = free_addresses(1)
+    async with api(holder, address), receiver(address, link) as other:
+        yield other
+
+
+async def move_to(other: Box):
+    return await ask(other.api, "MoveAddress", MoveAddressRequest(address=PUBLIC, to=OTHER), WAIT_S)
 
 
 def flows(message: FlowSyncMessage) -> set[int]:
@@ -146,10 +147,9 @@ def test_a_message_is_read_as_it_was_written() -> None:
 
 async def test_a_new_holder_sends_every_flow_again(next_holder: Box) -> None:
     """The previous holder may have sent some flows only to the new one."""
-    (address,) = free_addresses(1)
     own = next_holder.dataplane.sharing
     own.open(*range(100))
-    async with api(next_holder, address), receiver(address) as other:
+    async with receiver_of(next_holder) as other:
         await eventually(
             lambda: other.dataplane.sharing.adopted == own.own and not other.consensus.leases.ineligible_reason
         )
@@ -163,8 +163,7 @@ async def test_a_holder_with_an_expired_lease_does_not_claim_to_have_sent_every_
     """The kernel omits its flows until the lease is renewed, and receivers would consider them ended."""
     holder.dataplane.sharing.open(*range(100))
     await eventually(lambda: holder.controller.local_status().leases)
-    index = holder.consensus.state.floating[PUBLIC].index
-    holder.consensus.leases.ends_ms[index] = SystemClock().monotonic_ms() + 200
+    grant_lease(holder, 200)
     holder.floating.extend_leases()  # A lease that is already over would not be written.
     await eventually(lambda: not holder.controller.local_status().leases)
     (address,) = free_addresses(1)
@@ -183,9 +182,8 @@ async def test_a_load_balancer_is_ready_once_it_has_the_holders_flows(
     monkeypatch.setattr(flow_sender, "MESSAGE_FLOWS", 100)
     monkeypatch.setattr(flow_sender, "REST_S", 0.02)
     monkeypatch.setattr("gale.runtime.runner.SLICE_S", 0.0)
-    (address,) = free_addresses(1)
     holder.dataplane.sharing.open(*range(5_000))
-    async with api(holder, address), receiver(address) as other:
+    async with receiver_of(holder) as other:
         status = other.controller.local_status
         await eventually(lambda: status().not_ready_reasons == (f"it has not received all flows from {ADDRESS} yet",))
         await eventually(lambda: not status().not_ready_reasons)
@@ -195,18 +193,15 @@ async def test_a_load_balancer_is_ready_once_it_has_the_holders_flows(
 @pytest.mark.parametrize("missed_failover", [False, True])
 async def test_a_move_waits_for_the_flows_that_its_target_has_just_missed(holder: Box, missed_failover: bool) -> None:
     """The target was cut off for less than a second. If it held the address until then, its log still says so."""
-    (address,), link = free_addresses(1), asyncio.Event()
+    link = asyncio.Event()
     link.set()
-    async with api(holder, address), receiver(address, link) as other:
+    async with receiver_of(holder, link) as other:
         log, propose = other.consensus, other.consensus.propose
-
-        async def assign(to: str) -> None:
-            await propose(Assign(0, PUBLIC, log.state.floating[PUBLIC].index, to, TERM, True, "silent"))
 
         async def catch_up_and_propose(command):
             if isinstance(command, Barrier | MoveAddress):
                 log.propose = propose
-                await assign(ADDRESS)
+                await assign(other, ADDRESS)
             return await propose(command)
 
         def is_ordered() -> bool:
@@ -220,17 +215,15 @@ async def test_a_move_waits_for_the_flows_that_its_target_has_just_missed(holder
         link.clear()
         holder.dataplane.sharing.open(7)
         if missed_failover:
-            await assign(OTHER)
+            await assign(other, OTHER)
             log.propose = catch_up_and_propose
-        moving = asyncio.create_task(
-            ask(other.api, "MoveAddress", MoveAddressRequest(address=PUBLIC, to=OTHER), WAIT_S)
-        )
+        moving = asyncio.create_task(move_to(other))
         await asyncio.sleep(0.3)
         assert not is_ordered()
         link.set()
         await eventually(is_ordered)
         assert 7 in other.dataplane.sharing.adopted
-        await assign(OTHER)  # The holder has a log of its own here, so it cannot release the address.
+        await assign(other, OTHER)  # The holder has a log of its own here, so it cannot release the address.
         assert (await moving).holder == OTHER
 
 
@@ -239,12 +232,11 @@ async def test_a_move_is_refused_if_the_address_would_not_work_on_its_target(
     holder: Box, monkeypatch: pytest.MonkeyPatch, reason: str, is_temporary: bool
 ) -> None:
     monkeypatch.setattr("gale.rpc.management.addresses.CONFIRMATION_TIMEOUT_S", 0.5)
-    (address,) = free_addresses(1)
-    async with api(holder, address), receiver(address) as other:
+    async with receiver_of(holder) as other:
         status = replace(other.operator.local_status(), ineligible={PUBLIC: reason})
         monkeypatch.setattr(other.operator, "local_status", lambda: status)
         with pytest.raises(RemoteError, match=rf"would not work on {OTHER} \({reason}\)") as refusal:
-            await ask(other.api, "MoveAddress", MoveAddressRequest(address=PUBLIC, to=OTHER), WAIT_S)
+            await move_to(other)
         assert refusal.value.temporary == is_temporary
         assert not any(isinstance(proposal.command, MoveAddress) for proposal in other.consensus.log)
 
@@ -255,11 +247,10 @@ async def test_a_move_waits_for_a_target_that_would_give_the_address_away(
 ) -> None:
     for limit in ("CONFIRMATION_TIMEOUT_S", "MOVE_S"):
         monkeypatch.setattr(f"gale.rpc.management.addresses.{limit}", WAIT_S)
-    (address,) = free_addresses(1)
-    async with api(holder, address), receiver(address) as other:
-        log, request = other.consensus, MoveAddressRequest(address=PUBLIC, to=OTHER)
+    async with receiver_of(holder) as other:
+        log = other.consensus
         setattr(other.dataplane, obstacle, True)
-        moving = asyncio.create_task(ask(other.api, "MoveAddress", request, WAIT_S))
+        moving = asyncio.create_task(move_to(other))
         await asyncio.sleep(1.5)
         assert not log.state.floating[PUBLIC].to
         setattr(other.dataplane, obstacle, False)

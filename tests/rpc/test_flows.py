@@ -8,17 +8,15 @@ import pytest
 from structlog.testing import capture_logs
 
 from gale.core.flows.flow_rules import EndCause, EndedFlow, Reason
-from gale.core.state.cluster_state import Phase
 from gale.errors import RemoteError
 from gale.rpc import client
-from gale.rpc.client import ask, operator_link
+from gale.rpc.client import ask
 from gale.rpc.management.flows import parse_client
 from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Flow
-from tests.rpc.box import ADDRESS, GONE, Box, load_balancer, node
+from tests.rpc.box import ADDRESS, GONE, Box, with_node
 from tests.rpc.ctl import ctl
-from tests.support.timeouts import eventually
 
 FLOW = Flow("198.51.100.7", 40_000, "tcp", "default", "203.0.113.10", 80, 1, 40_001, "established", 2.5)
 ORPHAN = replace(FLOW, client_port=40_002, node=None, state="opening")
@@ -28,8 +26,7 @@ SIX = replace(FLOW, client="2001:db8::7", address="2001:db8::80")
 @pytest.fixture
 async def box() -> AsyncIterator[Box]:
     """Yield a load balancer that sends traffic to the node "web". A second one in its quorum does not answer."""
-    async with load_balancer((ADDRESS, GONE)) as box, node(box.nodes):
-        await eventually(lambda: box.phase() is Phase.ROUTING)
+    async with with_node((ADDRESS, GONE)) as box:
         box.dataplane.flows.all = [FLOW, ORPHAN, SIX]
         yield box
 
@@ -65,31 +62,26 @@ async def test_flows_are_counted_by_service_node_and_state(box: Box) -> None:
     ]
 
 
-async def test_chosen_flows_are_killed_and_that_is_logged(box: Box) -> None:
-    choice = pb.FlowChoice(client="198.51.100.7:40000", state="established")
+async def test_chosen_flows_are_killed_and_the_log_and_an_event_name_the_operator(box: Box) -> None:
+    request = pb.KillFlowsRequest(
+        choice=pb.FlowChoice(client="198.51.100.7:40000", node="web", state="established"), why="they hang"
+    )
     with capture_logs() as lines:
-        mine, gone = parts_to_dicts(await ask(box.api, "KillFlows", pb.KillFlowsRequest(choice=choice), 3))
+        mine, gone = parts_to_dicts(await ask(replace(box.api, user="anna"), "KillFlows", request, 3))
     assert (mine["killed"], gone["killed"], box.dataplane.flows.all) == (1, 0, [ORPHAN, SIX])
+    assert box.dataplane.flows.cause == "anna at 127.0.0.1: they hang"
     (line,) = [line for line in lines if line["event"] == "flows killed by order"]
-    assert (line["flows"], line["client"], line["who"]) == (1, "198.51.100.7:40000", "somebody at 127.0.0.1")
+    assert (line["flows"], line["client"], line["who"]) == (1, "198.51.100.7:40000", "anna at 127.0.0.1")
+    await ask(box.api, "KillFlows", request, 3)  # There are none any more, which is no event.
+    (event,) = [event for event in box.consensus.state.transitions if event.subject == "flows"]
+    assert (event.before, event.after) == ("1 of client 198.51.100.7:40000, node web, state established", "killed")
+    assert (event.cause, event.who) == ("an operator ends them: they hang", "anna at 127.0.0.1")
     output = await ctl(box, "flows", "kill", "--node", "web", code=1)  # one did not answer
     assert f"{ADDRESS}: 1 flows killed" in output
     assert "or --all for all flows" in await ctl(box, "flows", "kill", code=2)
     assert "cannot be combined" in await ctl(box, "flows", "kill", "--all", "--node", "web", code=2)
     await ctl(box, "flows", "kill", "--all", code=1)
     assert box.dataplane.flows.all == []
-
-
-async def test_killing_flows_is_an_event_that_names_the_operator(box: Box) -> None:
-    async with operator_link(replace(box.api, user="anna")) as link:
-        request = pb.KillFlowsRequest(choice=pb.FlowChoice(node="web", state="established"), why="they hang")
-        await link.ask("KillFlows", request, 3)
-        await link.ask("KillFlows", request, 3)  # there are none any more, which is no event
-    event = box.consensus.state.transitions[-1]
-    assert (event.subject, event.before, event.after) == ("flows", "2 of node web, state established", "killed")
-    assert (event.cause, event.who) == ("an operator ends them: they hang", "anna at 127.0.0.1")
-    assert box.consensus.state.transitions[-2].subject != "flows"
-    assert (box.dataplane.flows.killed, box.dataplane.flows.cause) == (2, "anna at 127.0.0.1: they hang")
 
 
 async def test_an_operator_learns_why_a_client_was_reset(box: Box) -> None:
@@ -121,7 +113,6 @@ async def test_without_a_quorum_flows_are_killed_and_the_missing_event_is_logged
     before = len(box.consensus.state.transitions)
     with capture_logs() as lines:
         await ask(box.api, "KillFlows", pb.KillFlowsRequest(), 3)
-    box.consensus.quorum = True
     assert box.dataplane.flows.all == []
     assert len(box.consensus.state.transitions) == before
     by_event = {line["event"]: line for line in lines}
@@ -139,18 +130,18 @@ async def test_a_forwarded_command_keeps_its_author(box: Box) -> None:
     assert box.consensus.state.transitions[-1].subject != "flows"
 
 
-@pytest.mark.parametrize(
-    ("choice", "words"),
-    [
+async def test_a_filter_for_something_unknown_is_refused(box: Box) -> None:
+    for choice, words in (
         ({"node": "wbe"}, "no node is called wbe"),
         ({"service": "wbe"}, "no service is called wbe: there are default"),
         ({"state": "open"}, "state 'open': opening or established or ended"),
         ({"client": "198.51.100.7/24"}, "client '198.51.100.7/24': write e.g."),
-    ],
-)
-async def test_a_filter_for_something_unknown_is_refused(box: Box, choice: dict[str, str], words: str) -> None:
-    with pytest.raises(RemoteError, match=f"refused: {words}"):
-        await ask(box.api, "CountFlows", pb.CountFlowsRequest(choice=pb.FlowChoice(**choice)), 3)
+        ({"client": "2001:db8::7%" + "x" * 20_000}, r"client '2001:db8::7%x+': write e\.g\."),
+    ):
+        for method, request in (("CountFlows", pb.CountFlowsRequest), ("KillFlows", pb.KillFlowsRequest)):
+            with pytest.raises(RemoteError, match=f"refused: {words}"):
+                await ask(box.api, method, request(choice=pb.FlowChoice(**choice)), 3)
+        assert box.dataplane.flows.all == [FLOW, ORPHAN, SIX]
 
 
 @pytest.mark.parametrize(
@@ -180,13 +171,6 @@ def test_an_invalid_client_filter_gives_a_short_error(text: str) -> None:
     with pytest.raises(ValueError, match=r"write e\.g\.") as refused:
         parse_client(text)
     assert len(str(refused.value)) < 200
-
-
-async def test_an_overlong_client_filter_kills_no_flows(box: Box) -> None:
-    choice = pb.FlowChoice(client="2001:db8::7%" + "x" * 20_000)
-    with pytest.raises(RemoteError, match=r"refused: client '2001:db8::7%x+': write e\.g\."):
-        await ask(box.api, "KillFlows", pb.KillFlowsRequest(choice=choice), 3)
-    assert box.dataplane.flows.all == [FLOW, ORPHAN, SIX]
 
 
 async def test_a_response_that_is_too_long_says_so(box: Box, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,16 +22,11 @@ from gale.net.tls import Credentials
 from gale.node.renewal import renew_if_due
 from tests.rpc.box import load_balancer
 from tests.rpc.ctl import ctl
-from tests.rpc.joining import HOUR_MS, LB, WEB, Cluster, ago, joinable_cluster, tls_files
+from tests.rpc.joining import HOUR_MS, LB, WEB, Cluster, ago, tls_files
+from tests.rpc.joining import joinable_cluster as joinable_cluster
 from tests.support.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("many servers")
-
-
-@pytest.fixture
-async def cluster(tmp_path, monkeypatch):
-    async with joinable_cluster(tmp_path, monkeypatch) as cluster:
-        yield cluster
 
 
 async def test_a_node_gets_a_certificate_for_its_own_key_and_no_secret(cluster: Cluster, tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 import json
 import tomllib
-from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,11 +18,11 @@ from gale.core.config.shared_config import SharedConfig, label
 from gale.core.dns.expansion import expanded
 from gale.core.replication.log_limits import check_entry
 from gale.core.state.cluster_state import Answer
-from gale.core.state.commands import Announce, Configure, Proposal, ProposalId
+from gale.core.state.commands import Configure, Proposal, ProposalId
 from gale.core.steps import at_once
-from tests.rpc.box import ADDRESS, GONE, SHARED, Box, load_balancer
+from tests.rpc.box import ADDRESS, Box
+from tests.rpc.box import configured_box as configured_box
 from tests.rpc.ctl import ctl, run_ctl
-from tests.support.timeouts import eventually
 
 A, B = "10.0.0.5", "10.0.0.6"
 OFFICES = [f"2001:db80:1234:{0x1000 + number:x}:9abc:def0:1234:5678" for number in range(1_000)]
@@ -36,13 +35,6 @@ LIMITED = PLAIN | {
     "exempt_clients": OFFICES,
     "on_limit": "report",
 }
-
-
-@pytest.fixture
-async def box(tmp_path: Path) -> AsyncIterator[Box]:
-    async with load_balancer(configures=True, directory=tmp_path) as box:
-        await eventually(lambda: box.consensus.state.revision == 1)
-        yield box
 
 
 def written(folder: Path) -> Path:
@@ -95,26 +87,21 @@ def test_each_address_of_a_host_name_gets_the_maximum() -> None:
     assert [(member.node, member.max_connections) for member in shared.services[0].members] == [(A, 7), (B, 7)]
 
 
-@pytest.mark.parametrize(
-    "edit",
-    [
+async def test_a_cluster_with_an_older_load_balancer_refuses_each_key(box: Box) -> None:
+    await box.add_peer("0.8.0")
+    await ctl(box, f"service set db --port 5432 --node {A}")
+    before = box.consensus.state.revision
+    for edit in (
         "service change db max_connections=5",
         "service change db client_max_connections=5",
         "service change db client_max_rate=30/3s",
         "service change db exempt_clients=10.1.0.0/16",
         "service change db on_limit=report",
         f"member add db {A} --set max_connections=5",
-    ],
-)
-async def test_a_cluster_with_an_older_load_balancer_refuses_each_key(edit: str) -> None:
-    async with load_balancer((ADDRESS, GONE), configures=True) as box:
-        await eventually(lambda: box.consensus.state.revision == 1)
-        await box.consensus.propose(Announce(0, GONE, "127.0.0.1:1", "0.8.0", SHARED, False, False))
-        await ctl(box, f"service set db --port 5432 --node {A}")
-        before = box.consensus.state.revision
+    ):
         (line,) = (await run_ctl(box, edit, code=1)).stderr.splitlines()
         assert line.endswith("runs gale 0.8.0, which does not know this key: upgrade it first")
-        assert box.consensus.state.revision == before
+    assert box.consensus.state.revision == before
 
 
 def test_only_a_service_that_uses_a_key_gets_another_hash() -> None:

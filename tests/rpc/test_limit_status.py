@@ -11,7 +11,7 @@ import pytest
 from gale.core.config.listed_node import ListedNode
 from gale.core.config.service import read_service
 from gale.core.config.shared_config import HealthPolicy, SharedConfig
-from gale.core.state.commands import Announce, Passed, Report
+from gale.core.state.commands import Passed, Report
 from gale.core.state.listed_nodes import info_of
 from gale.rpc.auth import called_by_node
 from gale.rpc.fanout import Fanout
@@ -22,9 +22,8 @@ from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Explanation, LimitUsage, PacketQuery, PacketSample
 from gale.web.http import Request
 from gale.web.site import Site
-from tests.rpc.box import ADDRESS, GONE, Box, load_balancer
+from tests.rpc.box import ADDRESS, GONE, Box, configured
 from tests.rpc.ctl import ctl
-from tests.support.timeouts import eventually
 
 A, B = "10.0.0.5", "10.0.0.6"
 GREEDY, MODEST, NETWORK = "198.51.100.1", "198.51.100.2", "2001:db8:1:2::/64"
@@ -44,16 +43,12 @@ async def pair(**keys: object) -> AsyncIterator[tuple[Box, Box]]:
     """Yield two load balancers with the service `db`. The first one can call the second."""
     services = read_service(DB | keys), read_service({"name": "plain", "port": 80, "nodes": [A]})
     shared = SharedConfig(HealthPolicy(3, 600_000), services, nodes=(ListedNode(A, A), ListedNode(B, B)))
-    async with (
-        load_balancer((ADDRESS, GONE), shared=shared, configures=True) as asked,
-        load_balancer((ADDRESS, GONE), GONE, shared, configures=True) as other,
-    ):
+    async with configured((ADDRESS, GONE), shared=shared) as asked, configured((ADDRESS, GONE), GONE, shared) as other:
         for box in (asked, other):
-            await eventually(lambda box=box: box.consensus.state.revision == 1)
             passed = tuple(Passed(info_of(node, 1), 3) for node in shared.nodes)
             await box.consensus.propose(Report(0, box.controller.address, passed))
             box.operator.sample_packets = AsyncMock(return_value=[])
-        await asked.consensus.propose(Announce(0, GONE, other.api.address, "0.9.0", shared, False, False))
+        await asked.add_peer(api=other.api.address, shared=shared)
         yield asked, other
 
 

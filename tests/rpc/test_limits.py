@@ -13,8 +13,8 @@ from gale.errors import RemoteError
 from gale.net.rate_limit import CHECKS_BURST, CHECKS_PER_S, NODE_LIMITS, Limits
 from gale.rpc.client import Server, fetch_local_status, node_link
 from gale.rpc.v1 import node_pb2
-from tests.rpc.certificates import HeartbeatReceiver, echo, serving
-from tests.support.timeouts import WAIT_S
+from tests.rpc.certificates import HeartbeatReceiver, echo, heartbeat, serving
+from tests.support.timeouts import WAIT_S, eventually
 
 FLOOD_S = 3.0
 
@@ -31,7 +31,7 @@ async def test_a_flood_of_checks_is_held_back_at_its_sender(streams: int) -> Non
     async def every_third_of_a_second() -> AsyncIterator[node_pb2.Check]:
         while True:
             sent.append(gate.checks.get("flood", 0))
-            yield node_pb2.Check(node="well", weight=1, reports_to=1, condition=node_pb2.CONDITION_SERVING)
+            yield heartbeat(node="well")
             await asyncio.sleep(0.33)
 
     sent: list[int] = []
@@ -72,11 +72,9 @@ async def test_an_address_cannot_have_more_open_calls_than_its_limit() -> None:
     limits = Limits(calls_per_s=1_000, burst=1_000, open_per_source=2, open_total=100, connections=100)
     async with serving(None, handler, limits=limits) as address, grpc.aio.insecure_channel(address) as channel:
         calls = [asyncio.ensure_future(as_code(channel)) for _ in range(5)]
-        async with asyncio.timeout(WAIT_S):
-            while sum(call.done() for call in calls) < 3:
-                await asyncio.wait(calls, timeout=0.05, return_when=asyncio.FIRST_COMPLETED)
-            released.set()
-            codes = [await call for call in calls]
+        await eventually(lambda: sum(call.done() for call in calls) >= 3)
+        released.set()
+        codes = [await call for call in calls]
     assert codes.count(grpc.StatusCode.OK) == 2
     assert codes.count(grpc.StatusCode.RESOURCE_EXHAUSTED) == 3
 

@@ -22,10 +22,11 @@ from gale.rpc import auth, local_users
 from gale.rpc.auth import WithoutCertificate
 from gale.rpc.local_users import LocalUsers
 from gale.rpc.management.service import ManagementApi
-from gale.rpc.node_service import NodeApi
 from gale.rpc.server import listen
+from gale.rpc.source_address import copy_stream
 from gale.rpc.v1 import api_pb2, api_pb2_grpc, node_pb2, node_pb2_grpc
 from tests.rpc.box import ADDRESS, load_balancer
+from tests.rpc.certificates import started
 from tests.support.ports import free_addresses
 from tests.support.timeouts import WAIT_S
 
@@ -117,16 +118,11 @@ async def test_the_group_counts_as_primary_and_as_supplementary_group(monkeypatc
 async def channel_of(user: int, address: str, path: Path) -> AsyncIterator[grpc.aio.Channel]:
     """Yield a gRPC channel whose TCP connection belongs to this user."""
 
-    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while data := await reader.read(1 << 16):
-            writer.write(data)
-        writer.close()
-
     async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         outgoing = socket_of(user)
         outgoing.connect(("127.0.0.1", int(address.rpartition(":")[2])))
         answers, requests = await asyncio.open_connection(sock=outgoing)
-        await asyncio.gather(copy(reader, requests), copy(answers, writer), return_exceptions=True)
+        await asyncio.gather(copy_stream(reader, requests), copy_stream(answers, writer))
 
     async with await asyncio.start_unix_server(relay, path), grpc.aio.insecure_channel(f"unix:{path}") as channel:
         yield channel
@@ -153,9 +149,8 @@ async def test_other_users_can_only_query(tmp_path: Path, monkeypatch: pytest.Mo
     async with load_balancer() as box:
         server = await listen([address], API_LIMITS, plain=WithoutCertificate(address, LocalUsers(lambda: trusts_all)))
         api_pb2_grpc.add_ManagementServiceServicer_to_server(ManagementApi(box.operator, (ADDRESS,), 1), server)
-        node_pb2_grpc.add_NodeServiceServicer_to_server(NodeApi(ADDRESS, box.gate), server)
-        await server.start()
-        try:
+        node_pb2_grpc.add_NodeServiceServicer_to_server(box.node_api, server)
+        async with started(server):
             async with channel_of(NOBODY.pw_uid, address, tmp_path / "nobody") as channel:
                 denied = await refused(channel)
                 assert {"ApplyConfig", "ExportConfig", "SetClientBans", "Checks", "FollowFlows"} <= denied
@@ -167,8 +162,6 @@ async def test_other_users_can_only_query(tmp_path: Path, monkeypatch: pytest.Mo
             trusts_all = False
             async with channel_of(0, address, tmp_path / "root") as channel:
                 assert await refused(channel) == set()
-        finally:
-            await server.stop(None)
 
 
 @pytest.mark.parametrize("option", [socket.SO_REUSEADDR, socket.SO_REUSEPORT])

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import sys
 from dataclasses import replace
 from unittest import mock
 
@@ -18,18 +17,12 @@ from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Explanation, Flow, Header, PacketQuery
 from tests.rpc.box import ADDRESS
 from tests.rpc.ctl import ctl
-from tests.rpc.members import A, B, C, passes, two_services
-from tests.rpc.pseudo_terminal import OWN_TERMINAL, Terminal
-from tests.support.ctl import PROGRAM
+from tests.rpc.members import A, B, C, passes
+from tests.rpc.members import two_services as two_services
+from tests.rpc.pseudo_terminal import in_terminal
 from tests.support.timeouts import WAIT_S, eventually
 
 pytestmark = pytest.mark.thorough("many servers")
-
-
-@pytest.fixture
-async def box(monkeypatch):
-    async with two_services(monkeypatch) as box:
-        yield box
 
 
 def serving(box, service="default"):
@@ -288,14 +281,7 @@ async def test_only_a_node_that_is_gone_is_removed(box):
 @pytest.mark.release
 async def test_a_terminal_is_asked_and_a_script_is_not(box):
     async def run(words, *answers, meanwhile=None, **streams):
-        terminal = Terminal(200)
-        program = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-c", OWN_TERMINAL, *PROGRAM, *words.split()),
-            **{"stdin": terminal.slave, "stdout": terminal.slave, "stderr": terminal.slave, **streams},
-            start_new_session=True,
-            env={**os.environ, "GALE_SERVER": str(box.api)},
-        )
-        try:
+        async with in_terminal(box, words, **streams) as (terminal, program):
             for asked, answer in enumerate(answers, 1):
                 await eventually(lambda asked=asked: terminal.text.count("[y/N]") == asked)
                 if meanwhile and asked == 1:
@@ -304,10 +290,6 @@ async def test_a_terminal_is_asked_and_a_script_is_not(box):
             code = await asyncio.wait_for(program.wait(), WAIT_S)
             await eventually(lambda: "warning: " in terminal.text)
             return code, terminal.text
-        finally:
-            if program.returncode is None:
-                program.kill()
-            terminal.close()
 
     for answer in (b"\n", b"\x03", b"\x04"):  # Enter, Ctrl-C and Ctrl-D
         assert (await run("service remove api", answer))[0] == 1

@@ -11,10 +11,10 @@ from gale.cli.command import Session
 from gale.cli.subcommands.events import fetch, follow_for_people
 from gale.core.state.cluster_state import Transition
 from gale.rpc.client import operator_link
-from gale.web.http import Request
 from gale.web.site import Site
 from tests.rpc.box import ADDRESS, GONE, Box, load_balancer, node
 from tests.rpc.ctl import ctl
+from tests.rpc.web import json_at
 from tests.support.timeouts import eventually
 
 PEER = "127.0.0.2:9090"
@@ -59,7 +59,7 @@ async def test_a_failed_server_is_one_event_for_people_and_two_in_json(box: Box)
         "member db",
         "node db",
     ]
-    page = json.loads(b"".join((await Site(box.operator, {}).answer(Request("GET", "/page.json"))).pieces))
+    page = await json_at(Site(box.operator, {}))
     assert [row["text"] for row in page["wording"]["events"] if " db " in row["text"]] == [DIED]
     assert [row["subject"] for row in page["events"][:2]] == ["node db", "member db"]
 
@@ -90,8 +90,7 @@ async def test_repeats_are_counted_for_people_and_listed_in_json(box: Box) -> No
     events = json.loads(await ctl(box, "events --last 5 -o json"))
     assert [event["after"] for event in events] == ["routing", "draining", "routing", "draining", "routing"]
     assert events[0]["cause"] == f"3 checks passed at {ADDRESS}"
-    page = await Site(box.operator, {}).answer(Request("GET", "/page.json"))
-    rows = json.loads(b"".join(page.pieces))["wording"]["events"][:3]
+    rows = (await json_at(Site(box.operator, {})))["wording"]["events"][:3]
     assert [row["times"] for row in rows] == [2, 2, 1]
     assert joined.endswith(rows[2]["text"])
 

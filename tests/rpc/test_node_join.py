@@ -26,19 +26,14 @@ from gale.node.status_line import has_joined, status_line
 from gale.rpc.client import Server
 from tests.rpc.certificates import Folder, serving
 from tests.rpc.ctl import run_ctl
-from tests.rpc.joining import WEB, Cluster, ago, joinable_cluster
+from tests.rpc.joining import WEB, Cluster, ago
+from tests.rpc.joining import joinable_cluster as joinable_cluster
 from tests.support.ctl import Ctl, Finished
 from tests.support.ports import free_addresses
 from tests.support.timeouts import eventually
 
 OWN_SETTINGS = '\n# The shop needs this.\n[health]\nhttp = "http://127.0.0.1:81/up"\n'
 HEALTHY = "web-1: healthy at 1 of 1 load balancers"
-
-
-@pytest.fixture
-async def cluster(tmp_path, monkeypatch):
-    async with joinable_cluster(tmp_path, monkeypatch) as cluster:
-        yield cluster
 
 
 @pytest.fixture

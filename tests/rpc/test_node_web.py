@@ -15,12 +15,9 @@ from gale.node.prepare.preparer import PreparationLoop, Preparer
 from gale.node.prepare.undo_log import UndoFile
 from gale.node.session import LoadBalancerSession
 from gale.rpc.client import Server
-from gale.runtime.log import Refusals
 from gale.web.node_metrics import NodeSite
-from gale.web.server import create_listeners, start_listeners
 from tests.rpc.box import load_balancer
-from tests.rpc.web import Shown
-from tests.support.ports import free_addresses
+from tests.rpc.web import served
 from tests.support.timeouts import WAIT_S, eventually
 
 AWAY = "127.0.0.1:1"
@@ -28,9 +25,9 @@ AWAY = "127.0.0.1:1"
 
 
 async def test_a_node_reports_its_probes_and_its_checks_to_load_balancers() -> None:
-    async with load_balancer() as box:
-        stop, refusals = asyncio.Event(), Refusals("web connection refused")
-        port = int(free_addresses(1)[0].rpartition(":")[2])
+    site = NodeSite(lambda: snapshot(sessions, prober, preparation, node.refusals, None))
+    async with load_balancer() as box, served(site.answer) as node:
+        stop = asyncio.Event()
         prober = Prober(Check(tcp=int(box.nodes.rpartition(":")[2])), 0.1, 1)
         preparation = PreparationLoop(Preparer(UndoFile(), 2, "2001:db8::11"))
         config = NodeConfig("web", (box.nodes, AWAY))
@@ -38,9 +35,6 @@ async def test_a_node_reports_its_probes_and_its_checks_to_load_balancers() -> N
             LoadBalancerSession(config, Server(address), prober, preparation, asyncio.Event(), stop)
             for address in config.load_balancers
         ]
-        (listener,) = create_listeners(["127.0.0.1"], port, refusals, None)
-        start_listeners([listener], NodeSite(lambda: snapshot(sessions, prober, preparation, refusals, None)).answer)
-        node = Shown(box, port, refusals)
         assert (await node.get("/readyz"))[::2] == (503, "no load balancer answers\n")
         tasks = [asyncio.create_task(work) for work in (prober.run(), *(session.run() for session in sessions))]
         try:
@@ -66,7 +60,6 @@ async def test_a_node_reports_its_probes_and_its_checks_to_load_balancers() -> N
             stop.set()
             tasks[0].cancel()
             await asyncio.wait(tasks, timeout=WAIT_S)
-            listener.close()
 
 
 def test_the_private_address_is_the_one_that_reaches_the_load_balancers() -> None:

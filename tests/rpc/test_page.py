@@ -31,7 +31,7 @@ from tests.rpc.page import (
     shown,
     text,
 )
-from tests.rpc.web import OTHER
+from tests.rpc.web import OTHER, json_at
 from tests.rpc.web import shown as web
 from tests.support.browser import CHROMIUM
 from tests.support.timeouts import eventually
@@ -93,8 +93,8 @@ async def test_the_verdict_of_the_page_includes_the_problems_of_other_load_balan
             return {SECOND: pb.LocalStatus(address=SECOND, problems=unanswered, attachments={"eth0": "tc"})}
 
     async with cluster() as box:
-        answer = await Site(box.operator, {}, fanout=Troubled(box, (SECOND,))).answer(Request("GET", "/page.json"))
-    problems = {problem["text"]: problem["impact"] for problem in json.loads(b"".join(answer.pieces))["problems"]}
+        data = await json_at(Site(box.operator, {}, fanout=Troubled(box, (SECOND,))))
+    problems = {problem["text"]: problem["impact"] for problem in data["problems"]}
     assert problems[f"On {SECOND}: new flows of web get no answer."] == "in_doubt"
 
 
@@ -110,7 +110,7 @@ async def test_open_connections_are_on_the_page_and_in_the_metrics() -> None:
 
         await eventually(counted)
         site = Site(box.operator, {})
-        data = json.loads(b"".join((await site.answer(Request("GET", "/page.json", {"service": "web"}))).pieces))
+        data = await json_at(site, service="web")
         metrics = b"".join((await site.answer(Request("GET", "/metrics"))).pieces).decode().splitlines()
     assert [(row["name"], row["open"]) for row in data["services"]] == [("web", 9), ("dns", None)]
     assert [(row["name"], row["state"], row["open"]) for row in data["details"]["members"]] == [
@@ -170,7 +170,7 @@ async def test_an_operators_certificate_is_enough_over_tls_and_none_is_not(tmp_p
         assert (await site.ask(request, OTHER, anybody))[0] == 403
         assert (await site.ask(request))[0] == 403
         code, _, reply = await site.ask(request, OTHER, folder.issue(Role.OPERATOR, "anna").client_context())
-        assert (code, reply) == (200, "web-1: draining\n")
+        assert (code, reply, box.consensus.state.transitions[-1].who) == (200, "web-1: draining\n", "operator anna")
 
 
 REFUSED: tuple[tuple[dict[str, Any], int], ...] = (

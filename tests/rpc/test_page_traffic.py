@@ -1,24 +1,22 @@
 """Tests that the status page has the whole cluster's traffic, also if other load balancers hang or are older."""
 
 import asyncio
-import json
 import time
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from gale.core.state.commands import Announce
 from gale.core.steps import at_once
 from gale.rpc.fanout import HurriedFanout
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Counters, Traffic
-from gale.web.http import Request
 from gale.web.page_traffic import ClusterTraffic, charts_data
 from gale.web.site import Site
-from tests.rpc.box import ADDRESS, SHARED, Box, load_balancer
+from tests.rpc.box import ADDRESS, Box, load_balancer, pair
 from tests.rpc.floating import OTHER
 from tests.rpc.page import PAIR, SECOND, IdlePeers, cluster, record_hour
+from tests.rpc.web import json_at
 from tests.support.timeouts import eventually
 
 BOTH = (ADDRESS, OTHER)
@@ -31,7 +29,7 @@ def _uncached(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def get(site: Site, path: str = "/page.json", **query: str) -> Any:
     await asyncio.sleep(0.002)  # Readings are timed in milliseconds.
-    return json.loads(b"".join((await site.answer(Request("GET", path, query))).pieces))
+    return await json_at(site, path, **query)
 
 
 def site_of(box: Box) -> Site:
@@ -39,9 +37,8 @@ def site_of(box: Box) -> Site:
 
 
 async def test_a_load_balancer_without_traffic_shows_that_of_its_peer_but_no_reset() -> None:
-    async with load_balancer(BOTH) as idle, load_balancer(BOTH, OTHER) as busy:
+    async with pair() as (idle, busy):
         await eventually(lambda: all(box.consensus.state.shared.services for box in (idle, busy)))
-        await busy.announced_to(idle)
         await idle.announced_to(busy)
         site, rates = site_of(idle), []
         for count in (10**12, 10**12 + 1_000, 7, 7):
@@ -62,7 +59,7 @@ async def test_a_hanging_peer_is_waited_for_once_and_is_reported(monkeypatch: py
     hanging = await asyncio.start_server(lambda _, writer: held.append(writer), "127.0.0.1", 0)
     async with load_balancer(BOTH) as box:
         api = f"127.0.0.1:{hanging.sockets[0].getsockname()[1]}"
-        await box.consensus.propose(Announce(0, OTHER, api, "0.8.0", SHARED, False, False))
+        await box.add_peer("0.8.0", api=api)
         site = site_of(box)
         monkeypatch.setattr("gale.rpc.fanout.ASK_OTHERS_S", 0.05)
         await get(site)

@@ -7,13 +7,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 import gale
 from gale.codec.log import LogCodec
-from gale.config import NodeConfig
-from gale.config.node import NodeTls
 from gale.core.state.cluster_state import Phase
 from gale.core.state.commands import BanClients
 from gale.core.steps import at_once
@@ -24,7 +23,7 @@ from gale.node.agent import NodeAgent
 from gale.node.load_balancers import LoadBalancerList
 from gale.raft.journal_format import decode_meta
 from gale.rpc.client import Server, fetch_local_status, node_link
-from gale.runtime.systemd import ServiceManager
+from tests.rpc.certificates import Folder
 from tests.rpc.managed_cluster import Member, Site, retried
 from tests.support.timeouts import WAIT_S, eventually
 
@@ -57,8 +56,13 @@ async def refuses_revoked_key_at_raft_port(server: Member, removed: Member) -> b
     return any("certificate is revoked" in reason for reason in server.refusals.reasons)
 
 
+async def await_only(agent: NodeAgent, lb: Member) -> None:
+    await eventually(lambda: [(s.server, s.phase) for s in agent._sessions] == [(lb.api, Phase.ROUTING.value)])
+
+
 @pytest.fixture
-async def site(tmp_path: Path) -> AsyncIterator[Site]:
+async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    monkeypatch.setenv("STATE_DIRECTORY", str(tmp_path / "node"))
     async with aclosing(Site(tmp_path)) as site:
         yield site
 
@@ -226,29 +230,14 @@ async def test_two_survivors_that_have_both_recovered_both_say_so(site: Site) ->
     await eventually(lambda: all("two leaders" in lb.consensus.status().two_leaders for lb in (first, second)))
 
 
-async def test_a_node_follows_the_list_and_remembers_it(
-    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("STATE_DIRECTORY", str(tmp_path / "node"))
+async def test_a_node_follows_the_list_and_remembers_it(site: Site, tmp_path: Path) -> None:
     first = await site.found()
-    site.folder.issue(Role.NODE, "web")
-    files = NodeTls(*(site.folder.path / name for name in ("ca.crt", "web.crt", "web.key")))
-    config = NodeConfig("web", (first.api,), tls=files, address="127.0.0.9")
-    agent = NodeAgent(config, lambda: config, ServiceManager.of({}))
-    agent.open_wireguard()
-    agent.bind_ports()
-    agent.start()
-    working = asyncio.create_task(agent.work_until_stopped())
-    try:
+    async with site.agent(first) as agent:
         second = await site.join(first, 2)
         await eventually(lambda: [session.server for session in agent._sessions] == [first.api, second.api])
         await site.remove(second, first)
-        await eventually(lambda: [(s.server, s.phase) for s in agent._sessions] == [(second.api, Phase.ROUTING.value)])
-    finally:
-        agent._leaving.set()
-        await working
-        await agent.say_goodbye()
-    assert LoadBalancerList(config.load_balancers, tmp_path / "node").addresses == (second.api,)
+        await await_only(agent, second)
+    assert LoadBalancerList((first.api,), tmp_path / "node").addresses == (second.api,)
 
 
 async def test_a_removed_load_balancer_sends_a_returning_node_to_the_others(site: Site, monkeypatch) -> None:
@@ -269,3 +258,52 @@ async def test_a_load_balancer_with_another_address_than_in_its_log_is_not_ready
     moved.directory = first.directory
     await moved.start()
     await eventually(lambda: "keeps its address" in "".join(moved.controller.local_status().not_ready_reasons))
+
+
+class Outage(NamedTuple):
+    """In an Outage, the machine in node.toml was given up, and the survivor has then stopped too.
+
+    An agent whose cluster is silent tries the addresses of its node.toml again.
+    """
+
+    site: Site
+    agent: NodeAgent
+    given_up: Member
+    survivor: Member
+
+
+@pytest.fixture
+async def outage(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Outage]:
+    monkeypatch.setattr("gale.node.agent.CONTACT_CHECK_S", 0.2)
+    first = await site.found()
+    second = await site.join(first, 2)
+    async with site.agent(first) as agent:
+        await eventually(lambda: len(agent._sessions) == 2)
+        await first.stop()
+        await retried(lambda: site.recover(second, first))
+        await await_only(agent, second)
+        await second.stop()
+        yield Outage(site, agent, first, second)
+
+
+async def test_an_agent_finds_a_cluster_that_was_rebuilt_at_the_address_in_its_file(outage: Outage) -> None:
+    await await_only(outage.agent, await outage.site.found())
+
+
+async def test_a_machine_that_was_given_up_does_not_take_the_agent_from_its_cluster(outage: Outage) -> None:
+    _, agent, given_up, survivor = outage
+    await given_up.start()
+    await eventually(lambda: any(s.server == given_up.api and s.phase for s in agent._sessions))
+    assert agent._load_balancers.listed == (survivor.api,)
+    await survivor.start()
+    await await_only(agent, survivor)
+
+
+async def test_an_unrelated_cluster_at_that_address_gets_no_heartbeat(outage: Outage, tmp_path: Path) -> None:
+    site, agent, _, survivor = outage
+    site.folder = Folder(tmp_path / "another authority")
+    stranger = await site.found()
+    await eventually(lambda: any(s.server == stranger.api and "certificate" in s.failure for s in agent._sessions))
+    await survivor.start()
+    await await_only(agent, survivor)
+    assert not stranger.consensus.state.nodes

@@ -12,7 +12,8 @@ from gale.core.config.service import Service, read_service
 from gale.core.state.cluster_state import NodeInfo
 from gale.rpc.v1 import api_pb2 as pb
 from tests.rpc.ctl import ctl
-from tests.rpc.members import A, C, passes, two_services
+from tests.rpc.members import A, C, passes
+from tests.rpc.members import two_services as two_services
 from tests.support.timeouts import WAIT_S, eventually
 
 SAMPLES = {
@@ -28,12 +29,6 @@ SAMPLES = {
     "server_names": ("*.example.com", "shop.example.org"),
     "exempt_clients": ("192.0.2.7", "2001:db8::/48"),
 }
-
-
-@pytest.fixture
-async def box(monkeypatch):
-    async with two_services(monkeypatch) as box:
-        yield box
 
 
 @pytest.mark.parametrize("key", sorted(LIST_KEYS))

@@ -20,7 +20,7 @@ from gale.rpc.client import ask
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
 from gale.types import Counters, Traffic
-from tests.rpc.box import ADDRESS, GONE, SHARED, Box, load_balancer
+from tests.rpc.box import ADDRESS, GONE, SHARED, Box, configured, load_balancer
 from tests.rpc.ctl import ctl
 from tests.support.timeouts import eventually
 
@@ -182,8 +182,7 @@ async def test_a_file_is_compared_with_what_is_in_force(tmp_path: Path) -> None:
 async def test_config_diff_shows_what_a_reload_would_do(tmp_path: Path) -> None:
     running = load_lb(written(tmp_path / "lb.toml", "5s"))
     in_force = EffectiveConfig(running.must_agree, loaded=running)
-    async with load_balancer(shared=running.shared, in_force=in_force, configures=True) as box:
-        await eventually(lambda: box.consensus.state.revision == 1)
+    async with configured(shared=running.shared, in_force=in_force) as box:
         file = written(tmp_path / "lb.toml", "9s")
         shown = await ctl(box, "config", "diff", str(file), code=1)
         assert "would change the cluster's configuration:\n  node_health: checks_timeout 5000ms -> 9000ms" in shown
@@ -213,8 +212,7 @@ async def test_a_share_is_that_of_the_slot_table_of_its_own_service() -> None:
     small = (Service(f"s{number}", 100 + number, 80, nodes=(Member("one"),)) for number in range(17))
     large = Service("large", 99, 80, nodes=(Member("one", weight=100), Member("two")))
     patient = SharedConfig(HealthPolicy(1, 600_000))  # the nodes send no checks while gale-ctl runs
-    async with load_balancer(shared=patient, configures=True) as box:
-        await eventually(lambda: box.consensus.state.revision == 1)
+    async with configured(shared=patient) as box:
         await box.consensus.propose(Configure(0, Change("operator", (*small, large))))
 
         def routing() -> bool:

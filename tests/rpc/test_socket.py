@@ -19,6 +19,7 @@ from gale.rpc.server import listen_on_socket
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
 from gale.runtime.log import Refusals
 from tests.rpc.box import ADDRESS, load_balancer
+from tests.rpc.certificates import started
 from tests.rpc.ctl import ctl
 
 
@@ -27,11 +28,8 @@ async def at_socket(path: Path) -> AsyncIterator[None]:
     async with load_balancer() as box:
         (server,) = await listen_on_socket(path, API_LIMITS, Refusals("refused"))
         add_ManagementServiceServicer_to_server(ManagementApi(box.operator, (ADDRESS,), 5555), server)
-        await server.start()
-        try:
+        async with started(server):
             yield
-        finally:
-            await server.stop(None)
 
 
 async def test_gale_ctl_finds_the_socket_of_this_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

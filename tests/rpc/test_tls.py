@@ -2,8 +2,9 @@
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -19,14 +20,16 @@ from gale.rpc.auth import _forbidden
 from gale.rpc.client import Server, fetch_local_status, node_link, open_channel
 from gale.rpc.handshake_failures import HandshakeFailures
 from gale.rpc.v1 import node_pb2
-from tests.rpc.certificates import Folder, HeartbeatReceiver, echo, serving
-from tests.support.timeouts import WAIT_S
+from gale.runtime.log import Refusals
+from tests.rpc.certificates import Folder, HeartbeatReceiver, echo, heartbeat, serving
+from tests.support.timeouts import WAIT_S, eventually
 
 API = "gale.v1.ManagementService"
 OPEN = ("GetLocalStatus", "GetClusterStatus", "GetCounters")
 NOT_FOR_NODES = ("GetFlows", "CountFlows", "GetFlowResets", "Explain", "GetTopClients")
 # New methods start out closed.
 ADMIN_ONLY = ("SetDrain", "KillFlows", "CapturePackets", "GetFlowHistory", "VerifyDataplane", "AddedTomorrow")
+ADMIN_ONLY += ("GetBackup", "RestoreBackup", "ExportConfig")
 METHODS = (*OPEN, *NOT_FOR_NODES, *ADMIN_ONLY)
 
 
@@ -49,7 +52,7 @@ async def checks(address: str, credentials: Credentials, *names: str) -> list[st
 
     async def words() -> AsyncIterator[node_pb2.Check]:
         for name in names:
-            yield node_pb2.Check(node=name, weight=1, reports_to=1, condition=node_pb2.CONDITION_SERVING)
+            yield heartbeat(node=name)
 
     async with asyncio.timeout(WAIT_S), node_link(Server(address, credentials)) as link:
         return [reply.phase async for reply in link.checks(words())]
@@ -69,33 +72,14 @@ async def test_every_role_may_query_and_only_operators_and_load_balancers_may_ch
     assert set(codes.values()) <= {grpc.StatusCode.OK, grpc.StatusCode.PERMISSION_DENIED}
 
 
-async def test_without_certificates_everybody_may_do_everything() -> None:
-    async with serving(None, echo(API, METHODS)) as address:
-        for method in METHODS:
-            assert await call(address, None, f"/{API}/{method}") is grpc.StatusCode.OK
-
-
 @pytest.mark.parametrize(
     ("role", "name", "giver"), [(Role.OPERATOR, "anna", "operator anna"), (Role.LOAD_BALANCER, "127.0.0.1", "eve")]
 )
 def test_only_a_load_balancer_may_forward_a_command_for_somebody_else(
     folder: Folder, role: Role, name: str, giver: str
 ) -> None:
-    class Context:
-        def auth_context(self) -> dict[str, list[bytes]]:
-            return {"x509_pem_cert": [folder.issue(role, name).pem()[1]]}
-
-    assert author_of_call(Context(), "", "127.0.0.1:9090", behalf="eve") == AuditInfo(giver)
-
-
-async def test_a_refused_call_is_a_one_line_error(folder: Folder) -> None:
-    reader = folder.issue(Role.READER, "grafana")
-    async with serving(folder.load_balancer(), echo("gale.v1.NodeService", ["GetConfig"])) as address:
-        with pytest.raises(
-            RemoteError, match=r"refused: GetConfig is not allowed for reader grafana: .* the role node$"
-        ):
-            async with node_link(Server(address, reader)) as link:
-                await link.get_config("0.1.0", 5)
+    context = Mock(auth_context=lambda: {"x509_pem_cert": [folder.issue(role, name).pem()[1]]})
+    assert author_of_call(context, "", "127.0.0.1:9090", behalf="eve") == AuditInfo(giver)
 
 
 @pytest.mark.parametrize("client", ["plain TCP", "another authority", "expired"])
@@ -138,9 +122,7 @@ async def test_failed_handshakes_are_counted_and_logged_once_a_second(
                 writer.transport.abort()
             await asyncio.sleep(2)
             _, writer = await asyncio.open_connection(*address.split(":"))
-            async with asyncio.timeout(WAIT_S):
-                while not lines or lines[-1]["refused_so_far"] < 6:  # noqa: ASYNC110  a log calls nobody back
-                    await asyncio.sleep(0.05)
+            await eventually(lambda: lines and lines[-1]["refused_so_far"] >= 6)
             took_s = loop.time() - began_s
             writer.transport.abort()
     assert {line["event"] for line in lines} == {"connection refused"}
@@ -198,20 +180,14 @@ async def handshake(address: str, folder: Folder, stem: str, most: ssl.TLSVersio
             writer.transport.abort()
 
 
-async def test_tls_1_2_is_refused(folder: Folder) -> None:
+async def test_tls_1_2_is_refused_in_the_handshake_and_in_a_call(folder: Folder) -> None:
     folder.issue(Role.OPERATOR, "anna")
     async with serving(folder.load_balancer(), echo(API, METHODS)) as address:
         assert (await handshake(address, folder, "anna", ssl.TLSVersion.TLSv1_3))[0] == "TLSv1.3"
         with pytest.raises((ssl.SSLError, ConnectionError)):
             await handshake(address, folder, "anna", ssl.TLSVersion.TLSv1_2)
-
-
-def test_a_call_over_an_older_tls_is_refused_too() -> None:
-    class Context:
-        def auth_context(self) -> dict[str, list[bytes]]:
-            return {"ssl_tls_version": [b"TLSv1.2"], "x509_pem_cert": [b""]}
-
-    assert _forbidden(f"/{API}/GetLocalStatus", Context()) == "TLS 1.3 only"
+    context = Mock(auth_context=lambda: {"ssl_tls_version": [b"TLSv1.2"], "x509_pem_cert": [b""]})
+    assert _forbidden(f"/{API}/GetLocalStatus", context) == "TLS 1.3 only"
 
 
 async def test_a_node_can_send_checks_only_under_its_own_name(folder: Folder) -> None:
@@ -223,12 +199,12 @@ async def test_a_node_can_send_checks_only_under_its_own_name(folder: Folder) ->
             await checks(address, web, "web-1", "web-2")
         with pytest.raises(RemoteError, match="Checks is not allowed for operator anna"):
             await checks(address, anna, "anna")
+        async with node_link(Server(address, folder.issue(Role.READER, "grafana"))) as link:
+            with pytest.raises(
+                RemoteError, match=r"refused: GetConfig is not allowed for reader grafana: .* role node$"
+            ):
+                await link.get_config("0.1.0", 5)
     assert gate.checks == {"web-1": 3}
-
-
-async def test_a_server_is_verified_when_the_caller_chooses_its_source_address(folder: Folder) -> None:
-    async with serving(folder.load_balancer(), echo(API, METHODS)) as address:
-        await fetch_local_status(Server(address, folder.issue(Role.OPERATOR, "anna"), source="127.0.0.5"), 5)
 
 
 @pytest.mark.parametrize("source", ["", "127.0.0.5"])
@@ -244,32 +220,11 @@ async def test_a_caller_refuses_a_server_that_is_not_the_expected_load_balancer(
         case _:
             server = folder.load_balancer()
     anna = folder.issue(Role.OPERATOR, "anna")
-    async with serving(server, echo(API, METHODS)) as address:
-        called = address.replace("127.0.0.1", "127.0.0.2") if impostor == "another load balancer" else address
-        if called != address:
-            relay = await asyncio.start_server(relay_to(address), *called.split(":"))
+    # A load balancer's certificate is always valid for 127.0.0.1, but not for the rest of the loopback network.
+    host = "127.0.0.2" if impostor == "another load balancer" else "127.0.0.1"
+    async with serving(server, echo(API, METHODS), host=host) as address:
         with pytest.raises(RemoteError, match="untrusted server: its certificate was not issued by our CA"):
-            await fetch_local_status(Server(called, anna, source=source), 2)
-        if called != address:
-            relay.close()
-
-
-def relay_to(address: str) -> Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]:
-    """Return a handler that relays connections to the server at `address`, whose certificate does not name the
-    relay."""
-
-    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        host, _, port = address.rpartition(":")
-        far_reader, far_writer = await asyncio.open_connection(host, int(port))
-
-        async def copy(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
-            while data := await source.read(4096):
-                sink.write(data)
-            sink.transport.abort()
-
-        await asyncio.gather(copy(reader, far_writer), copy(far_reader, writer), return_exceptions=True)
-
-    return relay
+            await fetch_local_status(Server(address, anna, source=source), 2)
 
 
 async def test_certificates_are_renewed_while_streams_go_on(folder: Folder) -> None:
@@ -279,7 +234,7 @@ async def test_certificates_are_renewed_while_streams_go_on(folder: Folder) -> N
     async def words() -> AsyncIterator[node_pb2.Check]:
         while True:
             await asked.get()
-            yield node_pb2.Check(node="web-1", weight=1, reports_to=1, condition=node_pb2.CONDITION_SERVING)
+            yield heartbeat(node="web-1")
 
     async with (
         asyncio.timeout(WAIT_S),
@@ -328,3 +283,18 @@ async def test_certificates_of_an_authority_that_is_no_longer_trusted_are_refuse
         assert await checks(address, new_web, "web-1") == ["routing"]
         with pytest.raises(RemoteError, match="it closes the connection"):
             await checks(address, old, "web-1")
+
+
+async def test_a_source_port_that_is_used_again_later_is_no_refusal(monkeypatch) -> None:
+    monkeypatch.setattr("gale.rpc.handshake_failures.SETTLED_S", 0.01)
+    monkeypatch.setattr("gale.rpc.handshake_failures.FORGOTTEN_S", 0.01)
+    refusals = Refusals("refused")
+    failures = HandshakeFailures(refusals)
+    for calls, refused in ((True, 0), (True, 0), (False, 1)):
+        failures.arrived()
+        await asyncio.sleep(0)
+        if calls:
+            failures.called("ipv4:10.0.0.2:40000")
+        for _ in range(4):
+            await asyncio.sleep(0.02)
+        assert refusals.count == refused

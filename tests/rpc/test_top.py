@@ -3,54 +3,30 @@
 import asyncio
 import os
 import re
-import sys
 import termios
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
 
 from gale.cli.subcommands.top import amount, busiest
 from gale.core.config.shared_config import Service, SharedConfig
-from gale.core.state.cluster_state import Phase
 from gale.types import Counters, Flow, Traffic
-from tests.rpc.box import ADDRESS, GONE, Box, load_balancer, node
+from tests.rpc.box import ADDRESS, GONE, Box, load_balancer, with_node
 from tests.rpc.ctl import ctl
-from tests.rpc.pseudo_terminal import OWN_TERMINAL, Terminal
-from tests.support.ctl import PROGRAM
+from tests.rpc.pseudo_terminal import in_terminal
 from tests.support.timeouts import WAIT_S, eventually
 
 
-@asynccontextmanager
-async def running(
-    box: Box, columns: int = 140, interval_s: float = 0.2
-) -> AsyncIterator[tuple[Terminal, asyncio.subprocess.Process]]:
-    terminal = Terminal(columns)
-    command = [*PROGRAM, "top", "--interval", str(interval_s), "--server", str(box.api)]
-    command += ["--timeout", str(WAIT_S)]
-    program = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-c", OWN_TERMINAL, *command),
-        stdin=terminal.slave,
-        stdout=terminal.slave,
-        stderr=terminal.slave,
-        start_new_session=True,
-        env={**os.environ, "TERM": "xterm", "COLUMNS": "50", "LINES": "10"},  # The size in the variables is stale.
-    )
-    try:
-        yield terminal, program
-    finally:
-        if program.returncode is None:
-            program.kill()
-            await program.wait()
-        terminal.close()
+def running(box: Box, columns: int = 140, interval_s: float = 0.2):
+    stale_size = {"TERM": "xterm", "COLUMNS": "50", "LINES": "10"}
+    return in_terminal(box, f"top --interval {interval_s} --timeout {WAIT_S}", columns, stale_size)
 
 
 @pytest.fixture
 async def box() -> AsyncIterator[Box]:
     """Yield a load balancer that sends traffic to the node "web". A second one in its quorum does not answer."""
-    async with load_balancer((ADDRESS, GONE)) as box, node(box.nodes):
-        await eventually(lambda: box.phase() is Phase.ROUTING)
+    async with with_node((ADDRESS, GONE)) as box:
         box.dataplane.counted = Counters({"forwarded": 4_242}, {"default": Traffic(1, 2)}, {1: Traffic(1, 2)})
         yield box
 

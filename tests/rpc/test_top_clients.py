@@ -9,7 +9,6 @@ from unittest.mock import AsyncMock, Mock
 import grpc
 import pytest
 
-from gale.core.state.commands import Announce
 from gale.errors import RemoteError
 from gale.net.identities import Identity, Role
 from gale.rpc.client import Server, ask
@@ -18,7 +17,7 @@ from gale.types import PacketSample
 from gale.web.http import Request
 from gale.web.page_traffic import ClusterTraffic
 from gale.web.site import Site
-from tests.rpc.box import ADDRESS, GONE, SHARED, Box, load_balancer
+from tests.rpc.box import ADDRESS, GONE, SHARED, Box, load_balancer, pair
 from tests.rpc.ctl import ctl
 from tests.rpc.page import PAIR, SECOND, cluster, shown, text
 from tests.support.browser import CHROMIUM
@@ -66,8 +65,7 @@ async def test_a_response_has_the_leaders_of_each_measure_and_the_total_of_all()
 
 
 async def test_a_client_that_leads_only_in_the_sum_of_the_load_balancers_is_first() -> None:
-    async with load_balancer((ADDRESS, GONE)) as asked, load_balancer((ADDRESS, GONE), me=GONE) as other:
-        await other.announced_to(asked)
+    async with pair() as (asked, other):
         for box, own in ((asked, LOADER), (other, OPENER)):
             sampling(box, [replace(SAMPLES[2], client=own), replace(SAMPLES[2], weight=60)])
         lines = (await ctl(asked, "client top --limit 1")).splitlines()
@@ -87,7 +85,7 @@ async def test_a_load_balancer_that_is_down_or_too_old_is_named() -> None:
     await old.start()
     async with load_balancer((ADDRESS, GONE)) as box:
         sampling(box, [])
-        await box.consensus.propose(Announce(0, GONE, api, "0.8.0", SHARED, False, False))
+        await box.add_peer("0.8.0", api=api)
         too_old = await ctl(box, "client top")
         await old.stop(None)
         down = await ctl(box, "client top")

@@ -14,30 +14,35 @@ from structlog.testing import capture_logs
 from gale.core.state.cluster_state import NodeInfo
 from gale.core.state.commands import Drain
 from gale.errors import HostError
-from gale.net.identities import Identity, Role
+from gale.net.identities import Role
 from gale.runtime.log import Refusals
 from gale.types import Counters, Traffic
 from gale.web import http
 from gale.web.http import BODY_MAX, BOUNDS, HEAD_MAX, Request, Response
-from gale.web.server import create_listeners, own_names, resolve_web_addresses, start_listeners
-from tests.rpc.box import load_balancer
+from gale.web.server import create_listeners, own_names, resolve_web_addresses
+from tests.rpc.box import Box, load_balancer
 from tests.rpc.certificates import Folder
-from tests.rpc.web import OTHER, Shown, shown
-from tests.support.ports import free_addresses
+from tests.rpc.web import OTHER, Shown, served, shown
 from tests.support.timeouts import WAIT_S, eventually
 
 
 @pytest.fixture
-async def site() -> AsyncIterator[Shown]:
+async def box() -> AsyncIterator[Box]:
     info = NodeInfo("web", "10.1.0.1")
-    async with load_balancer() as box, shown(box) as site:
+    async with load_balancer() as box:
         await eventually(lambda: box.gate.check(info, serving=True).phase == "routing")
         await eventually(lambda: bool(box.dataplane.view.owners("default")))
+        yield box
+
+
+@pytest.fixture
+async def site(box: Box) -> AsyncIterator[Shown]:
+    async with shown(box) as site:
         yield site
 
 
-async def test_metrics_are_served(site: Shown) -> None:
-    site.box.dataplane.counted = Counters({"forwarded": 9}, {"default": Traffic(1, 2, 3, 4, 5)}, {1: Traffic(7)})
+async def test_metrics_are_served(box: Box, site: Shown) -> None:
+    box.dataplane.counted = Counters({"forwarded": 9}, {"default": Traffic(1, 2, 3, 4, 5)}, {1: Traffic(7)})
     code, headers, body = await site.get("/metrics")
     assert (code, headers["content-type"]) == (200, "text/plain; version=0.0.4; charset=utf-8")
     assert int(headers["content-length"]) == len(body)
@@ -55,49 +60,47 @@ async def test_metrics_are_served(site: Shown) -> None:
     assert (await site.get("/metrics?nodes=some"))[0] == 400
 
 
-async def test_metrics_are_cached_between_requests(site: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_metrics_are_cached_between_requests(box: Box, site: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gale.web.server.FRESH_S", 60)
-    site.box.dataplane.counted = Counters({"forwarded": 1})
+    box.dataplane.counted = Counters({"forwarded": 1})
     first, _ = await asyncio.gather(site.get("/metrics"), site.get("/metrics"))
-    site.box.dataplane.counted = Counters({"forwarded": 2})
+    box.dataplane.counted = Counters({"forwarded": 2})
     assert (await site.get("/metrics"))[2] == first[2]
     monkeypatch.setattr("gale.web.server.FRESH_S", 0)
     assert 'verdict="forwarded"} 2.0' in (await site.get("/metrics"))[2]
 
 
-async def test_healthz_follows_the_control_loop_and_readyz_follows_forwarding(site: Shown) -> None:
+async def test_healthz_follows_the_control_loop_and_readyz_follows_forwarding(box: Box, site: Shown) -> None:
     assert (await site.get("/healthz"))[::2] == (200, "ok\n")
     assert (await site.get("/readyz"))[::2] == (200, "ready\n")
-    site.box.consensus.connected |= {"another"}
-    site.box.consensus.quorum = False
+    box.consensus.connected |= {"another"}
+    box.consensus.quorum = False
     assert (await site.get("/readyz"))[::2] == (200, "ready, without a quorum: forwarding continues\n")
-    site.box.consensus.ready = False
+    box.consensus.ready = False
     assert (await site.get("/readyz"))[::2] == (503, "it has not caught up with the Raft log since it started\n")
     assert (await site.get("/healthz"))[0] == 200
 
 
-async def test_a_load_balancer_that_reaches_no_healthy_node_is_not_ready(site: Shown) -> None:
-    site.box.consensus.quorum = False  # Without a quorum, the log keeps the node healthy.
-    site.box.dataplane.no_route_reason = "private is down"
+async def test_a_load_balancer_that_reaches_no_healthy_node_is_not_ready(box: Box, site: Shown) -> None:
+    box.consensus.quorum = False  # Without a quorum, the log keeps the node healthy.
+    box.dataplane.no_route_reason = "private is down"
     code, _, body = await site.get("/readyz")
     assert (code, body) == (503, "it cannot reach any healthy node (1 in total): private is down\n")
-    site.box.dataplane.no_route_reason = ""
-    await eventually(
-        lambda: "no contact with any node" in " ".join(site.box.controller.local_status().not_ready_reasons)
-    )
+    box.dataplane.no_route_reason = ""
+    await eventually(lambda: "no contact with any node" in " ".join(box.controller.local_status().not_ready_reasons))
 
 
 async def test_a_load_balancer_whose_kernel_refuses_writes_is_not_ready(
-    site: Shown, monkeypatch: pytest.MonkeyPatch
+    box: Box, site: Shown, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(site.box.dataplane, "refuse", lambda write: True)
-    await site.box.operator.commit_command(Drain(0, "web", True))
-    await eventually(lambda: bool(site.box.controller.local_status().problems))
+    monkeypatch.setattr(box.dataplane, "refuse", lambda write: True)
+    await box.operator.commit_command(Drain(0, "web", True))
+    await eventually(lambda: bool(box.controller.local_status().problems))
     code, _, body = await site.get("/readyz")
     assert (code, body) == (503, "the committed state cannot be written to the kernel: refused on request: SetSlots\n")
 
 
-async def test_unknown_paths_and_methods_are_refused(site: Shown) -> None:
+async def test_unknown_paths_and_methods_are_refused_and_head_gets_only_the_headers(site: Shown) -> None:
     assert (await site.get("/etc/passwd"))[0] == 404
     assert (await site.get("/../metrics"))[0] == 404
     code, headers, _ = await site.get("/metrics", "POST")
@@ -106,30 +109,30 @@ async def test_unknown_paths_and_methods_are_refused(site: Shown) -> None:
     assert (code, body) == (200, "")
     assert int(headers["content-length"]) > 1_000
     assert headers["x-content-type-options"] == "nosniff"
+    assert abs((datetime.now(UTC) - parsedate_to_datetime(headers["date"])).total_seconds()) < 60
+    assert headers["date"].endswith("GMT")
 
 
-@pytest.mark.parametrize(
-    ("host", "code"),
-    [
-        ("localhost", 200),
-        ("127.0.0.1:5556", 200),
-        ("[::1]:5556", 200),
-        ("LB-0.example.:5556", 200),
-        (f"{socket.gethostname()}:5556", 200),
-        ("evil.example:5556", 421),
-        ("localhost.evil.example", 421),
-        ("[", 421),
-        ("", 421),
-    ],
-)
 @pytest.mark.parametrize("address", ["127.0.0.1", OTHER], ids=["loopback", "private"])
-async def test_without_tls_a_foreign_host_header_is_refused(site: Shown, address: str, host: str, code: int) -> None:
-    request = f"GET /healthz HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
-    assert (await site.ask(request, address))[0] == code
-
-
-async def test_a_request_without_a_host_header_is_answered(site: Shown) -> None:
-    assert (await site.ask("GET /readyz HTTP/1.0\r\n\r\n"))[0] == 200
+async def test_without_tls_a_foreign_host_is_refused(site: Shown, address: str) -> None:
+    for target, host, code in (
+        ("/healthz", "localhost", 200),
+        ("/healthz", "127.0.0.1:5556", 200),
+        ("/healthz", "[::1]:5556", 200),
+        ("/healthz", "LB-0.example.:5556", 200),
+        ("/healthz", f"{socket.gethostname()}:5556", 200),
+        ("/healthz", "evil.example:5556", 421),
+        ("/healthz", "localhost.evil.example", 421),
+        ("/healthz", "[", 421),
+        ("/healthz", "", 421),
+        ("http://localhost/healthz", "evil.example", 200),
+        ("http://evil.example/healthz", "localhost", 421),
+        ("//localhost/healthz", "localhost", 404),
+        ("/healthz?a=%5B", "localhost", 200),
+    ):
+        request = f"GET {target} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
+        assert (await site.ask(request, address))[0] == code, request
+    assert (await site.ask("GET /readyz HTTP/1.0\r\n\r\n", address))[0] == 200
 
 
 def test_own_names_include_the_mdns_name() -> None:
@@ -181,26 +184,6 @@ async def test_expect_100_continue_is_answered(site: Shown) -> None:
     writer.close()
 
 
-async def test_a_response_has_a_date_header(site: Shown) -> None:
-    _, headers, _ = await site.get("/healthz")
-    date = parsedate_to_datetime(headers["date"])
-    assert abs((datetime.now(UTC) - date).total_seconds()) < 60
-    assert headers["date"].endswith("GMT")
-
-
-@pytest.mark.parametrize(
-    ("target", "host", "code"),
-    [
-        ("http://localhost/healthz", "evil.example", 200),
-        ("http://evil.example/healthz", "localhost", 421),
-        ("//localhost/healthz", "localhost", 404),
-        ("/healthz?a=%5B", "localhost", 200),
-    ],
-)
-async def test_a_target_may_name_its_host(site: Shown, target: str, host: str, code: int) -> None:
-    assert (await site.ask(f"GET {target} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"))[0] == code
-
-
 async def test_a_slow_or_idle_client_is_disconnected(site: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "READ_S", 0.2)
     monkeypatch.setattr(http, "IDLE_S", 0.2)
@@ -213,22 +196,19 @@ async def test_a_slow_or_idle_client_is_disconnected(site: Shown, monkeypatch: p
         await eventually(lambda: site.refusals.count == refused)  # noqa: B023
 
 
-async def test_a_client_that_does_not_read_is_disconnected(site: Shown, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     async def long(request: Request) -> Response:
         return Response([b"x" * (1 << 20)] * 64)
 
     monkeypatch.setattr(http, "WRITE_S", 0.2)
-    port = int(free_addresses(1)[0].rpartition(":")[2])
-    (listener,) = create_listeners(["127.0.0.1"], port, site.refusals, None)
-    start_listeners([listener], long)
-    reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1_024)
-    try:
-        writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        await reader.readuntil(b"\r\n")
-        await eventually(lambda: site.refusals.count == 1)
-    finally:
-        writer.transport.abort()
-        listener.close()
+    async with served(long) as site:
+        reader, writer = await asyncio.open_connection("127.0.0.1", site.port, limit=1_024)
+        try:
+            writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            await reader.readuntil(b"\r\n")
+            await eventually(lambda: site.refusals.count == 1)
+        finally:
+            writer.transport.abort()
 
 
 async def test_one_address_gets_its_share_of_the_connections_and_no_more(site: Shown) -> None:
@@ -245,9 +225,7 @@ async def test_one_address_gets_its_share_of_the_connections_and_no_more(site: S
         except (ConnectionError, IndexError):
             return False
 
-    async with asyncio.timeout(WAIT_S):
-        while not await answered():  # noqa: ASYNC110  what is waited for is the door's work
-            await asyncio.sleep(0.01)
+    await eventually(answered)
 
 
 async def test_tls_accepts_clients_without_a_certificate_and_loopback_stays_plain(tmp_path: Path) -> None:
@@ -286,32 +264,6 @@ async def test_a_revoked_certificate_is_refused(tmp_path: Path) -> None:
         own.revoked = lambda: {removed.who.key}
         code, _, body = await site.ask(request, OTHER, removed.client_context())
     assert (code, "its certificate is revoked" in body) == (403, True)
-
-
-async def test_a_request_has_the_identity_of_its_certificate(tmp_path: Path) -> None:
-    folder, asked = Folder(tmp_path), list[Identity | None]()
-    own = folder.issue(Role.LOAD_BALANCER, OTHER)
-    port = int(free_addresses(1)[0].rpartition(":")[2])
-
-    async def remember(request: Request) -> Response:
-        asked.append(request.who)
-        return Response("")
-
-    (listener,) = create_listeners([OTHER], port, Refusals("refused"), own)
-    start_listeners([listener], remember)
-    try:
-        for context in (
-            folder.issue(Role.OPERATOR, "anna").client_context(),
-            ssl.create_default_context(cadata=(tmp_path / "ca.crt").read_text()),
-        ):
-            reader, writer = await asyncio.open_connection(OTHER, port, ssl=context)
-            writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-            async with asyncio.timeout(WAIT_S):
-                await reader.read(-1)
-            writer.transport.abort()
-    finally:
-        listener.close()
-    assert asked == [Identity(Role.OPERATOR, "anna"), None]
 
 
 def test_web_address_selects_the_listening_addresses() -> None:

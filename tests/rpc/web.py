@@ -1,29 +1,32 @@
 """Runs a load balancer's HTTP server on loopback, for tests."""
 
 import asyncio
+import json
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import dataclass
+from typing import Any
 
 from gale.net.tls import Credentials
 from gale.runtime.log import Refusals
+from gale.web.http import Handler, Request
 from gale.web.server import create_listeners, resolve_web_addresses, start_listeners
 from gale.web.site import Site
 from tests.rpc.box import Box
-from tests.support.ports import free_addresses
+from tests.support.ports import free_port
 from tests.support.timeouts import WAIT_S
 
 OTHER = "127.0.0.2"
 """This address acts as the private one. gale does not treat it as its loopback address."""
 
 
+@dataclass
 class Shown:
-    """Shown is a running HTTP server of a load balancer, with methods that send it requests."""
+    """Shown is a running HTTP server, with methods that send it requests."""
 
-    def __init__(self, box: Box, port: int, refusals: Refusals) -> None:
-        self.box = box
-        self.port = port
-        self.refusals = refusals
+    port: int
+    refusals: Refusals
 
     async def get(self, target: str, method: str = "GET") -> tuple[int, dict[str, str], str]:
         return await self.ask(f"{method} {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
@@ -44,13 +47,23 @@ class Shown:
 
 
 @asynccontextmanager
-async def shown(box: Box, credentials: Credentials | None = None) -> AsyncIterator[Shown]:
-    port = int(free_addresses(1)[0].rpartition(":")[2])
-    refusals = Refusals("web connection refused")
-    listeners = list(create_listeners(resolve_web_addresses(OTHER, OTHER), port, refusals, credentials))
-    start_listeners(listeners, Site(box.operator, {"web": refusals}, credentials).answer, ["lb-0.example"])
+async def served(
+    answer: Handler, credentials: Credentials | None = None, refusals: Refusals | None = None
+) -> AsyncIterator[Shown]:
+    server = Shown(free_port(), refusals or Refusals("web connection refused"))
+    listeners = list(create_listeners(resolve_web_addresses(OTHER, OTHER), server.port, server.refusals, credentials))
+    start_listeners(listeners, answer, ["lb-0.example"])
     try:
-        yield Shown(box, port, refusals)
+        yield server
     finally:
         for listener in listeners:
             listener.close()
+
+
+def shown(box: Box, credentials: Credentials | None = None) -> AbstractAsyncContextManager[Shown]:
+    refusals = Refusals("web connection refused")
+    return served(Site(box.operator, {"web": refusals}, credentials).answer, credentials, refusals)
+
+
+async def json_at(site: Site, path: str = "/page.json", **query: str) -> Any:
+    return json.loads(b"".join((await site.answer(Request("GET", path, query))).pieces))
