@@ -82,13 +82,7 @@ def test_colours_are_for_terminals(variables: dict[str, str], coloured: bool) ->
 def test_suppressed_lines_are_reported_as_a_count() -> None:
     limiter = LogRateLimiter("more than this", most=2)
     with capture_logs() as lines:
-        assert [limiter.allows(now_ms) for now_ms in (5_000, 5_100, 5_200, 5_300, 5_999)] == [
-            True,
-            True,
-            False,
-            False,
-            False,
-        ]
+        assert list(filter(limiter.allows, (5_000, 5_100, 5_200, 5_300, 5_999))) == [5_000, 5_100]
         limiter.settle(5_999)
         assert lines == []
         limiter.settle(6_000)

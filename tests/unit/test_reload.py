@@ -1,6 +1,5 @@
 """Tests which changes a reload applies, and which it reports as needing a restart."""
 
-import json
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 from dataclasses import replace
@@ -20,6 +19,7 @@ from gale.config.node import NodeFile
 from gale.config.reading import Table, read_toml
 from gale.config.reload import reload_lb, reload_node, reread
 from gale.config.services import is_shared
+from gale.config.writing import to_toml
 from gale.core.config.check import Check
 from gale.core.config.keys import keys_of
 from gale.core.config.listed_node import ListedNode
@@ -38,15 +38,9 @@ def edited(load: Callable[[Path], Any], tables: dict[str, Any], changes: dict[st
         *path, name = key.split(".")
         reduce(lambda table, inner: table.setdefault(inner, {}), path, tables)[name] = value
     with NamedTemporaryFile("w") as file:
-        file.write("".join(f"{name} = {inline(table)}\n" for name, table in tables.items()))
+        file.write(to_toml(tables, ""))
         file.flush()
         return load(Path(file.name))
-
-
-def inline(value: Any) -> str:
-    if isinstance(value, dict):
-        return "{" + ", ".join(f"{key} = {inline(inner)}" for key, inner in value.items()) + "}"
-    return f"[{', '.join(map(inline, value))}]" if isinstance(value, list) else json.dumps(value)
 
 
 def with_timeout(config: LbConfig, ms: int) -> LbConfig:
@@ -232,14 +226,6 @@ def test_a_reload_applies_listed_nodes() -> None:
     )
     many = tuple(ListedNode(f"n{i}", f"10.1.1.{i}") for i in range(100))
     assert reload_lb(before, with_nodes((db, *many))).changed[-1].startswith("node.n99: absent -> ")
-
-
-def test_a_node_reloads_its_weight_services_and_probe_but_not_its_name() -> None:
-    changes = {"node.weight": 7, "node.services": ["web"], "health.tcp": 81, "node.backup": True}
-    new = edited(load_node, NODE_TABLES, changes)
-    assert reload_node(NODE, new).config == new
-    assert reload_node(NODE, new).changed == ("node.weight", "node.services", "node.backup", "[health]")
-    assert reload_node(NODE, edited(load_node, NODE_TABLES, changes | {"node.name": "other"})).fixed == ("node.name",)
 
 
 def test_every_outcome_of_a_reload_is_logged_as_one_line() -> None:

@@ -16,8 +16,7 @@ gale_ctl = partial(Ctl().run, code=None)
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    made = gale_ctl("tls", "init", "--directory", tmp_path / "tls")
-    assert made.returncode == 0, made
+    Ctl().run("tls init --directory", tmp_path / "tls")
     return tmp_path / "tls"
 
 
@@ -33,22 +32,16 @@ def test_an_authority_is_made_once(directory: Path) -> None:
 @pytest.mark.parametrize(
     ("role", "name"), [("lb", "192.168.1.2"), ("node", "web-1"), ("operator", "anna"), ("reader", "grafana")]
 )
-def test_an_issued_certificate_can_be_used(directory: Path, role: str, name: str) -> None:
-    issued = gale_ctl("tls", "issue", role, name, "--directory", directory)
-    assert issued.returncode == 0, issued
+def test_an_issued_certificate_can_be_used_and_issued_again(directory: Path, role: str, name: str) -> None:
+    gale_ctl("tls", "issue", role, name, "--directory", directory, code=0)
     own = Credentials(directory / "ca.crt", directory / f"{name}.crt", directory / f"{name}.key")
     assert own.who == Identity(Role(role), name)
     shown = gale_ctl("tls", "show", directory / f"{name}.crt")
     assert shown.stdout.startswith(f"{role} {name}, valid until {own.valid_until:%Y-%m-%d}")
     assert stat.S_IMODE((directory / f"{name}.key").stat().st_mode) == 0o600
-
-
-def test_issuing_again_replaces(directory: Path) -> None:
-    for _ in range(2):
-        assert gale_ctl("tls", "issue", "node", "web-1", "--directory", directory).returncode == 0
-        certificate = (directory / "web-1.crt").read_bytes()
-    assert gale_ctl("tls", "issue", "node", "web-1", "--days", 5, "--directory", directory).returncode == 0
-    assert (directory / "web-1.crt").read_bytes() != certificate
+    before = (directory / f"{name}.crt").read_bytes()
+    gale_ctl("tls", "issue", role, name, "--directory", directory, code=0)
+    assert (directory / f"{name}.crt").read_bytes() != before
 
 
 def test_renew_within_keeps_a_usable_certificate_until_it_nears_expiry(directory: Path) -> None:
@@ -57,8 +50,7 @@ def test_renew_within_keeps_a_usable_certificate_until_it_nears_expiry(directory
 
     def kept(*words: object) -> bool:
         before = certificate.read_bytes() if certificate.exists() else None
-        issued = gale_ctl(*lb, "--renew-within", 60, *words)
-        assert issued.returncode == 0, issued
+        issued = gale_ctl(*lb, "--renew-within", 60, *words, code=0)
         assert issued.stdout.strip().endswith(": kept") is (certificate.read_bytes() == before)
         return certificate.read_bytes() == before
 

@@ -42,13 +42,6 @@ def config(tmp_path: Path, private: str = "lo", public: str = "lo", ip: str = "1
     return file
 
 
-@pytest.fixture
-def taken() -> Iterator[int]:
-    """Yield a port that is in use."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        yield server.getsockname()[1]
-
-
 def test_a_missing_interface_is_reported_with_the_existing_ones(tmp_path: Path) -> None:
     result = CliRunner().invoke(gale_lb, ["--config", str(config(tmp_path, public="eth77")), "--check"])
     assert result.exit_code == 0
@@ -141,8 +134,10 @@ def test_an_address_that_this_machine_lacks_is_an_obstacle(tmp_path: Path) -> No
     assert sum("none of 192.0.2.77:9090 is on lo" in obstacle for obstacle in obstacles) == 1
 
 
-def test_a_port_in_use_is_an_obstacle(tmp_path: Path, taken: int) -> None:
-    obstacles = list(lb_obstacles(load_lb(config(tmp_path, port=taken))))
+def test_a_port_in_use_is_an_obstacle(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        taken = server.getsockname()[1]
+        obstacles = list(lb_obstacles(load_lb(config(tmp_path, port=taken))))
     in_use = f"private_interface.node_port: cannot listen on 127.0.0.1:{taken}: Address already in use"
     assert sum(in_use in obstacle for obstacle in obstacles) == 1  # A machine without BCC adds an obstacle of its own.
 

@@ -6,14 +6,13 @@ import re
 import sys
 import termios
 import time
-from collections.abc import Callable
 
 import click
 import pytest
 
 from gale.cli import progress as module
 from gale.cli.progress import progress
-from tests.support.timeouts import WAIT_S
+from tests.support.waiting import until
 
 TICK_S = 0.005
 
@@ -30,19 +29,12 @@ def command(output: str = "table") -> click.Context:
     return context
 
 
-def wait_for(condition: Callable[[], bool]) -> None:
-    end_s = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < end_s
-        time.sleep(TICK_S)
-
-
 def test_a_log_gets_whole_lines_of_the_outermost_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stderr", log := io.StringIO())
     with command(), progress("2 left", 0) as shown, progress("inner", 0):
-        wait_for(lambda: "2 left" in log.getvalue())
+        until(lambda: None if "2 left" in log.getvalue() else "its line", within_s=1)
         shown.text = "1 left"
-        wait_for(lambda: "1 left" in log.getvalue())
+        until(lambda: None if "1 left" in log.getvalue() else "its line", within_s=1)
     assert re.fullmatch(r"(\[\d+ s\] [12] left\n)+", log.getvalue())
 
 

@@ -1,15 +1,17 @@
 """Tests how rates and sums are calculated from two readings of the counters, and how gale-ctl shows them."""
 
-from io import StringIO
 from typing import Any
 
-from rich.console import Console
+import pytest
 from rich.table import Table
 
+from gale.cli.output import CommandResult, print_result
 from gale.cli.rates import summed, with_rates
 from gale.cli.tables import explanation_table, traffic_table, verdict_table
+from tests.support.terminal import on_terminal
 
 A, B = "10.0.0.1:9090", "10.0.0.2:9090"
+MAC = "ca:d6:9a:cd:cf:78"  # Rich would take ":cd:" for the name of an emoji.
 
 
 def traffic(packets: int, flows: int = 0) -> dict[str, int]:
@@ -29,11 +31,7 @@ def reading(address: str, time_ms: int, packets: int = 0, error: str = "", **ver
 
 
 def shown(table: Table) -> list[str]:
-    """Render a table, and return its lines."""
-    console = Console(width=400, file=StringIO())
-    with console.capture() as capture:
-        console.print(table)
-    return capture.get().splitlines()
+    return on_terminal([table], 400).splitlines()
 
 
 def test_a_rate_is_the_increase_divided_by_the_load_balancers_elapsed_time() -> None:
@@ -83,7 +81,7 @@ def test_tables_leave_out_verdicts_without_packets_and_load_balancers_without_an
     assert "7 (7.0/s)" in shown(traffic_table("node", parts))[1]
 
 
-def test_an_explanation_leaves_out_empty_rows() -> None:
+def test_an_explanation_leaves_out_empty_rows_and_has_no_emoji(capsys: pytest.CaptureFixture[str]) -> None:
     part: dict[str, Any] = {
         "address": A,
         "error": "",
@@ -99,19 +97,13 @@ def test_an_explanation_leaves_out_empty_rows() -> None:
         "node_address": "10.1.0.1",
         "interface": "private",
         "flow": {"source_port": 4_000, "state": "established", "quiet_s": 1.25},
-        "headers": [{"name": "ipv4", "fields": {"source": "10.0.0.1", "ttl": "63"}}],
+        "headers": [{"name": "ipv4", "fields": {"source": "10.0.0.1", "ttl": "63", "mac": MAC}}],
     }
-    text = "\n".join(shown(explanation_table(part)))
-    for words in (
-        A,
-        "forwarded",
-        "web, l4",
-        "n1 at 10.1.0.1",
-        "sees port 4000",
-        "source 10.0.0.1, ttl 63",
-        "in the middle",
-    ):
+    print_result(CommandResult(part, lambda: [explanation_table(part)]), "table")
+    text = capsys.readouterr().out
+    for words in (A, "forwarded", "web, l4", "n1 at 10.1.0.1", "sees port 4000", "in the middle"):
         assert words in text
+    assert f"source 10.0.0.1, ttl 63, mac {MAC}" in text
     nothing = {**part, "slot": None, "flow": None, "node": "", "node_address": "", "service": "", "headers": []}
     text = "\n".join(shown(explanation_table(nothing)))
     for name in ("  slot", "  flow", "  node", "  service", "  ipv4"):

@@ -28,10 +28,12 @@ ONE_ADDRESS = {"floating_address": [{"public": [ADDRESS], "source": [ADDRESS]}]}
 FIRST = lb_toml("eth0", "eth0", ["192.168.1.2:9090"], ONE_ADDRESS, {})
 
 
-def test_the_first_file_is_short_and_has_no_service() -> None:
+def test_the_first_file_is_short_and_has_only_the_services_that_are_added() -> None:
     config = parse_lb(LB.config, FIRST)
     assert (config.managed, config.shared.services, config.warnings) == (True, (), ())
     assert len([line for line in FIRST.splitlines() if line and not line.startswith("#")]) <= 16
+    config = parse_lb(LB.config, FIRST + '[[service]]\nname = "web"\nport = 80\n')
+    assert (list(config.shared.by_name), config.warnings) == (["web"], ())
 
 
 @pytest.mark.parametrize("text", [FIRST, node_toml("web-1", ["192.168.1.2:9090"], 7070, 5554)])
@@ -39,11 +41,6 @@ def test_the_comments_name_only_files_that_this_installation_has(text: str) -> N
     (path,) = re.findall(r"(?m)^#.* (/\S+)", text)
     assert path.endswith("/reference/keys.md")
     assert Path(path).is_file()
-
-
-def test_a_service_that_is_added_to_the_first_file_is_the_only_one() -> None:
-    config = parse_lb(LB.config, FIRST + '[[service]]\nname = "web"\nport = 80\n')
-    assert (list(config.shared.by_name), config.warnings) == (["web"], ())
 
 
 def test_a_new_load_balancer_gets_the_shared_tables_and_the_ports() -> None:

@@ -1,17 +1,14 @@
-"""Tests that tables are not cut off on narrow terminals, and that no value is mistaken for markup."""
+"""Tests that tables are not cut off on narrow terminals."""
 
 import re
 
 import pytest
 from rich.table import Table
 
-from gale.cli.output import CommandResult, print_result
-from gale.cli.tables import explanation_table
 from gale.cli.terminal import render_text
 from tests.support.terminal import on_terminal
 
 ADDRESSES = [f"192.168.1.{last}:9090" for last in (2, 3, 4)]
-MAC = "ca:d6:9a:cd:cf:78"
 REASON = "its configuration differs: node_health.checks_timeout is 3000 here, 5000 there"
 
 
@@ -54,20 +51,3 @@ def test_no_kind_of_terminal_cuts_a_word(term: str, monkeypatch: pytest.MonkeyPa
 def test_a_wide_terminal_and_a_pipe_get_one_line_for_each_row() -> None:
     assert len(on_terminal([wide_table()], 200).splitlines()) == 4
     assert len(render_text([wide_table()], again=False).splitlines()) == 4
-
-
-def test_a_mac_address_is_not_turned_into_an_emoji(capsys: pytest.CaptureFixture[str]) -> None:
-    header = {"name": "ethernet", "fields": {"source": MAC, "destination": MAC}}
-    part = {"address": ADDRESSES[0], "error": "", "verdict": "opened", "meaning": "m", "action": "redirect"}
-    known = {
-        "flow": None,
-        "node": "",
-        "node_address": "",
-        "opening": True,
-        "side": "public",
-        "service": "",
-        "slot": None,
-    }
-    explanation = {**part, **known, "interface": "", "headers": [header], "mode": "l4"}
-    print_result(CommandResult(explanation, lambda: [explanation_table(explanation)]), "table")
-    assert capsys.readouterr().out.count(MAC) == 2

@@ -17,6 +17,11 @@ from gale.config import load_lb, load_node
 from gale.core.config.check import TCP
 from gale.net.wireguard_keys import new_private_key
 
+pytestmark = [
+    pytest.mark.release,
+    pytest.mark.skipif(not shutil.which("ansible-playbook"), reason="ansible-playbook is not installed"),
+]
+
 ROLES = Path("ansible/playbooks/roles")
 WAITS = {
     "gale_lb": ("whole", {"load_balancers": [{"role": "follower"}, {"role": "leader"}]}, "The cluster is not whole"),
@@ -52,10 +57,23 @@ raise SystemExit(0 if good else 3)
 """
 
 
-@pytest.mark.skipif(not shutil.which("ansible-playbook"), reason="ansible-playbook is not installed")
+def run_play(folder: Path, play: str, hosts: str, gale_ctl: str, *options: str) -> subprocess.CompletedProcess[str]:
+    """Run a play on an inventory, with a script in the place of gale-ctl."""
+    for name, text in (("play.yml", play), ("hosts.ini", hosts), ("gale-ctl", gale_ctl)):
+        (folder / name).write_text(text)
+    (folder / "gale-ctl").chmod(0o755)
+    environment = os.environ | {
+        "PATH": f"{folder}:{os.environ['PATH']}",
+        "HOME": str(folder),
+        "ANSIBLE_ROLES_PATH": str(ROLES.absolute()),
+        "PYTHONPATH": str(Path.cwd()),
+    }
+    command = ["ansible-playbook", "-i", folder / "hosts.ini", *options, folder / "play.yml"]
+    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
+
+
 @pytest.mark.parametrize("role", WAITS)
 @pytest.mark.parametrize(("good_at", "passes"), [(1, True), (2, True), (TRIES, True), (TRIES + 1, False)])
-@pytest.mark.release
 def test_a_wait_passes_at_its_last_try_and_fails_after_it(
     role: str, good_at: int, passes: bool, tmp_path: Path
 ) -> None:
@@ -64,24 +82,10 @@ def test_a_wait_passes_at_its_last_try_and_fails_after_it(
     task = tasks[0]["block"][0]
     task["retries"], task["delay"] = TRIES - 1, 0
     (tmp_path / "tasks.yml").write_text(yaml.safe_dump(tasks, sort_keys=False))
-    (tmp_path / "play.yml").write_text(PLAY.format(tasks=tmp_path / "tasks.yml"))
-    (tmp_path / "hosts.ini").write_text(HOSTS)
     counted = tmp_path / "tries"
     counted.touch()
-    program = tmp_path / "gale-ctl"
-    program.write_text(
-        GALE_CTL.format(python=sys.executable, counted=str(counted), good_at=good_at, good=json.dumps(good))
-    )
-    program.chmod(0o755)
-    command = ["ansible-playbook", "-i", tmp_path / "hosts.ini", "-l", "lb-0", tmp_path / "play.yml"]
-    played = subprocess.run(
-        command,
-        env={**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "HOME": str(tmp_path)},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    gale_ctl = GALE_CTL.format(python=sys.executable, counted=str(counted), good_at=good_at, good=json.dumps(good))
+    played = run_play(tmp_path, PLAY.format(tasks=tmp_path / "tasks.yml"), HOSTS, gale_ctl, "-l", "lb-0")
     assert (played.returncode == 0) == passes, played.stdout + played.stderr
     assert len(counted.read_text()) == min(good_at, TRIES)
     assert (failure in played.stdout) != passes
@@ -124,29 +128,13 @@ exec {python} -m gale.cli.ctl wireguard key --file $(mktemp -d)/key
 """
 
 
-@pytest.mark.skipif(not shutil.which("ansible-playbook"), reason="ansible-playbook is not installed")
 @pytest.mark.parametrize(
     ("hosts", "role", "file"), [("load_balancers", "gale_lb", "lb.toml"), ("nodes", "gale_node", "node.toml")]
 )
-@pytest.mark.release
 def test_the_templates_produce_valid_wireguard_configurations(hosts: str, role: str, file: str, tmp_path: Path) -> None:
-    (tmp_path / "hosts.ini").write_text(WIREGUARD_HOSTS)
     private_key, roles = new_private_key(), ROLES.absolute()
     play = WIREGUARD_PLAY.format(hosts=hosts, role=role, file=file, roles=roles, folder=tmp_path, key=private_key)
-    (tmp_path / "play.yml").write_text(play)
-    program = tmp_path / "gale-ctl"
-    program.write_text(KEYS.format(python=sys.executable))
-    program.chmod(0o755)
-    environment = {
-        "PATH": f"{tmp_path}:{os.environ['PATH']}",
-        "HOME": str(tmp_path),
-        "ANSIBLE_ROLES_PATH": str(roles),
-        "PYTHONPATH": str(Path.cwd()),
-    }
-    command = ["ansible-playbook", "-i", tmp_path / "hosts.ini", tmp_path / "play.yml"]
-    played = subprocess.run(
-        command, env={**os.environ, **environment}, capture_output=True, text=True, timeout=120, check=False
-    )
+    played = run_play(tmp_path, play, WIREGUARD_HOSTS, KEYS.format(python=sys.executable))
     assert played.returncode == 0, played.stdout + played.stderr
     if hosts == "nodes":
         config = load_node(tmp_path / "web-1.toml")

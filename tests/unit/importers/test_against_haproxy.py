@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import subprocess
+from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
 from ipaddress import ip_address, ip_network
@@ -47,6 +48,16 @@ async def passes_in_haproxy(configuration: str, folder: Path) -> bool:
     raise AssertionError("HAProxy has ended before its first check")
 
 
+async def verdicts(answer: Callable, defaults: str, lines: str, folder: Path) -> tuple[bool, bool]:
+    """Let HAProxy and then gale check a server, and return whether it passes in each."""
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        text = partial(CONFIGURATION.format, defaults=defaults, lines=lines)
+        passed = await passes_in_haproxy(text(bind="unix@socket", server=f"127.0.0.1:{port}"), folder)
+        (check,) = checks(planned("haproxy", text(bind=":80", server="10.0.0.1:80")))
+        return passed, not (await probe((check or TCP).on(port), WAIT_S, "127.0.0.1")).problem
+
+
 @pytest.mark.parametrize(
     ("defaults", "lines"),
     [
@@ -78,14 +89,9 @@ async def test_the_same_request_and_verdict(defaults: str, lines: str, tmp_path:
             )
             writer.write(b"HTTP/1.1 401 No\r\nContent-Length: 0\r\n\r\n")
 
-    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
-        port = server.sockets[0].getsockname()[1]
-        text = partial(CONFIGURATION.format, defaults=defaults, lines=lines)
-        passed = await passes_in_haproxy(text(bind="unix@socket", server=f"127.0.0.1:{port}"), tmp_path)
-        haproxy_requests, requests = requests, []
-        (check,) = checks(planned("haproxy", text(bind=":80", server="10.0.0.1:80")))
-        result = await probe((check or TCP).on(port), WAIT_S, "127.0.0.1")
-    assert (requests, not result.problem) == (haproxy_requests, passed)
+    by_haproxy, by_gale = await verdicts(answer, defaults, lines, tmp_path)
+    assert by_gale == by_haproxy
+    assert not requests or requests == [requests[0]] * 2  # A TCP check sends no request.
 
 
 def random_rules(rng: Random) -> str:
@@ -189,10 +195,4 @@ async def test_the_same_verdict_on_an_answer(lines: str, response: bytes, health
             writer.write_eof()
             await reader.read()
 
-    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
-        port = server.sockets[0].getsockname()[1]
-        text = partial(CONFIGURATION.format, defaults="", lines=lines)
-        passed = await passes_in_haproxy(text(bind="unix@socket", server=f"127.0.0.1:{port}"), tmp_path)
-        (check,) = checks(planned("haproxy", text(bind=":80", server="10.0.0.1:80")))
-        result = await probe(check.on(port), WAIT_S, "127.0.0.1")
-    assert (passed, not result.problem) == (healthy, healthy), result
+    assert await verdicts(answer, "", lines, tmp_path) == (healthy, healthy)

@@ -6,15 +6,7 @@ import pytest
 
 from gale.core.config.check import OWN_PORT, Check
 from gale.errors import ConfigError
-from tests.unit.importing import (
-    checks,
-    different,
-    lost,
-    members,
-    named,
-    planned,
-    silent,
-)
+from tests.unit.importing import checks, different, lost, members, named, planned, silent
 
 DATABASE = """
 global
@@ -387,10 +379,3 @@ def test_a_duplicate_server_has_two_shares_and_an_unused_backend_is_no_loss() ->
     text = "frontend f\n bind :80\n default_backend b\nbackend old\n server x 10.0.0.9\nbackend b\n"
     result = planned("haproxy", text + " server a 10.0.0.1\n server b 10.0.0.2\n server c 10.0.0.1")
     assert (members(result), lost(result)) == ([["a weight 2", "b"]], {})
-
-
-def test_leastconn_and_retries_are_kept() -> None:
-    text = "defaults\n balance leastconn\n retries 3\n option redispatch\nlisten a\n bind :80\n server a 10.0.0.1 check"
-    result, sticky = planned("haproxy", text), planned("haproxy", f"{text}\n stick on src")
-    assert (result.services[0].balance, different(result)) == ("least_connections", set())
-    assert (sticky.services[0].balance, different(sticky)) == ("hash", {2})

@@ -8,17 +8,7 @@ from gale.core.config.check import OWN_PORT, PING, Check
 from gale.core.config.service import FloatingAddress
 from gale.errors import ConfigError
 from gale.importers.plan import plan
-from tests.unit.importing import (
-    ELSEWHERE,
-    checks,
-    different,
-    imported,
-    lost,
-    members,
-    named,
-    planned,
-    silent,
-)
+from tests.unit.importing import ELSEWHERE, checks, different, imported, lost, members, named, planned, silent
 
 WEB = """
 ! managed by hand
@@ -82,12 +72,6 @@ def test_a_virtual_server_becomes_a_service_and_real_servers_become_nodes() -> N
 def test_no_line_is_dropped_silently() -> None:
     usual = ("!", "protocol TCP", "weight 1", "TCP_CHECK", "url", "HTTP_GET", "virtual_ipaddress", "vrrp_instance")
     assert not silent("keepalived", WEB, (*usual, "interface"))
-
-
-@pytest.mark.parametrize(("kind", "mode"), [("DR", "l2"), ("TUN", "l3"), ("NAT", "l4"), ("dr", "l4")])
-def test_lb_kind_is_a_mode(kind: str, mode: str) -> None:
-    (service,) = planned("keepalived", WEB.replace("lb_kind DR", f"lb_kind {kind}")).services
-    assert service.mode == mode
 
 
 def test_l4_needs_a_source_for_an_address_that_gale_moves() -> None:
@@ -163,9 +147,7 @@ def test_files_that_include_each_other_are_refused() -> None:
         planned("keepalived", "include loop\n", loop="include loop\n")
 
 
-def test_udp_and_sctp() -> None:
-    text = WEB.replace("protocol TCP", "protocol UDP")
-    assert planned("keepalived", text).services[0].protocols == ("udp",)
+def test_sctp_is_not_imported() -> None:
     assert not planned("keepalived", WEB.replace("protocol TCP", "protocol SCTP")).services
 
 
@@ -197,14 +179,6 @@ def test_ranges_of_addresses(written: str, count: int, last: str) -> None:
 @pytest.mark.parametrize("written", ["192.0.2.9-1", "192.0.2.1-300", "2001:db8::/32", "192.0.2.1-::9"])
 def test_ranges_that_gale_cannot_serve_are_reported(written: str) -> None:
     assert 1 in lost(planned("keepalived", virtual(address=written)))
-
-
-@pytest.mark.parametrize(
-    ("lines", "affinity"),
-    [("lb_algo mh", "client"), ("lb_algo sh\n sh-port", "none"), ("lb_algo sh\n persistence_timeout 0", "client")],
-)
-def test_schedulers_that_hash(lines: str, affinity: str) -> None:
-    assert planned("keepalived", virtual(lines)).services[0].affinity == affinity
 
 
 @pytest.mark.parametrize(

@@ -170,7 +170,13 @@ def test_access_rules_by_port_and_in_mode_http() -> None:
 @pytest.mark.parametrize(
     ("line", "key", "value", "is_ignored"),
     [
+        ("lb_kind DR", "mode", "l2", False),
+        ("lb_kind TUN", "mode", "l3", False),
+        ("lb_kind NAT", "mode", "l4", False),
         ("lb_kind dr", "mode", "l4", True),
+        ("lb_algo mh", "affinity", "client", False),
+        ("lb_algo sh\nsh-port", "affinity", "none", False),
+        ("lb_algo sh\npersistence_timeout 0", "affinity", "client", False),
         ("lb_algo RR", "balance", "least_connections", True),
         ("inhibit_on_failure ON", "on_failure", "reset", True),
         ("protocol HTTP", "protocols", ("tcp",), True),
@@ -213,9 +219,11 @@ def test_checks_that_only_gale_runs_are_reported() -> None:
         ("balance static-rr", "round_robin", set()),
         ("balance random", "hash", set()),
         ("balance roundrobin\nstick on src", "hash", {3}),
+        ("balance leastconn\nretries 3\noption redispatch", "least_connections", set()),
+        ("balance leastconn\nstick on src", "hash", {3}),
     ],
 )
-def test_round_robin(line: str, balance: str, differs: set[int]) -> None:
+def test_balance(line: str, balance: str, differs: set[int]) -> None:
     result = listen(f"{line}\n{SERVER}")
     assert (only(result).balance, different(result)) == (balance, differs)
 

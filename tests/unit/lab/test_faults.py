@@ -1,7 +1,6 @@
-"""Tests the tools that inject faults into a lab. The tests on real links and disks need root."""
+"""Tests the tools that inject faults into a lab. Those on real disks need root, and test_network.py cuts real links."""
 
 import os
-import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,16 +8,10 @@ from pathlib import Path
 import pytest
 
 from gale.errors import LabError
-from gale_lab import mounts, netns, network, switch_ports
-from gale_lab.options import LabOptions
-from gale_lab.processes import Process
-from gale_lab.store import LabRecord
-from gale_lab.topology import Instance, Topology, is_lab_namespace
-from tests.packet.needs import NAMESPACES
+from gale_lab import mounts
+from gale_lab.topology import Topology
 from tests.support import disks, losses
 from tests.support.wrk import WrkResult, parse
-
-PREFIX = f"gale-f{os.getpid()}"  # Several test runs may share a machine.
 
 WRK = """\
 Running 3600s test @ http://10.77.1.10:8080/
@@ -71,70 +64,6 @@ def test_the_mounts_below_a_directory_are_found() -> None:
         Path("/run/lab/state/lb-0"),
         Path("/run/lab/state/lb 1"),
     ]
-
-
-def test_the_record_of_faults_survives_json() -> None:
-    record = LabRecord(
-        LabOptions(),
-        {"lb-0": {"lb": Process(7, 8)}},
-        {"lb-0": {"LD_PRELOAD": "some.so"}},
-        {("lb-0", "lb-1"): 30},
-    )
-    assert LabRecord.from_json(record.to_json()) == record
-
-
-@pytest.fixture
-def topology() -> Iterator[Topology]:
-    made = Topology(PREFIX, 2, 1)
-    try:
-        network.build(made)
-        yield made
-    finally:
-        network.remove([name for name in netns.existing() if is_lab_namespace(PREFIX, name)])
-
-
-def reaches(source: Instance, target: Instance, tries: int = 600) -> bool:
-    """Return whether a datagram from one instance arrives at another. The opposite direction is not tested.
-
-    The kernel retries ARP only once a second, so this takes a while after a cut.
-    """
-    with (
-        netns.inside(target.namespace, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as receiver,
-        netns.inside(source.namespace, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as sender,
-    ):
-        receiver.bind((str(target.private), 99))
-        receiver.settimeout(0.1)
-        for _ in range(tries):
-            sender.sendto(b"hello", (str(target.private), 99))
-            try:
-                return bool(receiver.recv(99))
-            except TimeoutError:
-                pass
-    return False
-
-
-@NAMESPACES
-def test_a_port_that_is_cut_carries_nothing_until_it_is_healed(topology: Topology) -> None:
-    lb, other = topology.lbs
-    switch_ports.set_port(topology, lb, "private", carries=False)
-    assert not reaches(lb, other, tries=3)
-    assert not reaches(other, lb, tries=3)
-    switch_ports.set_port(topology, lb, "private", carries=True)
-    assert reaches(lb, other)
-    assert reaches(other, lb)
-    with pytest.raises(LabError, match="no public interface"):
-        switch_ports.set_port(topology, topology.node_instances[0], "public", carries=False)
-
-
-@NAMESPACES
-def test_loss_has_a_direction_and_ends(topology: Topology) -> None:
-    lb, other = topology.lbs
-    assert reaches(lb, other)  # From here on, both know the other's MAC address.
-    losses.set_losses(topology, {("lb-0", "lb-1"): 100})
-    assert not reaches(lb, other, tries=3)
-    assert reaches(other, lb)
-    losses.set_losses(topology, {})
-    assert reaches(lb, other)
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ import os
 import socket
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -16,12 +15,13 @@ import pytest
 from gale.errors import LabError
 from gale.linux.host.routing import LoopbackAddress
 from gale.node.prepare.undo_log import UndoFile
-from gale_lab import netns, network, pins, processes
+from gale_lab import netns, network, pins, processes, switch_ports
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.store import LabRecord
-from gale_lab.topology import OPERATOR_ADDRESS, NetworkLayout, Topology, is_lab_namespace
+from gale_lab.topology import OPERATOR_ADDRESS, Instance, NetworkLayout, Topology, is_lab_namespace
 from tests.packet.needs import NAMESPACES
+from tests.support import losses
 from tests.support.timeouts import WAIT_S
 
 pytestmark = [NAMESPACES, pytest.mark.thorough("it builds network namespaces")]
@@ -33,14 +33,20 @@ def lab_namespaces() -> list[str]:
     return [namespace for namespace in netns.existing() if is_lab_namespace(PREFIX, namespace)]
 
 
-@pytest.fixture
-def topology() -> Iterator[Topology]:
-    made = Topology(PREFIX, 2, 2)
+@contextmanager
+def built(*sizes_and_layout: int | NetworkLayout) -> Iterator[Topology]:
+    made = Topology(PREFIX, *sizes_and_layout)
     try:
         network.build(made)
         yield made
     finally:
         network.remove(lab_namespaces())
+
+
+@pytest.fixture
+def topology() -> Iterator[Topology]:
+    with built(2, 2) as made:
+        yield made
 
 
 @pytest.fixture
@@ -80,33 +86,24 @@ def test_client_reaches_load_balancers_and_these_reach_nodes_and_the_client_no_n
     assert not reaches(client.namespace, node.namespace, node.private)
 
 
-def arrives(source: str, target: str, address: str | None) -> bool:
-    """Return whether a datagram from one namespace arrives in another. The opposite direction is not tested.
+def arrives(source: Instance, target: Instance, address: str | None = None, within_s: float = WAIT_S) -> bool:
+    """Return whether a datagram from one instance arrives at another. The opposite direction is not tested.
 
     Several are sent, because the first may be lost while neighbours in a new network resolve each other.
     """
+    address = address or target.private
     family = socket.AF_INET6 if ":" in str(address) else socket.AF_INET
     with (
-        netns.inside(target, lambda: socket.socket(family, socket.SOCK_DGRAM)) as receiver,
-        netns.inside(source, lambda: socket.socket(family, socket.SOCK_DGRAM)) as sender,
+        netns.inside(target.namespace, lambda: socket.socket(family, socket.SOCK_DGRAM)) as receiver,
+        netns.inside(source.namespace, lambda: socket.socket(family, socket.SOCK_DGRAM)) as sender,
     ):
         receiver.bind((str(address), 99))
         receiver.settimeout(0.2)
-        for _ in range(round(WAIT_S / 0.2)):
+        for _ in range(round(within_s / 0.2)):
             sender.sendto(b"hello", (str(address), 99))
             with suppress(TimeoutError):
                 return receiver.recv(99) == b"hello"
     return False
-
-
-@contextmanager
-def built(layout: NetworkLayout) -> Iterator[Topology]:
-    made = Topology(PREFIX, 1, 1, layout)
-    try:
-        network.build(made)
-        yield made
-    finally:
-        network.remove(lab_namespaces())
 
 
 @pytest.mark.parametrize("version", [4, 6])
@@ -132,7 +129,7 @@ def built(layout: NetworkLayout) -> Iterator[Topology]:
 def test_every_layout_connects_the_machines_that_must_communicate(
     layout: NetworkLayout, paths: str, version: int
 ) -> None:
-    with built(layout) as topology:
+    with built(1, 1, layout) as topology:
         names = {"lb": topology.lbs[0], "node": topology.node_instances[0], "client": topology.client}
         names |= {instance.name: instance for instance in topology.others}
         for path in paths.split():
@@ -140,21 +137,38 @@ def test_every_layout_connects_the_machines_that_must_communicate(
             address = target.links[0].address(version)
             if path == "lb>node":
                 address = str(target.address("private", version))
-            assert arrives(source.namespace, target.namespace, address), path
+            assert arrives(source, target, address), path
 
 
 def test_a_virtual_address_is_reached_through_its_load_balancer_and_through_another_when_it_moves() -> None:
-    layout = NetworkLayout(virtual=True, ipv6=True)
-    made = Topology(PREFIX, 2, 1, layout)
-    one, other = made.lbs
-    try:
-        network.build(made)
+    with built(2, 1, NetworkLayout(virtual=True, ipv6=True)) as made:
+        one, other = made.lbs
         for version, served in one.serves:
             for lb in (one, other, one):
                 netns.inside(made.client.namespace, partial(network.set_routes, [made.virtual_route(one, lb, version)]))
                 assert reaches(made.client.namespace, lb.namespace, served)
-    finally:
-        network.remove(lab_namespaces())
+
+
+def test_a_port_that_is_cut_carries_nothing_until_it_is_healed(topology: Topology) -> None:
+    lb, other = topology.lbs
+    switch_ports.set_port(topology, lb, "private", carries=False)
+    assert not arrives(lb, other, within_s=0.6)
+    assert not arrives(other, lb, within_s=0.6)
+    switch_ports.set_port(topology, lb, "private", carries=True)
+    assert arrives(lb, other)
+    assert arrives(other, lb)
+    with pytest.raises(LabError, match="no public interface"):
+        switch_ports.set_port(topology, topology.node_instances[0], "public", carries=False)
+
+
+def test_loss_has_a_direction_and_ends(topology: Topology) -> None:
+    lb, other = topology.lbs
+    assert arrives(lb, other)  # From here on, both know the other's MAC address.
+    losses.set_losses(topology, {("lb-0", "lb-1"): 100})
+    assert not arrives(lb, other, within_s=0.6)
+    assert arrives(other, lb)
+    losses.set_losses(topology, {})
+    assert arrives(lb, other)
 
 
 def test_only_the_pins_of_the_labs_load_balancers_are_selected(topology: Topology, tmp_path: Path) -> None:
@@ -181,12 +195,9 @@ def test_the_namespace_of_the_machine_stays_as_it_was() -> None:
         return sorted(entry.name for entry in Path("/sys/class/net").iterdir())
 
     before, own = links(), Path("/proc/self/ns/net").stat().st_ino
-    network.build(Topology(PREFIX, 1, 1))
-    try:
+    with built(1, 1):
         assert links() == before
         assert Path("/proc/self/ns/net").stat().st_ino == own
-    finally:
-        network.remove(lab_namespaces())
     assert lab_namespaces() == []
 
 
@@ -208,68 +219,60 @@ def test_down_ends_what_runs_in_the_namespaces_and_leaves_nothing(lab: Lab) -> N
     assert not lab.down()
 
 
-def test_down_removes_a_lab_whose_record_is_unreadable(lab: Lab) -> None:
-    (lab.store.directory / "lab.json").write_text("{half")
+@pytest.mark.parametrize("is_older", [False, True], ids=["its record is unreadable", "an older version has built it"])
+def test_down_removes_a_lab_with_an_incomplete_record(lab: Lab, is_older: bool) -> None:
+    if is_older:
+        (lab.store.directory / "namespaces.json").unlink()
+    else:
+        (lab.store.directory / "lab.json").write_text("{half")
     assert lab.down()
     assert lab_namespaces() == []
 
 
-@pytest.fixture
-def foreign() -> Iterator[tuple[str, processes.Process]]:
-    """Create a namespace outside the lab, with a name that the lab could use, and run a process in it."""
-    name = f"{PREFIX}-node-7"
-    netns.create(name)
+def test_a_lab_has_the_status_of_the_manual_and_refuses_a_second_one(lab: Lab) -> None:
+    first, *_, client = lab.status()
+    assert (client.name, client.namespace, client.running, first.running) == ("client", f"{PREFIX}-client", True, False)
+    with pytest.raises(LabError, match="gale-lab down"):
+        lab.up()
+
+
+@contextmanager
+def foreign_namespace(suffix: str) -> Iterator[str]:
+    """Create a namespace outside the lab, with a name that the lab could use."""
+    netns.create(name := f"{PREFIX}-{suffix}")
     try:
-        with tempfile.TemporaryDirectory() as folder:
-            sleep = [sys.executable, "-c", "import signal; signal.pause()"]
-            process = processes.spawn(name, sleep, Path(folder, "log"))
-            yield name, process
-            processes.kill([process])
+        yield name
     finally:
         netns.remove(name)
 
 
-def test_down_leaves_foreign_namespaces_and_processes_alone(lab: Lab, foreign: tuple[str, processes.Process]) -> None:
-    name, process = foreign
-    assert lab.down()
-    assert processes.alive(process)
-    assert lab_namespaces() == [name]
-    assert not lab.leftovers()
+def test_down_leaves_foreign_namespaces_and_processes_alone(lab: Lab, tmp_path: Path) -> None:
+    with foreign_namespace("node-7") as name:
+        process = processes.spawn(name, [sys.executable, "-c", "import signal; signal.pause()"], tmp_path / "log")
+        try:
+            assert lab.down()
+            assert processes.alive(process)
+            assert lab_namespaces() == [name]
+            assert not lab.leftovers()
+        finally:
+            processes.kill([process])
 
 
 def test_a_foreign_namespace_with_a_needed_name_is_reported_and_kept() -> None:
-    name, lab = f"{PREFIX}-client", Lab(PREFIX)
-    netns.create(name)
-    try:
+    lab = Lab(PREFIX)
+    with foreign_namespace("client") as name:
         with pytest.raises(LabError, match=f"namespace {name} that this lab has not made: choose another --prefix"):
             lab.up()
         assert not lab.down()
         assert lab_namespaces() == [name]
-    finally:
-        netns.remove(name)
 
 
 def test_a_recreated_namespace_does_not_belong_to_the_lab(lab: Lab) -> None:
     """Someone has removed one of the lab's namespaces and created another with the same name."""
-    name = f"{PREFIX}-client"
-    netns.remove(name)
-    netns.create(name)
-    try:
+    netns.remove(f"{PREFIX}-client")
+    with foreign_namespace("client") as name:
         assert lab.down()
         assert lab_namespaces() == [name]
-    finally:
-        netns.remove(name)
-
-
-def test_a_lab_that_an_older_version_built_is_removed(lab: Lab) -> None:
-    (lab.store.directory / "namespaces.json").unlink()
-    assert lab.down()
-    assert lab_namespaces() == []
-
-
-def test_a_second_lab_is_refused(lab: Lab) -> None:
-    with pytest.raises(LabError, match="gale-lab down"):
-        lab.up()
 
 
 def test_a_command_runs_in_its_namespace_with_its_exit_code(lab: Lab) -> None:
@@ -277,12 +280,6 @@ def test_a_command_runs_in_its_namespace_with_its_exit_code(lab: Lab) -> None:
     assert done.returncode == 7
     assert "public" in done.stdout
     assert "private" not in done.stdout
-
-
-def test_status_has_the_fields_of_the_manual(lab: Lab) -> None:
-    client = lab.status()[-1]
-    assert (client.name, client.namespace, client.running) == ("client", f"{PREFIX}-client", True)
-    assert not lab.status()[0].running
 
 
 def test_a_process_with_another_start_time_is_left_alone() -> None:

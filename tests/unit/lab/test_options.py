@@ -12,6 +12,7 @@ from gale.errors import ConfigError
 from gale.net.tls import Credentials
 from gale_lab import certificates
 from gale_lab.options import LabOptions, lb_toml, node_toml
+from gale_lab.processes import Process
 from gale_lab.store import LabRecord
 
 
@@ -25,15 +26,6 @@ def test_a_load_balancer_gets_a_configuration_it_accepts(tmp_path: Path) -> None
     assert config.state_directory == tmp_path / "state"
     assert config.enforces
     assert config.warnings == ()
-
-
-def test_a_node_gets_a_configuration_it_accepts(tmp_path: Path) -> None:
-    options = LabOptions(load_balancers=1)
-    file = tmp_path / "node-0.toml"
-    file.write_text(node_toml(options.topology("gale"), options, "node-0"))
-    config = load_node(file)
-    assert config.name == "node-0"
-    assert config.load_balancers == ("10.77.2.10:7070",)
 
 
 def test_every_instance_of_a_tls_lab_has_a_certificate_with_its_identity(tmp_path: Path) -> None:
@@ -52,7 +44,9 @@ def test_every_instance_of_a_tls_lab_has_a_certificate_with_its_identity(tmp_pat
     }
     file = tmp_path / "node-0.toml"
     file.write_text(node_toml(topology, options, "node-0") + certificates.toml(tmp_path, "node-0"))
-    assert load_node(file).tls == NodeTls(tmp_path / "ca.crt", tmp_path / "node-0.crt", tmp_path / "node-0.key")
+    config = load_node(file)
+    assert (config.name, config.load_balancers) == ("node-0", ("10.77.2.10:7070", "10.77.2.11:7070"))
+    assert config.tls == NodeTls(tmp_path / "ca.crt", tmp_path / "node-0.crt", tmp_path / "node-0.key")
 
 
 @pytest.mark.parametrize(
@@ -68,6 +62,8 @@ def test_every_instance_of_a_tls_lab_has_a_certificate_with_its_identity(tmp_pat
         ({"wireguard": True, "modes": ("l2",)}, "no MAC addresses"),
         ({"far_mtu": 1279}, "1280"),
         ({"nodes_mtu": 1501}, "1500"),
+        ({"load_balancers": 3, "members": 0}, "members"),
+        ({"load_balancers": 3, "members": 4}, "members"),
     ],
 )
 def test_impossible_options_are_refused(options: dict[str, Any], message: str) -> None:
@@ -117,8 +113,10 @@ def test_one_arm_is_one_interface(tmp_path: Path) -> None:
     assert read["forwarding"] == {"mode": "l2", "learning_time": "3s"}
 
 
-def test_the_record_keeps_the_options() -> None:
-    assert LabRecord.from_json(LabRecord(EVERYTHING).to_json()).options == EVERYTHING
+def test_the_record_keeps_the_options_the_processes_and_the_faults() -> None:
+    preloaded, losses = {"lb-0": {"LD_PRELOAD": "some.so"}}, {("lb-0", "lb-1"): 30}
+    record = LabRecord(EVERYTHING, {"lb-0": {"lb": Process(7, 8)}}, preloaded, losses)
+    assert LabRecord.from_json(record.to_json()) == record
 
 
 def test_only_members_are_in_the_list(tmp_path: Path) -> None:
@@ -132,9 +130,3 @@ def test_only_members_are_in_the_list(tmp_path: Path) -> None:
     assert load_lb(file).quorum == ("10.77.2.10:9090", "10.77.2.14:9090")
     file.write_text(node_toml(topology, options, "node-0", others))
     assert load_node(file).load_balancers == ("10.77.2.10:7070", "10.77.2.14:7070")
-
-
-@pytest.mark.parametrize("members", [0, 4])
-def test_a_list_is_neither_empty_nor_longer_than_the_lab(members: int) -> None:
-    with pytest.raises(ConfigError, match="members"):
-        LabOptions(load_balancers=3, members=members)

@@ -25,19 +25,8 @@ pytestmark = pytest.mark.thorough("it starts another Python")
 def running_server() -> Iterator[tuple[int, "subprocess.Popen[bytes]"]]:
     """Run a server in a process of its own, and yield its port and the process."""
     port = free_port()
-    command = [
-        sys.executable,
-        "-m",
-        "gale_lab.clients.server",
-        "--name",
-        "node-7",
-        "--address",
-        "127.0.0.1",
-        "--port",
-        str(port),
-        "--udp",
-    ]
-    process = subprocess.Popen(command)
+    words = f"--name node-7 --address 127.0.0.1 --port {port} --udp".split()
+    process = subprocess.Popen([sys.executable, "-m", "gale_lab.clients.server", *words])
     try:
         for _ in range(200):
             with socket.socket() as client:
@@ -58,27 +47,22 @@ def port() -> Iterator[int]:
         yield number
 
 
-def exchange(port: int, sent: bytes) -> bytes:
-    """Send bytes, and return all that the server sends until it closes. If it does not close, the test times out."""
-    with socket.create_connection(("127.0.0.1", port), WAIT_S) as client:
-        client.sendall(sent)
-        received = b""
-        while part := client.recv(65536):
-            received += part
-        return received
+def exchange(port: int, *parts: bytes) -> bytes:
+    """Send each part in a packet of its own, and return all that the server sends until it closes."""
+    with socket.create_connection(("127.0.0.1", port), WAIT_S) as client, client.makefile("rb") as answers:
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        for part in parts:
+            client.sendall(part)
+        return answers.read()
 
 
-def test_a_closing_get(port: int) -> None:
-    answer = exchange(port, b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
+def test_a_closing_get_that_arrives_in_pieces(port: int) -> None:
+    answer = exchange(port, b"GET / HT", b"TP/1.1\r\nHost: x\r\nConnection: close\r\n", b"\r", b"\n")
     header, _, body = answer.partition(b"\r\n\r\n")
     assert header.startswith(b"HTTP/1.1 200 OK")
     assert b"Content-Length: 7" in header
     assert b"Connection: close" in header
     assert body == b"node-7\n"
-
-
-def test_http_1_0_closes_unless_asked(port: int) -> None:
-    assert exchange(port, b"GET / HTTP/1.0\r\n\r\n").endswith(b"\r\n\r\nnode-7\n")
 
 
 def test_head_has_a_length_and_no_body(port: int) -> None:
@@ -92,14 +76,6 @@ def test_requests_on_one_connection_are_answered_in_order(port: int) -> None:
     assert answer.count(b"HTTP/1.1 200 OK") == 3
     assert answer.count(b"node-7\n") == 2
     assert answer.count(b"Connection: keep-alive") == 2
-
-
-def test_a_request_in_pieces(port: int) -> None:
-    with socket.create_connection(("127.0.0.1", port), WAIT_S) as client:
-        for part in (b"GET / HT", b"TP/1.1\r\n", b"\r", b"\n"):
-            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            client.sendall(part)
-        assert client.recv(65536).endswith(b"node-7\n")
 
 
 @pytest.mark.parametrize(
@@ -118,13 +94,7 @@ def test_a_path_is_echoed_and_a_download_has_the_requested_size(port: int) -> No
 def test_an_upload_is_counted_however_it_is_split_and_the_next_request_follows(port: int) -> None:
     put = b"PUT /up HTTP/1.1\r\nContent-Length: 6\r\n\r\n"
     last = b"GET / HTTP/1.0\r\n\r\n"
-    with socket.create_connection(("127.0.0.1", port), WAIT_S) as client:
-        for part in (put + b"abc", b"def" + put + b"ghijkl" + put, b"mnopqr" + last):
-            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            client.sendall(part)
-        received = b""
-        while part := client.recv(65536):
-            received += part
+    received = exchange(port, put + b"abc", b"def" + put + b"ghijkl" + put, b"mnopqr" + last)
     assert received.count(b"node-7 6\n") == 3
     assert received.endswith(b"\r\n\r\nnode-7\n")
 

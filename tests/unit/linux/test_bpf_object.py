@@ -40,25 +40,14 @@ def test_maps_and_load_constants_are_patched_into_the_instructions() -> None:
     value = 0xFEDCBA9876543210
     expected = [wide(40, 1), wide(value), wide(7), wide(value, register=5), wide(40, 1, register=9), RETURN]
     assert linked(code, {"SECRET_0": value, "SECRET_1": 5}) == b"".join(expected)
-    assert linked(code, {"SECRET_0": 0})[16:32] == wide(0)
+    assert linked(code, {"SECRET_0": 0})[16:32] == wide(0), "linking does not change the compiled program"
 
 
-@pytest.mark.parametrize("per_second", [100, 250, 300, 1000])
-def test_durations_are_converted_to_the_ticks_of_the_running_kernel(per_second: int) -> None:
-    code = compiled(wide(TICKS_MARK + 500), wide(TICKS_MARK + 7_440_000))
-    expected = wide(per_second // 2) + wide(7440 * per_second) + RETURN
+@pytest.mark.parametrize(("per_second", "for_4_ms"), [(100, 1), (250, 1), (300, 1), (1000, 4)])
+def test_a_duration_becomes_ticks_of_the_running_kernel_and_at_least_one(per_second: int, for_4_ms: int) -> None:
+    code = compiled(wide(TICKS_MARK + 500), wide(TICKS_MARK + 7_440_000), wide(TICKS_MARK + 4))
+    expected = wide(per_second // 2) + wide(7440 * per_second) + wide(for_4_ms) + RETURN
     assert linked(code, {"TICK_NS": 1_000_000_000 // per_second}) == expected
-
-
-@pytest.mark.parametrize(("per_second", "ticks"), [(100, 1), (250, 1), (300, 1), (1000, 4)])
-def test_a_duration_lasts_at_least_one_tick(per_second: int, ticks: int) -> None:
-    assert linked(compiled(wide(TICKS_MARK + 4)), {"TICK_NS": 1_000_000_000 // per_second}) == wide(ticks) + RETURN
-
-
-def test_linking_does_not_change_the_compiled_program() -> None:
-    code = compiled(wide(SECRET))
-    linked(code, {"SECRET_0": 1})
-    assert linked(code, {"SECRET_0": 2}) == wide(2) + RETURN
 
 
 def test_an_operand_that_looks_like_a_wide_load_is_left_alone() -> None:
@@ -91,13 +80,10 @@ def test_addresses_have_the_byte_order_of_packets() -> None:
     assert halves == bytes.fromhex("20010db8000100000000000000000001")
 
 
-def test_a_compiled_program_survives_serialisation() -> None:
+def test_a_stored_program_is_read_back_unless_any_byte_is_changed_or_missing() -> None:
     code = compiled(wide(SECRET), wide(7, kind=1))
-    assert Compiled.of(code.as_bytes()) == code
-
-
-def test_a_file_with_any_byte_changed_or_missing_is_refused() -> None:
-    data = compiled(wide(SECRET)).as_bytes()
+    data = code.as_bytes()
+    assert Compiled.of(data) == code
     for at in range(len(data)):
         for damaged in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
             with pytest.raises(ValueError, match="checksum"):

@@ -22,6 +22,11 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
+def undo_log() -> MemoryUndoLog:
+    return MemoryUndoLog()
+
+
+@pytest.fixture
 def a_is_read_only(monkeypatch: pytest.MonkeyPatch) -> None:
     write = SysctlChange.apply
 
@@ -39,8 +44,7 @@ def test_changes_are_applied_by_stage_and_reverted_in_the_opposite_order() -> No
     assert plan_changes((), in_order, needed=()).revert == in_order[::-1]
 
 
-def test_start_repair_and_cleanup_are_the_same_comparison(root: Path) -> None:
-    undo_log = MemoryUndoLog()
+def test_start_repair_and_cleanup_are_the_same_comparison(root: Path, undo_log: MemoryUndoLog) -> None:
     required = [Sysctl("a", 1), Sysctl("b", 2)]
     assert len(reconcile(required, HostState(undo_log))) == 2
     assert reconcile(required, HostState(undo_log)) == []
@@ -50,29 +54,25 @@ def test_start_repair_and_cleanup_are_the_same_comparison(root: Path) -> None:
     assert (read_sysctl("a"), read_sysctl("b"), undo_log.read()) == (0, 0, ())
 
 
-def test_an_equivalent_or_absent_sysctl_is_neither_changed_nor_recorded() -> None:
-    undo_log = MemoryUndoLog()
+def test_an_equivalent_or_absent_sysctl_is_neither_changed_nor_recorded(undo_log: MemoryUndoLog) -> None:
     assert reconcile([Sysctl("a", 1, equivalent=(0,)), Sysctl("absent", 1)], HostState(undo_log)) == []
     assert undo_log.read() == ()
 
 
-def test_a_value_that_the_operator_has_changed_is_not_restored(root: Path) -> None:
-    undo_log = MemoryUndoLog()
+def test_a_value_that_the_operator_has_changed_is_not_restored(root: Path, undo_log: MemoryUndoLog) -> None:
     reconcile([Sysctl("a", 1)], HostState(undo_log))
     (root / "a").write_text("7")
     reconcile((), HostState(undo_log))
     assert (read_sysctl("a"), undo_log.read()) == (7, ())
 
 
-def test_apply_missing_reverts_nothing() -> None:
-    undo_log = MemoryUndoLog()
+def test_apply_missing_reverts_nothing(undo_log: MemoryUndoLog) -> None:
     reconcile([Sysctl("a", 1)], HostState(undo_log))
     apply_missing([Sysctl("b", 1)], HostState(undo_log))
     assert (read_sysctl("a"), read_sysctl("b")) == (1, 1)
 
 
-def test_a_change_is_recorded_before_it_is_made() -> None:
-    undo_log = MemoryUndoLog()
+def test_a_change_is_recorded_before_it_is_made(undo_log: MemoryUndoLog) -> None:
     change = SysctlChange("a", 1, before=0)
     seen = []
     apply_recorded(change, None, undo_log, lambda: seen.extend(undo_log.read()))
@@ -80,8 +80,7 @@ def test_a_change_is_recorded_before_it_is_made() -> None:
 
 
 @pytest.mark.usefixtures("a_is_read_only")
-def test_a_failure_stops_the_later_changes_and_leaves_no_record() -> None:
-    undo_log = MemoryUndoLog()
+def test_a_failure_stops_the_later_changes_and_leaves_no_record(undo_log: MemoryUndoLog) -> None:
     with pytest.raises(HostError, match="read-only"):
         reconcile([Sysctl("a", 1), Sysctl("b", 1)], HostState(undo_log))
     assert (read_sysctl("b"), undo_log.read()) == (0, ())

@@ -85,21 +85,16 @@ def test_a_symbolic_link_in_the_cache_is_not_followed(bcc: Compiler, tmp_path: P
     assert not file.is_symlink()
 
 
-def others_may_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    program_cache.DIRECTORY.chmod(0o770)
-
-
-def owned_by_another_user(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
-
-
-@pytest.mark.parametrize("foreign", [others_may_write, owned_by_another_user])
+@pytest.mark.parametrize("foreign", ["by its mode", "by its owner"])
 def test_a_directory_that_others_can_write_to_is_not_used(
-    bcc: Compiler, monkeypatch: pytest.MonkeyPatch, foreign: Callable[[pytest.MonkeyPatch], None]
+    bcc: Compiler, monkeypatch: pytest.MonkeyPatch, foreign: str
 ) -> None:
     load()
     before = files()
-    foreign(monkeypatch)
+    if foreign == "by its mode":
+        program_cache.DIRECTORY.chmod(0o770)
+    else:
+        monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
     with capture_logs() as logged:
         assert load() is None
         assert load(b"another") is None
@@ -108,20 +103,12 @@ def test_a_directory_that_others_can_write_to_is_not_used(
     assert all("nobody else may write there" in line["why"] for line in logged)
 
 
-def a_link(to: Path) -> None:
-    program_cache.DIRECTORY.symlink_to(to)
-
-
-def a_file(to: Path) -> None:
-    program_cache.DIRECTORY.write_text("")
-
-
-@pytest.mark.parametrize("obstacle", [a_link, a_file])
+@pytest.mark.parametrize("obstacle", [Path.symlink_to, lambda path, _: path.touch()], ids=["a link", "a file"])
 def test_an_unusable_directory_only_costs_the_time_to_compile(
-    bcc: Compiler, tmp_path: Path, obstacle: Callable[[Path], None]
+    bcc: Compiler, tmp_path: Path, obstacle: Callable
 ) -> None:
     program_cache.DIRECTORY.parent.mkdir()
-    obstacle(tmp_path)
+    obstacle(program_cache.DIRECTORY, tmp_path)
     before = sorted(tmp_path.iterdir())
     with capture_logs() as logged:
         assert load() is None
@@ -150,23 +137,14 @@ def test_the_most_recently_used_files_are_kept(bcc: Compiler, monkeypatch: pytes
     assert load(texts[0]), "this makes it the most recently used"
     foreign = program_cache.DIRECTORY / "notes"
     foreign.write_text("")
+    leftover = program_cache.DIRECTORY / f"{'0' * 64}.1.bpf"  # A process that is killed while it writes leaves this.
+    leftover.write_text("")
+    os.utime(leftover, (900, 900))
     load(texts[3])
     assert [bool(load(text)) for text in (texts[0], texts[2], texts[3])] == [True, True, True]
     assert len(files()) == 4
-    assert foreign.exists()
+    assert (foreign.exists(), leftover.exists()) == (True, False)
     assert load(texts[1]) is None
-
-
-def test_a_leftover_temporary_file_is_removed(bcc: Compiler, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A process that is killed while it writes leaves such a file."""
-    monkeypatch.setattr(program_cache, "FILES_MAX", 1)
-    program_cache.DIRECTORY.mkdir(parents=True, mode=0o700)
-    aside = program_cache.DIRECTORY / f"{'0' * 64}.1.bpf"
-    aside.write_text("")
-    os.utime(aside, (1000, 1000))
-    load()
-    assert not aside.exists()
-    assert load()
 
 
 def test_everything_that_compiling_depends_on_is_in_the_key(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

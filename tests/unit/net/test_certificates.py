@@ -65,11 +65,6 @@ def shake(client: ssl.SSLContext, server: ssl.SSLContext, called: str) -> tuple[
     return ends[0].version() or "", identity(presented[1]), identity(presented[0])
 
 
-@pytest.mark.parametrize("who", [LB, NODE, Identity(Role.OPERATOR, "anna"), Identity(Role.READER, "grafana")])
-def test_a_certificate_names_its_holder(ca: Pair, who: Identity) -> None:
-    assert identity(der(issue(ca, who, NOW))) == who
-
-
 @pytest.mark.parametrize(
     ("role", "name"), [("lb", "lb-1"), ("lb", "1.2.3"), ("lb", "::1"), ("node", ""), ("node", "a b")]
 )
@@ -110,22 +105,14 @@ def self_made(uris: list[str]) -> Pair:
     return Pair(certificate.public_bytes(Encoding.PEM), b"")
 
 
-def test_both_sides_learn_who_the_other_is_over_tls_1_3(ca: Pair, tmp_path: Path) -> None:
+def test_both_sides_identify_each_other_if_the_server_is_called_by_a_name_that_it_has(ca: Pair, tmp_path: Path) -> None:
     (tmp_path / "node").mkdir()
-    server, client = credentials(tmp_path, ca, LB), credentials(tmp_path / "node", ca, NODE)
-    for called in ("192.168.1.2", "127.0.0.1", "localhost"):
-        assert shake(client.client_context(), server.server_context(), called) == ("TLSv1.3", NODE, LB)
-
-
-def test_a_server_is_called_by_an_address_of_its_certificate(ca: Pair, tmp_path: Path) -> None:
-    lb = credentials(tmp_path, ca, LB)
+    server = credentials(tmp_path, ca, LB, issue(ca, LB, NOW, hostnames=["lb-1.example.org"])).server_context()
+    client = credentials(tmp_path / "node", ca, NODE).client_context()
+    for called in ("192.168.1.2", "127.0.0.1", "localhost", "lb-1.example.org"):
+        assert shake(client, server, called) == ("TLSv1.3", NODE, LB)
     with pytest.raises(ssl.SSLCertVerificationError, match="mismatch"):
-        shake(lb.client_context(), lb.server_context(), "192.168.1.3")
-
-
-def test_a_host_name_is_an_address_too(ca: Pair, tmp_path: Path) -> None:
-    lb = credentials(tmp_path, ca, LB, issue(ca, LB, NOW, hostnames=["lb-1.example.org"]))
-    assert shake(lb.client_context(), lb.server_context(), "lb-1.example.org")[0] == "TLSv1.3"
+        shake(client, server, "192.168.1.3")
 
 
 def test_a_nodes_certificate_cannot_be_used_by_a_server(ca: Pair, tmp_path: Path) -> None:

@@ -6,8 +6,7 @@ e2e/test_protocol_checks.py runs the ready-made checks against the real servers.
 import asyncio
 import socket
 import threading
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import closing
 from random import Random
 
 import pytest
@@ -19,32 +18,9 @@ from gale.core.health.checks.causes import cause_of
 from gale.net import dialogue
 from gale.net.probe import probe
 from tests.support.timeouts import WAIT_S, eventually
+from tests.unit.net.scripted_server import ECHO, ENDLESS, server
 
-ECHO, ENDLESS = b"echo", b"endless"
 PING = {"send": "PING\n"}
-
-
-@asynccontextmanager
-async def server(*pieces: bytes, closes: bool = True) -> AsyncIterator[int]:
-    """Run a server that waits for a request, and then sends these pieces one by one. Yields its port."""
-
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer), suppress(OSError):
-            request = await reader.read(4_096)
-            for piece in pieces:
-                while piece is ENDLESS:
-                    writer.write(b"x" * 10_000)
-                    await writer.drain()
-                    await asyncio.sleep(0)
-                writer.write(request if piece is ECHO else piece)
-                await asyncio.sleep(0.002)
-            if not closes:
-                await reader.read()
-
-    async with await asyncio.start_server(answer, "127.0.0.1", 0) as listener:
-        yield listener.sockets[0].getsockname()[1]
-        listener.close()
-        await eventually(lambda: not any(task.get_coro().__name__ == "answer" for task in asyncio.all_tasks()))
 
 
 async def problem(timeout_s: float = WAIT_S, **keys: object) -> str:

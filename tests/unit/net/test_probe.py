@@ -5,7 +5,6 @@ import os
 import shutil
 import socket
 import ssl
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -15,85 +14,50 @@ from gale.core.config.check import Check
 from gale.core.config.keys import InvalidKeyError, from_table, to_table
 from gale.net.probe import Result, _verifying_context, probe
 from gale.net.prober import Prober
-from tests.support.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S, eventually
+from tests.unit.net.scripted_server import DRIP, ENDLESS
+from tests.unit.net.scripted_server import server as scripted
 
 
 async def problem(check: Check, timeout_s: float) -> str | None:
     return (await probe(check, timeout_s)).problem or None
 
 
-@pytest.fixture
-async def port() -> AsyncIterator[int]:
-    """Run a web server that is healthy at /, fails at /broken, and never responds at /silent.
-
-    Other paths redirect to /broken, respond slowly, send an interim response, or send an endless body or line.
-    """
-
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        line = await reader.readline()
-        if b"/silent" in line:
-            await reader.read()
-        if b"/garbage" in line:
-            writer.write(b"\x00\x01 what?\r\n")
-            writer.close()
-            return
-        if b"/moved" in line:
-            writer.write(b"HTTP/1.1 301 Moved Permanently\r\nLocation: /broken\r\nConnection: close\r\n\r\n")
-            writer.close()
-            return
-        if b"/early" in line:
-            writer.write(b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n")
-        while b"/endless-line" in line or b"/endless-body" in line or b"/drip" in line:
-            if b"/endless-body" in line:
-                writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
-                line = b"/endless-line"
-            writer.write(b"H" if b"/drip" in line else b"H" * 10_000)
-            try:
-                await writer.drain()
-            except ConnectionError:
-                return
-            await asyncio.sleep(0.01 if b"/drip" in line else 0)
-        ill = b"/broken" in line or (b"/gr" in line and b"/gr%C3%BCn?a=%C3%A9&b=%20 " not in line)
-        status = b"503 Service Unavailable" if ill else b"200 OK"
-        writer.write(b"HTTP/1.1 " + status + b"\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
-        writer.close()
-
-    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
-        yield server.sockets[0].getsockname()[1]
+OK, UNAVAILABLE = b"HTTP/1.1 200 OK\r\n\r\n", b"HTTP/1.1 503 Service Unavailable\r\n\r\n"
+HINTS = b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"
 
 
-async def test_tcp(port: int) -> None:
-    assert await problem(Check(tcp=port), 10) is None
-    assert await problem(Check(tcp=1), 10) == "Connection refused"
-
-
-async def test_http(port: int) -> None:
-    assert await problem(Check(http=f"http://127.0.0.1:{port}/"), 10) is None
-    assert "503" in str(await problem(Check(http=f"http://127.0.0.1:{port}/broken"), 10))
-    assert "not an HTTP answer" in str(await problem(Check(http=f"http://127.0.0.1:{port}/garbage"), 10))
-    assert "no answer within 0.2 s" in str(await problem(Check(http=f"http://127.0.0.1:{port}/silent"), 0.2))
-
-
-async def test_the_first_final_status_decides(port: int) -> None:
-    assert await problem(Check(http=f"http://127.0.0.1:{port}/moved"), 10) is None
-    assert await problem(Check(http=f"http://127.0.0.1:{port}/early"), 10) is None
-    assert "503" in str(await problem(Check(http=f"http://127.0.0.1:{port}/early/broken"), 10))
-
-
-async def test_proxies_of_the_environment_are_not_used(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("pieces", "words"),
+    [
+        ((OK,), ""),
+        ((UNAVAILABLE,), "503"),
+        ((b"\x00\x01 what?\r\n",), "not an HTTP answer"),
+        ((b"HTTP/1.1 301 Moved Permanently\r\nLocation: http://127.0.0.1:1/\r\n\r\n",), ""),
+        ((HINTS, OK), ""),
+        ((HINTS, UNAVAILABLE), "503"),
+        ((OK, ENDLESS), ""),
+        ((ENDLESS,), "a line without an end"),
+    ],
+)
+async def test_the_first_final_status_decides_and_no_proxy_is_used(
+    pieces: tuple[bytes, ...], words: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     monkeypatch.setenv("ALL_PROXY", "http://127.0.0.1:1")
-    assert await problem(Check(http=f"http://127.0.0.1:{port}/"), 10) is None
+    async with scripted(*pieces) as port:
+        reason = await problem(Check(http=f"http://127.0.0.1:{port}/"), 10)
+    assert words in reason if words else reason is None
 
 
-async def test_an_endless_response_does_not_block_the_probe(port: int) -> None:
-    assert await problem(Check(http=f"http://127.0.0.1:{port}/endless-body"), 10) is None
-    assert "a line without an end" in str(await problem(Check(http=f"http://127.0.0.1:{port}/endless-line"), 10))
-    assert "no answer within 0.2 s" in str(await problem(Check(http=f"http://127.0.0.1:{port}/drip"), 0.2))
+@pytest.mark.parametrize("pieces", [(), (DRIP,)], ids=["silent", "slow"])
+async def test_the_timeout_covers_the_whole_answer(pieces: tuple[bytes, ...]) -> None:
+    async with scripted(*pieces, closes=False) as port:
+        assert "no answer within 0.2 s" in await problem(Check(http=f"http://127.0.0.1:{port}/"), 0.2)
 
 
-async def test_an_impossible_request_gives_a_reason_and_raises_nothing(port: int) -> None:
-    assert await problem(Check(http=f"http://127.0.0.1:{port}/grün?a=é&b=%20"), 10) is None
+async def test_an_impossible_request_gives_a_reason_and_raises_nothing() -> None:
+    assert await problem(Check(tcp=1), 10) == "Connection refused"
     assert "cannot be asked" in str(await problem(Check(http=f"http://{'a' * 70}.example/"), 10))
     assert "cannot be asked" in str(await problem(Check(command=("true", "a\0b")), 10))
 
@@ -106,9 +70,7 @@ async def test_an_impossible_request_gives_a_reason_and_raises_nothing(port: int
 async def test_a_command_leaves_no_child_behind(script: str, timeout_s: float, tmp_path: Path) -> None:
     await problem(Check(command=("/bin/sh", "-c", f"cd {tmp_path}; {script}")), timeout_s)
     child = int((tmp_path / "pid").read_text())
-    async with asyncio.timeout(WAIT_S):
-        while _runs(child):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    await eventually(lambda: not _runs(child))
 
 
 def _runs(pid: int) -> bool:
@@ -189,6 +151,8 @@ async def test_the_request_has_the_checks_settings() -> None:
         b"HEAD /a?b HTTP/1.1\r\nHost: shop.example\r\nUser-Agent: gale-node\r\naccept: secret\r\nConnection: close\r\n"
         b"Authorization: Basic bWU6c2VjcmV0QA==\r\n\r\n"
     )
+    request, _ = await exchange({"http": "http://127.0.0.1:PORT/grün?a=é&b=%20"}, b"")
+    assert request.startswith(b"GET /gr%C3%BCn?a=%C3%A9&b=%20 ")
 
 
 @pytest.mark.parametrize(
@@ -226,15 +190,15 @@ def test_errors_reveal_no_password(keys: dict[str, object], words: str) -> None:
     assert "secret" not in str(refused.value)
 
 
-async def test_gale_node_reports_why_its_server_was_never_healthy_and_drains_on_request(port: int) -> None:
-    prober = Prober(Check(http="/broken", port=port), 1, WAIT_S)
-    running = asyncio.create_task(prober.run())
-    async with asyncio.timeout(WAIT_S):
+async def test_gale_node_reports_why_its_server_was_never_healthy_and_drains_on_request() -> None:
+    async with asyncio.timeout(WAIT_S), scripted(UNAVAILABLE) as port:
+        prober = Prober(Check(http="/", port=port), 1, WAIT_S)
+        running = asyncio.create_task(prober.run())
         await prober.changed.wait()
         assert prober.reason == "the service is unhealthy: the answer is 503 Service Unavailable"
-        prober.set_probe(Check(http="/broken", port=port, drain_status="503"), 1, WAIT_S)
+        prober.set_probe(Check(http="/", port=port, drain_status="503"), 1, WAIT_S)
         await prober.changed.wait()
-    running.cancel()
+        running.cancel()
     assert (prober.reason, prober.drains) == ("", True)
 
 

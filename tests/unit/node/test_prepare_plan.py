@@ -69,14 +69,15 @@ def test_for_l4_nothing_is_needed() -> None:
     assert first(config) == Plan()
 
 
-def test_l2_needs_no_program_and_the_address_comes_last() -> None:
-    assert first(L2).apply == (*ARP, LoopbackAddress(VIP))
-
-
-def test_l3_also_needs_the_programs() -> None:
-    filled = contents((VIP, 1440))
-    programs = [Attached("eth0", DECAP, filled), Attached("eth0", CLAMP, filled), Attached("eth1", CLAMP, filled)]
-    assert first(L3).apply == (*ARP, *programs, LoopbackAddress(VIP))
+@pytest.mark.parametrize(
+    ("config", "programs"), [(L2, []), (L3, [("eth0", DECAP), ("eth0", CLAMP), ("eth1", CLAMP)])], ids=["l2", "l3"]
+)
+def test_changes_are_made_once_with_the_address_last_and_reverted_in_the_opposite_order(config, programs) -> None:
+    made = first(config).apply
+    assert made == (*ARP, *(Attached(*program, contents((VIP, 1440))) for program in programs), LoopbackAddress(VIP))
+    assert plan(needs([config], HOST), made, after(HOST, made), BUILD, all_configs_received=True) == Plan()
+    back = plan(Needs(), made, after(HOST, made), BUILD, all_configs_received=True).revert
+    assert list(map(type, back)) == list(map(type, reversed(made)))
 
 
 @pytest.mark.parametrize(
@@ -136,18 +137,6 @@ def test_what_was_already_there_is_neither_applied_nor_reverted() -> None:
     assert plan(Needs(), made, after(host, made), BUILD, all_configs_received=True).revert == made
 
 
-def test_a_prepared_machine_needs_no_changes() -> None:
-    for config in (L2, L3):
-        made = first(config).apply
-        assert plan(needs([config], HOST), made, after(HOST, made), BUILD, all_configs_received=True) == Plan()
-
-
-def test_changes_are_reverted_in_the_opposite_order() -> None:
-    made = first(L3).apply
-    back = plan(Needs(), made, after(HOST, made), BUILD, all_configs_received=True).revert
-    assert [type(change) for change in back] == [LoopbackAddress, *[Attached] * 3, *[SysctlChange] * 2]
-
-
 def test_nothing_is_reverted_until_every_load_balancer_has_sent_its_configuration() -> None:
     both = [L3, LoadBalancerConfig((OfferedService("mail", (OTHER_VIP,), "l3"),), (OTHER_LB,))]
     made = plan(needs(both, HOST), (), HOST, BUILD, all_configs_received=True).apply
@@ -178,7 +167,7 @@ def test_an_undone_change_is_repaired_and_keeps_its_original_value() -> None:
     assert again.repairs == {change.key for change in again.apply}
 
 
-def test_a_new_build_or_new_contents_replace_the_programs_without_counting_as_repairs() -> None:
+def test_new_builds_new_contents_and_provisional_records_replace_the_programs_and_are_no_repairs() -> None:
     made = first(L3).apply
     host = after(HOST, made)
     newer = plan(needs([L3], host), made, host, "c", all_configs_received=True)
@@ -186,15 +175,9 @@ def test_a_new_build_or_new_contents_replace_the_programs_without_counting_as_re
     assert newer.repairs == frozenset()
     narrow = replace(host, mtus={**host.mtus, "eth0": 1400})
     assert len(plan(needs([L3], narrow), made, narrow, BUILD, all_configs_received=True).apply) == 3
-
-
-def test_programs_with_a_provisional_record_are_attached_again() -> None:
-    made = first(L3).apply
-    host = after(HOST, made)
     killed = tuple(change.provisional(None) for change in made)
-    assert [
-        type(change) for change in plan(needs([L3], host), killed, host, BUILD, all_configs_received=True).apply
-    ] == [Attached] * 3
+    again = plan(needs([L3], host), killed, host, BUILD, all_configs_received=True)
+    assert [type(change) for change in again.apply] == [Attached] * 3
 
 
 def test_a_qdisc_that_was_there_is_remembered() -> None:
@@ -224,13 +207,9 @@ def test_an_address_that_this_machine_cannot_have_is_an_obstacle(address: str, e
     assert needed.addresses == {VIP}
 
 
-def test_a_load_balancer_without_a_route_is_an_obstacle() -> None:
+def test_a_load_balancer_without_a_route_is_an_obstacle_unless_another_has_one() -> None:
     config = LoadBalancerConfig((OfferedService("web", (VIP,), "l3"),), ("10.9.9.9",))
     assert needs([config], HOST).obstacles == ("no route to 10.9.9.9",)
-
-
-def test_a_missing_route_is_no_obstacle_while_another_load_balancer_has_one() -> None:
-    config = LoadBalancerConfig((OfferedService("web", (VIP,), "l3"),), ("10.9.9.9",))
     assert not needs([config], HOST, peers=(LB,)).obstacles
 
 

@@ -70,19 +70,14 @@ async def test_the_node_does_not_serve_before_the_first_preparation() -> None:
         assert loop.address6 == "fd00::11"
 
 
-async def test_configurations_that_arrive_together_cause_one_preparation() -> None:
+async def test_only_changed_configurations_cause_a_preparation_and_those_that_arrive_together_one() -> None:
     machine = Machine()
     async with running(machine) as loop:
         await asyncio.gather(loop.set_config("a", L2), loop.set_config("b", OTHER))
         assert machine.asked == [{"a": L2, "b": OTHER}]
-
-
-async def test_only_a_changed_configuration_causes_another_preparation() -> None:
-    machine = Machine()
-    async with running(machine) as loop:
-        for config in (L2, L2, OTHER):
+        for config in (L2, OTHER):
             await loop.set_config("a", config)
-        assert machine.asked == [{"a": L2}, {"a": OTHER}]
+        assert machine.asked[1:] == [{"a": OTHER, "b": OTHER}]
 
 
 async def test_a_failed_preparation_is_retried_and_its_recovery_is_signalled() -> None:

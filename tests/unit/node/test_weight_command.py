@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from gale.node import weight_command
 from gale.node.weight_command import WeightCommand, weight_of
-from tests.support.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S, eventually
 
 
 @pytest.mark.parametrize(
@@ -28,38 +28,36 @@ def test_other_output_is_refused(line: str) -> None:
 
 
 @asynccontextmanager
-async def running(command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[WeightCommand]:
-    """Run the command again and again. The weights that it reports are queued in the attribute `reported`."""
+async def running(
+    command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[tuple[WeightCommand, asyncio.Queue[int | None]]]:
+    """Run the command again and again, and yield its runner and the weights that it reports."""
     monkeypatch.setattr(weight_command, "EVERY_S", 0.01)
     reported: asyncio.Queue[int | None] = asyncio.Queue()
     runner = WeightCommand(command, 200, reported.put_nowait)
-    runner.reported = reported  # type: ignore[attr-defined]
     task = asyncio.create_task(runner.run())
     try:
-        yield runner
+        async with asyncio.timeout(WAIT_S):
+            yield runner, reported
     finally:
         task.cancel()
         with suppress(asyncio.CancelledError):
             await task
 
 
-async def next_weight(runner: WeightCommand) -> int | None:
-    return await asyncio.wait_for(runner.reported.get(), WAIT_S)  # type: ignore[attr-defined, no-any-return]
-
-
 async def test_changes_are_reported_unless_they_are_small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "weight"
     file.write_text("100\n")
-    async with running(("cat", str(file)), monkeypatch) as runner:
-        assert await next_weight(runner) == 100
+    async with running(("cat", str(file)), monkeypatch) as (runner, reported):
+        assert await reported.get() == 100
         file.write_text("105\n")
         await asyncio.sleep(0.3)
         file.write_text("50%\n")  # the same weight
         await asyncio.sleep(0.3)
         file.write_text("120\n")
-        assert await next_weight(runner) == 120
+        assert await reported.get() == 120
         runner.use((), 200)
-        assert await next_weight(runner) is None
+        assert await reported.get() is None
 
 
 @pytest.mark.parametrize(
@@ -77,11 +75,9 @@ async def test_a_command_that_fails_changes_nothing(
 ) -> None:
     monkeypatch.setattr(weight_command, "WITHIN_S", 0.5 if command[0] == "sleep" else WAIT_S)
     with capture_logs() as lines:
-        async with running(command, monkeypatch) as runner:
-            async with asyncio.timeout(WAIT_S):
-                while not lines:  # noqa: ASYNC110  what is waited for is another task's work
-                    await asyncio.sleep(0.01)
+        async with running(command, monkeypatch) as (_, reported):
+            await eventually(lambda: lines)
             await asyncio.sleep(0.1)
-            assert runner.reported.empty()  # type: ignore[attr-defined]
+            assert reported.empty()
     assert len(lines) == 1, "it is said once"
     assert reason in lines[0]["reason"]

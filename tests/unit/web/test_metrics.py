@@ -21,9 +21,8 @@ async def lines(what: MetricsInput, nodes: bool = True) -> list[str]:
     return b"".join(await exposition(collect_metrics(what, nodes))).decode().splitlines()
 
 
-@pytest.mark.parametrize(
-    "line",
-    [
+async def test_the_metrics_have_the_values_of_their_input() -> None:
+    expected = {
         'gale_build_info{version="0.1.0"} 1.0',
         "gale_ready 0.0",
         'gale_trouble{part="dataplane"} 1.0',
@@ -62,10 +61,8 @@ async def lines(what: MetricsInput, nodes: bool = True) -> list[str]:
         'gale_node_fails{node="web-3"} 4.0',
         'gale_node_bytes_total{direction="in",node="web-1"} 1000.0',
         'gale_node_flows_total{node="web-1"} 2.0',
-    ],
-)
-async def test_the_metrics_contain_this_line(line: str) -> None:
-    assert line in await lines(seen())
+    }
+    assert expected - set(await lines(seen())) == set()
 
 
 async def test_node_metrics_can_be_left_out_and_forgotten_nodes_never_appear() -> None:
@@ -76,15 +73,6 @@ async def test_node_metrics_can_be_left_out_and_forgotten_nodes_never_appear() -
 async def test_without_a_certificate_there_is_no_expiry_metric() -> None:
     rendered = await lines(replace(seen(), certificate_ends_s=None))
     assert not [line for line in rendered if "certificate" in line]
-
-
-async def test_a_long_family_is_declared_only_once() -> None:
-    many = many_nodes(1_000)
-    rendered = await lines(many)
-    assert len([line for line in rendered if line.startswith("gale_node_phase{")]) == 1_000
-    assert len([line for line in rendered if line.startswith("# TYPE gale_node_phase ")]) == 1
-    heads = [line for line in rendered if line.startswith("# TYPE")]
-    assert len(heads) == len(set(heads))
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed (Debian: prometheus)")
@@ -100,6 +88,9 @@ async def test_ten_thousand_nodes_do_not_block_the_event_loop(monkeypatch: pytes
     written, taken = await turns(lines(many_nodes(10_000)))
     assert taken >= 70_000 // STEP
     assert len([line for line in written if line.startswith("gale_node_")]) == 70_000
+    declarations = [line for line in written if line.startswith("# TYPE")]
+    assert len(declarations) == len(set(declarations)), "a family that takes several steps is declared only once"
+    assert any(line.startswith("# TYPE gale_node_phase ") for line in declarations)
 
 
 async def test_every_exported_metric_is_declared_where_the_reference_finds_it() -> None:

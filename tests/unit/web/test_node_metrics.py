@@ -38,9 +38,8 @@ async def lines(what: NodeMetricsInput) -> list[str]:
     return b"".join(await exposition(collect_node_metrics(what))).decode().splitlines()
 
 
-@pytest.mark.parametrize(
-    "line",
-    [
+async def test_the_metrics_have_the_values_of_their_input() -> None:
+    expected = {
         'gale_build_info{version="0.2.0"} 1.0',
         f'gale_checks_sent_total{{load_balancer="{A}"}} 9.0',
         f'gale_check_answers_total{{load_balancer="{A}"}} 8.0',
@@ -62,10 +61,8 @@ async def lines(what: NodeMetricsInput) -> list[str]:
         'gale_probes_total{result="failed"} 0.0',
         'gale_refused_total{port="web"} 5.0',
         "gale_certificate_expiry_timestamp_seconds 1.8e+09",
-    ],
-)
-async def test_the_metrics_contain_this_line(line: str) -> None:
-    assert line in await lines(seen())
+    }
+    assert expected - set(await lines(seen())) == set()
 
 
 async def test_unknown_values_are_left_out() -> None:
