@@ -21,8 +21,9 @@ STATUS_NEEDS = {
     *("core.status", "core.status.causes", "core.status.facts", "core.status.findings"),
     *("core.status.names", "core.status.routing", "core.status.terms", "core.status.verdict"),
     *("core.machine", "core.machine.container_options", "core.machine.installation"),
-    *("installation", "linux", "linux.container", "manual"),
-    *("dataplane", "dataplane.interface_lock", "errors", "net", "net.released_texts", "net.streams"),
+    *("installed", "installed.installation", "installed.manual", "linux", "linux.container"),
+    *("dataplane", "dataplane.host", "dataplane.host.interface_lock"),
+    *("errors", "net", "net.released_texts", "net.streams"),
 }
 """Add a module only if it is quick to import. `python -m bench.idle --case ctl` measures the result."""
 
