@@ -1,13 +1,13 @@
 """Tests a cluster with TLS: which clients each port accepts, and a change of the authority while it runs."""
 
 import shutil
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 
 import pytest
 
-from gale.net.certificates import issue, make_ca, write
+from gale.net.certificates import Pair, issue, make_ca, write
 from gale.net.identities import Identity, Role
 from gale_lab import certificates
 from gale_lab.cluster import Lab
@@ -33,15 +33,20 @@ def test_each_port_accepts_only_tls_1_3_with_a_certificate_of_the_authority(
     now = datetime.now(UTC)
     holder = Identity(Role.LOAD_BALANCER, "10.77.2.11")
     write(tmp_path, "stranger", issue(make_ca(now), holder, now))
+    authority = Pair(*((lab.store.tls / name).read_bytes() for name in ("ca.crt", "ca.key")))
+    write(tmp_path, "expired", issue(authority, holder, now - timedelta(days=60), days=30))
     number = PORTS[port]
     assert handshake(lab, number, "lb-1") == "TLSv1.3"
     refused = {
         "TLS 1.2": handshake(lab, number, "lb-1", version="TLSv1_2"),
         "no certificate": handshake(lab, number, ""),
         "another authority": handshake(lab, number, "stranger", directory=tmp_path),
+        "an expired certificate": handshake(lab, number, "expired", directory=tmp_path),
     }
     if port == "Raft":
         refused["a node"] = handshake(lab, number, "node-0")
+        refused["an operator"] = handshake(lab, number, "operator")
+
     assert {what: how for what, how in refused.items() if how.startswith("TLSv")} == {}
     log = "raft connection refused" if port == "Raft" else "connection refused"
     until(lambda: None if log in lab.log("lb-0") else "a line in the log", within_s=8)

@@ -29,53 +29,39 @@ The results are from:
 """
 GROUPS = {
     "Floating addresses": {
-        "failover": "The holder of an address fails or changes",
+        "failover": "The active load balancer fails or changes",
     },
     "Crashes and restarts": {
         "takeover": "gale-lb restarts under traffic, and takes over its programs in the kernel",
         "kill -9 of the leader under load": "The leader's gale-lb is killed under traffic",
-        "retry storm": "Commands are retried while leaders die",
-        "SIGSTOP of the leader": "The leader is paused",
         "degraded mode": "A node dies while there is no majority",
         "history under a nemesis": "Random crashes, pauses and network faults follow each other",
     },
     "Networks": {
         "partition of a follower": "A follower is cut off",
-        "stale leader": "The leader is cut off",
         "isolated leader with pending orders": "The leader is cut off with commands pending",
         "half-broken network": "Packets between load balancers are lost",
         "ICMP fragmentation needed, packet too big": "A link on the path has a small MTU",
     },
-    "Nodes": {
-        "majority health": "Only some load balancers hear a node",
-        "node flapping": "A node fails and returns again and again",
-    },
     "Disks and clocks": {
         "power cut": "All machines lose power during commands",
-        "bans and drains": "All load balancers end while nodes are banned and drained",
         "disk full, then freed": "Disks fill up, and are freed",
         "damage on the disk": "gale-lb starts with a damaged file",
         "clock jumps": "Clocks jump",
     },
     "Configuration": {
         "configuration differs, enforced": "One configuration differs, and equal ones are enforced",
-        "configuration differs, told only": "One configuration differs, and that is allowed",
         "rolling change": "The configuration changes by restarts",
         "membership": "The list of load balancers changes",
     },
     "Overload": {
         "modes": "Bulk transfers fill the wires",
-        "SYN flood": "Forged SYNs flood the flow table",
-        "the same source ports": "Clients have equal source ports",
-        "ports run out": "Source ports run out",
         "descriptors used up": "Idle connections use up the file descriptors of gale-lb",
         "flood of checks": "A node sends far too many checks",
     },
     "Hostile peers": {
         "hostile bytes": "Garbage and pickled code arrive at the ports of gale-lb",
         "poison command": "Raft's log gets an invalid entry",
-        "wrong certificates": "Peers show wrong certificates",
-        "a node that poses as another": "A node poses as another",
     },
 }
 """This maps each group to its faults, and each fault's name in the tests to its heading on the page."""

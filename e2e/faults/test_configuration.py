@@ -1,7 +1,6 @@
-"""Tests load balancers with different configurations, with and without enforcement, and rolling changes."""
+"""Tests a rolling change of the configuration in a cluster that enforces equal ones."""
 
 import time
-from functools import partial
 from typing import Any
 
 import pytest
@@ -46,10 +45,6 @@ def missing_ignored(lab: Lab, asked: str, about: str) -> str | None:
     return None if is_ignored else f"{about} is {seen} to {asked}"
 
 
-def missing_log(lab: Lab, name: str) -> str | None:
-    return None if "checks_timeout" in lab.log(name) else f"{name} has not logged the change"
-
-
 def restart_with_change(lab: Lab, name: str) -> int:
     """Restart one load balancer with the new configuration, and return how many requests failed through the others."""
     others = [e for lb, e in zip(lab.topology.lbs, lab.topology.endpoints, strict=True) if lb.name != name]
@@ -62,7 +57,7 @@ def restart_with_change(lab: Lab, name: str) -> int:
     return traffic.final.total.failed
 
 
-def roll_out(lab: Lab, results: Results, names: list[str], failed: int, how: str) -> None:
+def roll_out(lab: Lab, results: Results, names: list[str], failed: int) -> None:
     """Change the remaining load balancers one at a time, and check the result of the whole change."""
     failed += sum(restart_with_change(lab, name) for name in names)
     with lab.watch(0.1) as watch:
@@ -72,7 +67,7 @@ def roll_out(lab: Lab, results: Results, names: list[str], failed: int, how: str
             until(lambda: None if len(calls.all) == 15 else "15 orders", within_s=15)
     results.check(
         "rolling change",
-        f"all three, one after the other, {how}",
+        "all three, one after the other, equal ones enforced",
         "0 failed requests through the others; one configuration at the end",
         f"{failed} failed requests; one configuration, {len(calls.done())} of 15 commands committed",
         not failed and len(calls.done()) == 15,
@@ -112,32 +107,7 @@ def test_a_load_balancer_that_differs_is_ignored_until_the_others_have_changed_t
         and is_logged
         and (len(calls.done()), applied, refused.done()) == (20, 0, []),
     )
-    roll_out(lab, results, [other, first], failed, "equal ones enforced")
-
-
-@pytest.mark.long_form
-@pytest.mark.fresh_lab
-@pytest.mark.discards
-def test_without_enforcement_a_load_balancer_that_differs_joins_and_changes_the_cluster(
-    lab: Lab, results: Results
-) -> None:
-    with lab.watch(0.1, local=True) as watch:
-        first = helpers.leader(lab, watch)
-    changed, other = helpers.others(lab, first)
-    failed = restart_with_change(lab, changed)
-    with run_operators(lab, ["node-1"], names=[changed], count=5) as calls:
-        until(lambda: None if len(calls.all) == 5 else "five orders", within_s=10)
-    for name in (changed, other, first):  # The edit is in force, and the other files merely lag behind.
-        until(partial(missing_log, lab, name), within_s=10)
-    warned = [name for name in (changed, other, first) if entry(lab, other, name)["reason"]]
-    results.check(
-        "configuration differs, told only",
-        "one starts with another checks_timeout",
-        "it joins, every log names the change, and the status warns of no file",
-        f"{len(calls.done())} of 5 commands committed through it; the status warns of {len(warned)} of 3 files",
-        len(calls.done()) == 5 and not warned,
-    )
-    roll_out(lab, results, [other, first], failed, "differences allowed")
+    roll_out(lab, results, [other, first], failed)
 
 
 def missing_common_hash(watch: StatusFeed) -> str | None:

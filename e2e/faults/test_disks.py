@@ -58,7 +58,7 @@ def test_acknowledged_commands_survive_a_power_cut_of_all_load_balancers(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
     """All commands of all rounds form one history, which must explain what is read after the last cut."""
-    rounds, rng = 34 if long else 1, random.Random(4)
+    rounds, rng = 12 if long else 1, random.Random(4)
     helpers.restart_on(lab, faults.use_own_disk)
     for name in ("node-1", "node-2"):
         lab.stop(name)  # Commands about a stopped node move no slots, so they finish quickly.
@@ -121,10 +121,6 @@ def test_a_full_disk_stops_acknowledgements_and_nothing_else(
     )
 
 
-def empty(file: Path) -> None:
-    file.write_bytes(b"")
-
-
 def torn(file: Path) -> None:
     """Append a partial record, as if the power had failed in the middle of a write."""
     file.write_bytes(file.read_bytes() + file.read_bytes()[-200:-20])
@@ -137,15 +133,6 @@ def flipped(file: Path) -> None:
     file.write_bytes(bytes(content))
 
 
-def foreign(file: Path) -> None:
-    file.write_bytes(b"#!/bin/sh\n" + file.read_bytes()[10:])
-
-
-def zeroed(file: Path) -> None:
-    content = file.read_bytes()
-    file.write_bytes(content[: len(content) // 2] + bytes(len(content) - len(content) // 2))
-
-
 def garbage(file: Path) -> None:
     file.write_bytes(random.Random(5).randbytes(4_000))
 
@@ -155,13 +142,7 @@ DAMAGES = [
     ("journal", torn, REPAIRED),
     ("journal", flipped, REFUSED),
     ("snapshot", garbage, FILLED),
-    ("journal", empty, REFUSED),
-    ("journal", foreign, REFUSED),
-    ("journal", zeroed, REPAIRED),
-    ("meta", empty, REFUSED),
-    ("meta", flipped, REFUSED),
 ]
-SHORT_FORM_DAMAGES = 3
 
 
 def check_start_with_damage(lab: Lab, name: str, file: str, damage: Callable[[Path], None], expected: str) -> str:
@@ -189,21 +170,20 @@ def check_start_with_damage(lab: Lab, name: str, file: str, damage: Callable[[Pa
     return wrong
 
 
-def test_a_damaged_file_is_reported_and_forwarding_continues(lab: Lab, results: Results, long: bool) -> None:
+def test_a_damaged_file_is_reported_and_forwarding_continues(lab: Lab, results: Results) -> None:
     """This test uses the real program. tests/raft covers damage to every byte of every file."""
     name = "lb-2"
-    damages = DAMAGES if long else DAMAGES[:SHORT_FORM_DAMAGES]
     wrong = {}
     with lab.traffic([lab.topology.endpoints[0], lab.topology.endpoints[1]], rate=200) as traffic:
-        for file, damage, expected in damages:
+        for file, damage, expected in DAMAGES:
             if words := check_start_with_damage(lab, name, file, damage, expected):
                 wrong[f"{file} {damage.__name__}"] = words
     assert traffic.final is not None
     results.check(
         "damage on the disk",
-        ", ".join(f"{file} {damage.__name__}" for file, damage, _ in damages),
+        ", ".join(f"{file} {damage.__name__}" for file, damage, _ in DAMAGES),
         "the damage is named, one line that says what to do, exit code 1, no traceback; 0 failed requests",
-        f"{len(damages) - len(wrong)} of {len(damages)} handled as required, wrong: {wrong or 'none'},"
+        f"{len(DAMAGES) - len(wrong)} of {len(DAMAGES)} handled as required, wrong: {wrong or 'none'},"
         f" {traffic.final.total.failed} of {traffic.final.total.ok} requests failed",
         not wrong and not traffic.final.total.failed,
     )

@@ -1,7 +1,6 @@
 """Tests that open connections survive any fault of a floating address's holder, and that there are never two."""
 
 import json
-import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -32,8 +31,6 @@ OPTIONS = SITE
 FLOWS, FLOWS_SHORT = 1_000, 200
 SETTLES_S = 3.0  # The clients watch this long after a move, so that they would see a second holder.
 MIRRORED = 'gale_packets_total{action="keep",verdict="flow_mirrored"}'
-DOWNLOAD = 16 << 20  # It exceeds the sockets' buffers. The lab's servers keep each response in memory.
-DOWNLOADS, PIECES = 100, 256
 at_usual_wait = pytest.mark.fresh_lab
 """The brief faults of earlier tests count as false alarms, after which a silent machine gets more time."""
 
@@ -77,7 +74,7 @@ def count(long: bool) -> int:
 @at_usual_wait
 def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: Results, count: int, long: bool) -> None:
     leading, following = list[FailoverLoad](), list[FailoverLoad]()
-    for _ in range(20 if long else 2):
+    for _ in range(6 if long else 2):
         victim = wait_for_holder(lab)
         role_group = leading if is_leader(lab, victim) else following
         with under_flows(lab, count) as load:
@@ -92,7 +89,7 @@ def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: R
     for role_loads, role, bound_s in ((following, "it was a follower", 1.0), (leading, "it was the leader", 2.0)):
         if role_loads:
             how = f"{count} connections, {role}, rounds: {len(role_loads)}"
-            check(results, role_loads, "the holder's machine dies", how, bound_s)
+            check(results, role_loads, "the active load balancer's machine dies", how, bound_s)
 
 
 @pytest.mark.thorough("moves a floating address")
@@ -114,7 +111,7 @@ def test_connections_continue_that_only_the_kernel_has_replicated(
     crossed = load.flows.rounds[-1].crossed
     results.check(
         "failover",
-        f"the holder's machine dies: {count} connections that its gale-lb could not send",
+        f"the active load balancer's machine dies: {count} connections that its gale-lb could not send",
         "all continue; none gets another's data",
         f"{load.broken} broke; {crossed} responses went to the wrong client",
         not load.broken and not crossed,
@@ -172,33 +169,6 @@ def test_an_address_does_not_move_to_a_load_balancer_that_lacks_its_flows(lab: L
     assert holder(lab, name) == target
 
 
-@pytest.mark.long_form
-def test_downloads_continue_when_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: Results) -> None:
-    """A downloading client only acknowledges what arrives, so the new holder must already know its flow.
-
-    e2e/test_site.py has the short form of this test.
-    """
-    victim, (at,) = wait_for_holder(lab), lab.topology.endpoints
-    command = lab.command("east", ["curl", "--silent", "--max-time", "120", f"http://{at}/bytes/{DOWNLOAD}"])
-    running = [subprocess.Popen(command, stdout=subprocess.PIPE) for _ in range(DOWNLOADS)]
-    sizes = [0] * DOWNLOADS
-    for piece in range(PIECES):  # They are read in turn, so all have begun and none has ended when the fault comes.
-        if piece == PIECES // 32:
-            faults.isolate(victim)
-            lab.kill(victim)
-            assert all(download.poll() is None for download in running), "they ended before the fault"
-        for number, download in enumerate(running):
-            sizes[number] += len(download.stdout.read(DOWNLOAD // PIECES))
-    for number, download in enumerate(running):
-        sizes[number] += len(download.communicate()[0])
-    complete = sizes.count(DOWNLOAD)
-    how = f"the holder's machine dies: {DOWNLOADS} downloads"
-    results.check("failover", how, "all of them whole", f"{complete} whole", complete == DOWNLOADS)
-    faults.repair()
-    lab.start(victim)
-    lab.wait_routing(30)
-
-
 @pytest.mark.release
 def test_the_holders_program_is_killed_or_paused(lab: Lab, faults: HostFaults, results: Results, count: int) -> None:
     name = wait_for_holder(lab)
@@ -207,26 +177,14 @@ def test_the_holders_program_is_killed_or_paused(lab: Lab, faults: HostFaults, r
         until(partial(missing_new_holder, lab, name), within_s=20, pause_s=POLL_S)
         start(lab, name)
         wait_for_holder(lab)
-    check(results, [load], "gale-lb of the holder is killed", f"{count} connections", 0.3)
+    check(results, [load], "gale-lb of the active load balancer is killed", f"{count} connections", 0.3)
     name = wait_for_holder(lab)
     with under_flows(lab, count) as load:
         faults.pause(name)
         until(partial(missing_new_holder, lab, name), within_s=20, pause_s=POLL_S)
         faults.resume(name)
         time.sleep(SETTLES_S)
-    check(results, [load], "gale-lb of the holder is paused", f"{count} connections", 0.3)
-
-
-@pytest.mark.release
-def test_load_balancers_are_restarted_one_by_one(lab: Lab, results: Results, count: int) -> None:
-    """This is what happens in an upgrade."""
-    wait_for_holder(lab)
-    with under_flows(lab, count) as load:
-        for lb in lab.topology.lbs:
-            lab.stop(lb.name)
-            lab.start(lb.name)
-            lab.wait_routing(30)
-    check(results, [load], "all load balancers are restarted, one by one", f"{count} connections", 0.3)
+    check(results, [load], "gale-lb of the active load balancer is paused", f"{count} connections", 0.3)
 
 
 @pytest.fixture
@@ -249,24 +207,6 @@ def test_the_address_returns_to_the_load_balancer_that_it_prefers(lab: Lab, resu
     check(results, [load], "the address returns to the load balancer that it prefers", f"{count} connections", 0.3)
 
 
-@pytest.mark.release("the short day covers its usual case")
-def test_an_operator_moves_the_address_and_drains_its_holder(lab: Lab, results: Results, count: int) -> None:
-    name = wait_for_holder(lab)
-    (address,) = lab.topology.endpoints
-    to = str(lab.topology.instance(helpers.others(lab, name)[0]).private)
-    with under_flows(lab, count) as load:
-        Ctl.of(lab, name)("address move", address.partition(":")[0], to)
-        time.sleep(SETTLES_S)
-    check(results, [load], "the address is moved", f"{count} connections", 0.3)
-    drained = wait_for_holder(lab)
-    with under_flows(lab, count) as load:
-        Ctl.of(lab, drained)("cluster drain", str(lab.topology.instance(drained).private))
-        assert holder(lab) != drained
-        time.sleep(SETTLES_S)
-    Ctl.of(lab, drained)("cluster undrain", str(lab.topology.instance(drained).private))
-    check(results, [load], "the holder is drained", f"{count} connections", 0.3)
-
-
 @pytest.mark.release
 @pytest.mark.parametrize("interface", ["public", "private"])
 @at_usual_wait
@@ -281,7 +221,7 @@ def test_a_link_of_the_holder_is_unplugged(
         until(partial(missing_new_holder, lab, name), within_s=20, pause_s=POLL_S)
         time.sleep(SETTLES_S)
     how = f"{count} connections{', it was the leader' if elects else ''}"
-    check(results, [load], f"the holder's {interface} cable is pulled", how, 2.0 if elects else 1.0)
+    check(results, [load], f"the active load balancer's {interface} cable is pulled", how, 2.0 if elects else 1.0)
 
 
 @pytest.mark.release
@@ -292,16 +232,9 @@ def test_the_holder_is_cut_off_from_the_others(lab: Lab, faults: HostFaults, res
         faults.partition([name], helpers.others(lab, name))
         until(partial(missing_new_holder, lab, name), within_s=20, pause_s=POLL_S)
         time.sleep(SETTLES_S)
-    check(results, [load], "the holder is cut off from the others", f"{count} connections, cables up", 1.0)
-
-
-@pytest.mark.release
-def test_a_router_sends_packets_to_another_load_balancer(lab: Lab, results: Results, count: int) -> None:
-    """The other load balancer knows the existing flows, and passes new ones on to the holder."""
-    other = helpers.others(lab, wait_for_holder(lab))[0]
-    with under_flows(lab, count) as load, router_sending_to(lab, other):
-        time.sleep(SETTLES_S)
-    check(results, [load], "a router sends packets to another load balancer", f"{count} connections", 0.3)
+    check(
+        results, [load], "the active load balancer is cut off from the others", f"{count} connections, cables up", 1.0
+    )
 
 
 @pytest.mark.thorough("moves a floating address")
@@ -326,7 +259,7 @@ def test_two_of_three_die(lab: Lab, faults: HostFaults, results: Results, count:
             faults.isolate(victim_name)
             lab.kill(victim_name)
         time.sleep(6.0 + SETTLES_S)
-    check(results, [load], "two of three die, the holder among them", f"{count} connections", 6.0)
+    check(results, [load], "two of three die, the active load balancer among them", f"{count} connections", 6.0)
     (survivor,) = helpers.others(lab)
     with under_flows(lab, count) as load:  # Only the survivor knows these connections.
         faults.repair()

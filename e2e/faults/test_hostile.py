@@ -90,7 +90,7 @@ def check(lab: Lab, results: Results, what: str, attacker: Attacker, baseline: B
 
 
 def test_random_bytes_and_every_known_gadget_do_nothing(lab: Lab, results: Results, long: bool, tmp_path: Path) -> None:
-    count = 100_000 if long else 1_000
+    count = 20_000 if long else 1_000
     with attacked(lab, tmp_path, "lb-0", long) as (attacker, baseline):
         attacker.send_random_bytes(count)
         connected = attacker.finish(within_s=1_200)

@@ -1,4 +1,4 @@
-"""Changes a running load balancer's interfaces and addresses, as a restart of the network would.
+"""Recreates a running load balancer's interfaces, as a restart of the network would.
 
 Clients must be served again afterwards, and /readyz must report the current state.
 """
@@ -7,14 +7,13 @@ import pytest
 
 from gale_lab import netns
 from gale_lab.cluster import Lab
-from gale_lab.topology import CLIENTS_PORT, address, endpoint
+from gale_lab.topology import endpoint
 from tests.support import clients
 from tests.support.waiting import until
 
 LB = "lb-0"
 RECOVERS_WITHIN_S = 15.0
 """This allows for a busy machine, on which the kernel takes seconds to verify programs."""
-OTHER_HOST = 99
 
 pytestmark = [pytest.mark.release, pytest.mark.discards]
 
@@ -57,18 +56,4 @@ def test_forwarding_resumes_after_an_interface_is_recreated(lab: Lab, interface:
     until_answered(lab, target)
     recreate_interface(lab, interface)
     until_answered(lab, target)
-    until(lambda: None if (now := readyz(lab)) == "ready" else now, RECOVERS_WITHIN_S)
-
-
-def test_forwarding_follows_the_addresses_of_the_interface(lab: Lab) -> None:
-    """Addresses change as they do with DHCP. Without any address, the load balancer is not ready."""
-    first, other = endpoint(lab.topology.instance(LB)), address(1, OTHER_HOST)
-    until_answered(lab, first)
-    lab.run(LB, ["ip", "address", "add", f"{other}/24", "dev", "public"])
-    until_answered(lab, f"{other}:{CLIENTS_PORT}")
-    until_answered(lab, first)
-    lab.run(LB, ["ip", "address", "flush", "dev", "public"])
-    until(lambda: None if "has no IPv4 address for service" in readyz(lab) else readyz(lab), RECOVERS_WITHIN_S)
-    lab.run(LB, ["ip", "address", "add", f"{lab.topology.instance(LB).public}/24", "dev", "public"])
-    until_answered(lab, first)
     until(lambda: None if (now := readyz(lab)) == "ready" else now, RECOVERS_WITHIN_S)

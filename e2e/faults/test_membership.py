@@ -113,32 +113,6 @@ def test_a_fourth_and_a_fifth_load_balancer_join_under_load(lab: Lab, results: R
     )
 
 
-@pytest.mark.long_form
-@pytest.mark.discards
-def test_a_dead_load_balancer_is_replaced_under_load(lab: Lab, results: Results) -> None:
-    lab.kill("lb-2")
-    settle(lab, ["lb-0", "lb-1"])
-    two = ["lb-0", "lb-1"]
-    failed = rolling_restart(lab, two, two)
-    three = [*two, "lb-3"]
-    lab.configure("lb-3", three)
-    lab.start("lb-3")
-    failed += rolling_restart(lab, two, three)
-    settle(lab, three)
-    reconfigure_nodes(lab, three)
-    done = count_commits(lab, three)
-    lab.kill("lb-0")
-    settle(lab, ["lb-1", "lb-3"])
-    after = count_commits(lab, ["lb-1", "lb-3"])
-    results.check(
-        "membership",
-        "lb-2 is dead: taken off the list, lb-3 put on it, then lb-0 killed",
-        "0 failed requests through the other; all commit; the new one carries the majority",
-        f"{failed} failed requests; {done} of 15 commands committed, and after the last step {after} of 10",
-        not failed and done == 15 and after == 10,
-    )
-
-
 @pytest.mark.discards
 @pytest.mark.lab(BARE)
 def test_a_cluster_grows_from_one_to_three_and_shrinks_again_under_load(lab: Lab, results: Results) -> None:

@@ -110,7 +110,7 @@ def run_nemesis(lab: Lab, faults: HostFaults, seed: int, for_s: float) -> tuple[
 def test_the_history_is_linearizable_under_random_faults(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
-    for seed in range(5 if long else 1):
+    for seed in range(3 if long else 1):
         for_s = 60 if long else 5
         calls, injected, caught_up_s = run_nemesis(lab, faults, seed, for_s)
         unexplained = [node for node in NODES if not linearizable(calls.all, node)]

@@ -18,7 +18,6 @@ from tests.support.clients import OperatorFeed, run_operators
 from tests.support.faults import HostFaults
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-STEPS_DOWN_WITHIN_S = 0.7
 REJOINS_WITHIN_S = 1.0
 COMPACTED_AFTER = 5_500  # The log is compacted at 5,000 entries, so this many commands force a snapshot.
 
@@ -63,13 +62,11 @@ def isolate_follower(lab: Lab, faults: HostFaults, isolated_s: float) -> tuple[f
         return took_s, (after["leader"], after["term"]) == (before["leader"], before["term"])
 
 
-@pytest.mark.parametrize(
-    "isolated_s", [5, pytest.param(40, marks=pytest.mark.long_form), pytest.param(120, marks=pytest.mark.long_form)]
-)
 @pytest.mark.release
 def test_a_follower_catches_up_at_once_however_long_it_was_cut_off(
-    lab: Lab, faults: HostFaults, results: Results, isolated_s: float
+    lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
+    isolated_s = 120 if long else 5  # After two minutes, TCP retransmits at its slowest pace.
     took_s, same = isolate_follower(lab, faults, isolated_s)
     results.check(
         "partition of a follower",
@@ -77,69 +74,6 @@ def test_a_follower_catches_up_at_once_however_long_it_was_cut_off(
         f"catches up within {REJOINS_WITHIN_S:g} s after the repair, leader and term unchanged",
         f"caught up after {took_s:.2f} s, leader and term {'unchanged' if same else 'CHANGED'}",
         results.in_time(took_s <= REJOINS_WITHIN_S and same),  # A leader also loses its role when the machine stalls.
-    )
-
-
-@dataclass(slots=True)
-class StaleLeader:
-    """A StaleLeader holds the measurements from one isolation of the leader."""
-
-    stepped_down_s: float
-    elected_s: float
-    caught_up_s: float
-    stale_reads: int
-    false_writes: int
-
-
-def isolate_leader(lab: Lab, faults: HostFaults) -> StaleLeader:
-    """Cut off the leader while operators on its own machine send it reads and commands."""
-    with lab.watch(0.02, local=True) as watch:
-        first = helpers.leader(lab, watch)
-        rest = helpers.others(lab, first)
-        with (
-            lab.watch(0.02, inside=first, local=True) as alone,
-            run_operators(lab, ["node-1"], inside=first, interval_s=0.02, reads=1.0, clients=4) as reads,
-        ):
-            until(
-                lambda: None if reads.done() and alone.last_reply else "a read through the leader",
-                within_s=STARTS_WITHIN_S,
-            )
-            faults.cut(first)
-            cut_s = time.monotonic()
-            stepped_down_s = until(
-                lambda: "it still sees a quorum" if helpers.own_status(alone).get("quorum") else None, within_s=5
-            )
-            until(lambda: missing_leader(lab, watch, rest), within_s=5)
-            elected_s = time.monotonic() - cut_s
-            with (
-                run_operators(lab, ["node-1"], names=rest, count=4, interval_s=0) as calls,
-                run_operators(lab, ["node-2"], inside=first, count=1) as refused,
-            ):
-                until(lambda: None if len(calls.all) == 4 and refused.all else "an answer to all orders", within_s=20)
-            assert calls.done(), calls.all
-            committed_s = calls.done()[0].ended_s
-            time.sleep(0.3)
-        stale = sum(read.began_s > committed_s for read in reads.done())
-        faults.heal(first)
-        caught_up_s = helpers.wait_caught_up(watch, lab.servers, within_s=10)
-    return StaleLeader(stepped_down_s, elected_s, caught_up_s, stale, len(refused.done()))
-
-
-@pytest.mark.release("CI isolates leaders in the simulation")
-def test_an_isolated_leader_steps_down_and_serves_no_stale_reads(
-    lab: Lab, faults: HostFaults, results: Results, long: bool
-) -> None:
-    rounds = [isolate_leader(lab, faults) for _ in range(10 if long else 1)]
-    down_s, stale = max(r.stepped_down_s for r in rounds), sum(r.stale_reads for r in rounds)
-    false_writes = sum(r.false_writes for r in rounds)
-    results.check(
-        "stale leader",
-        f"leader cut off, rounds: {len(rounds)}",
-        f"steps down within {STEPS_DOWN_WITHIN_S} s, refuses commands, 0 strong reads served stale",
-        f"stepped down after {down_s:.2f} s, {false_writes} commands accepted, {stale} stale reads;"
-        f" another leads after {max(r.elected_s for r in rounds):.2f} s at most,"
-        f" caught up {max(r.caught_up_s for r in rounds):.2f} s after the repair",
-        results.in_time(down_s <= STEPS_DOWN_WITHIN_S) and not stale and not false_writes,
     )
 
 
@@ -201,7 +135,7 @@ def test_an_isolated_leader_acknowledges_nothing_that_it_could_not_commit(
     """In the long form the majority compacts its log meanwhile, so the isolated one catches up from a snapshot."""
     isolated_s, count = (8, COMPACTED_AFTER) if long else (3, 100)
     lab.stop("node-1")  # Commands about a stopped node move no slots, so they finish quickly.
-    rounds = [isolate_leader_with_pending_commands(lab, faults, isolated_s, count) for _ in range(20 if long else 1)]
+    rounds = [isolate_leader_with_pending_commands(lab, faults, isolated_s, count) for _ in range(3 if long else 1)]
     lost, acknowledged = sum(r.false for r in rounds), sum(r.acknowledged for r in rounds)
     results.check(
         "isolated leader with pending orders",

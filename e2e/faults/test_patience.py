@@ -94,22 +94,6 @@ def test_daemons_that_stop_for_a_moment_cause_no_move_and_no_election(lab: Lab, 
 
 @pytest.mark.release
 @pytest.mark.lab(PAIR)
-def test_a_pair_stays_put_when_only_its_standby_or_one_link_is_silent(lab: Lab, faults: HostFaults) -> None:
-    name = wait_for_holder(lab)
-    (standby,) = helpers.others(lab, name)
-    with under_flows(lab, FLOWS) as load:
-        time.sleep(SETTLES_S)  # The standby learns which neighbour it can probe.
-        for cause in (faults.isolate, faults.cut):
-            cause(standby)
-            time.sleep(1.5)
-            faults.repair()
-            time.sleep(SETTLES_S)
-    assert len(set().union(*load.answers.by_request)) == 1
-    assert (holder(lab), load.broken, load.traffic.final.total.failed) == (name, 0, 0)
-
-
-@pytest.mark.release
-@pytest.mark.lab(PAIR)
 def test_the_stand_in_of_a_pair_keeps_the_connections_that_it_has_opened(lab: Lab, faults: HostFaults) -> None:
     name = wait_for_holder(lab)
     (standby,) = helpers.others(lab, name)

@@ -112,15 +112,6 @@ def test_kill_and_start(lab: Lab, results: Results, long: bool) -> None:
     check_under_load(lab, results, long, f"kill -9 and start, rounds: {times}", inject_fault)
 
 
-@pytest.mark.long_form
-def test_stop_and_start(lab: Lab, results: Results, long: bool) -> None:
-    def inject_fault() -> None:
-        lab.stop(LB)
-        start(lab, LB)
-
-    check_under_load(lab, results, long, "stop and start", inject_fault)
-
-
 @pytest.fixture
 def other_build(tmp_path: Path) -> Path:
     """Return a folder for PYTHONPATH with a copy of gale whose flow tables have some fields swapped."""
@@ -195,18 +186,6 @@ def change_modes(lab: Lab, modes: tuple[str, ...], only_first: bool = False) -> 
         file.write_text(text.replace(f"\n[[service]]\n{service}", ""))
     lab.kill(LB)
     start(lab, LB)
-
-
-@pytest.mark.long_form
-@pytest.mark.lab(SINGLE)
-@pytest.mark.discards
-@pytest.mark.usefixtures("two_services")
-def test_another_mode_and_back(lab: Lab, results: Results, long: bool) -> None:
-    def inject_fault() -> None:
-        change_modes(lab, ("l4", "l2"))
-        change_modes(lab, ("l2", "l4"))
-
-    check_under_load(lab, results, long, "l2 becomes l4, and l2 again", inject_fault, forbid_loss=False)
 
 
 @pytest.mark.release

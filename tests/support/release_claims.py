@@ -25,9 +25,8 @@ CLAIMS = {
             "gate-simulation gate-mutants sim"
         ),
         "Failovers with open connections": "gate-chaos chaos faults-floating faults-patience faults-takeover",
-        "Lost leaders, partitions, bad disks and clocks, full tables and hostile input": (
-            "faults-leaders faults-partitions faults-disks faults-nemesis faults-resources faults-membership"
-            " faults-hostile"
+        "Lost leaders, partitions, bad disks and clocks, and hostile input": (
+            "faults-leaders faults-partitions faults-disks faults-nemesis faults-membership faults-hostile"
         ),
         "A pair whose survivor serves PostgreSQL with Patroni, Redis and FTP": "pair",
         "Backups, and the procedures for recovery": "labs-recovery containers-recovery",
