@@ -19,7 +19,6 @@ from tests.support.waiting import STARTS_WITHIN_S, until
 OPTIONS = LISTED
 pytestmark = pytest.mark.thorough("nodes fail and return")
 CHECKS_TIMEOUT_S = 3.0
-REMOVED_WITHIN_S = 10.0
 
 
 def phases(watch: StatusFeed, lab: Lab) -> list[dict[str, str]]:
@@ -43,23 +42,6 @@ def tables(weights: dict[str, int]) -> str:
         f'address6 = "fd77:2::{hosts[name]}"\n'
         for name, weight in weights.items()
     )
-
-
-@pytest.mark.release("the short day covers its usual case")
-def test_a_dead_node_is_removed_and_returns(lab: Lab) -> None:
-    with lab.watch(interval_s=0.05) as watch, lab.traffic() as traffic:
-        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
-        lab.kill("node-1")
-        until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), within_s=REMOVED_WITHIN_S)
-        (failed,) = (node for node in Ctl.of(lab).json("node list") if node["id"] == "node-1")
-        assert failed["checked_by"] == "load balancers"
-        assert failed["reason"] == "does not pass its check: tcp 80: Connection refused; open connections go on"
-        gone_s = time.monotonic() + 0.3
-        until(lambda: None if traffic.between(gone_s).ok >= 100 else "requests without node-1", within_s=10)
-        assert not traffic.between(gone_s).failed
-        assert not traffic.between(0).failures["refused"]
-        lab.start("node-1")
-        until(lambda: helpers.missing_routing(lab, watch), within_s=STARTS_WITHIN_S)
 
 
 def test_one_load_balancer_that_does_not_reach_a_node_removes_nothing(lab: Lab, faults: HostFaults) -> None:

@@ -8,10 +8,7 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
-from ipaddress import ip_address
-from itertools import product
 from pathlib import Path
-from selectors import EVENT_READ, DefaultSelector
 
 import pytest
 
@@ -22,22 +19,18 @@ from gale_lab.cluster import Lab
 from tests.support import helpers
 from tests.support.commands import run
 from tests.support.connections import (
-    UNANSWERED,
     Endpoint,
     ask,
     await_served_by,
     connect,
-    listen,
-    responding_nodes,
     service_endpoint,
     serving,
     web_page,
 )
-from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
 from tests.support.floating import wait_for_holder
 from tests.support.labs import COLOCATED
-from tests.support.listed_nodes import await_programs, edit
+from tests.support.listed_nodes import edit
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
@@ -129,60 +122,6 @@ def test_every_machine_reaches_every_server(lab: Lab, interfaces: int) -> None:
             route_through(lab, "node-0", gateway, endpoint[0])
             reaches_all(lab, "node-0", endpoint, servers)
         run(lab, "node-0", f"ip route del {endpoint[0]}")
-
-
-def accepted(selector: DefaultSelector) -> tuple[socket.socket, Endpoint]:
-    """Accept a connection, and return it with the client from its PROXY header. Health checks are skipped."""
-    while True:
-        (key, _), *_ = selector.select(WAIT_S)
-        connection, _ = key.data.accept()
-        connection.settimeout(WAIT_S)
-        with suppress(ConnectionError):
-            if (head := connection.recv(16))[12:13] == b"\x21":
-                ends = connection.recv(head[15])
-                return connection, (str(ip_address(ends[: len(ends) // 2 - 2])), int.from_bytes(ends[-4:-2]))
-        connection.close()
-
-
-@pytest.mark.release("CI tests each of these features by itself")
-def test_the_proxy_header_retries_and_bans_work_with_colocated_servers(lab: Lab) -> None:
-    """Two of the servers stop listening, while their checks on another port still pass."""
-    ctl = Ctl.of(lab)
-    names, service_endpoints = names_and_endpoints(lab)
-    keys = "".join(f" --address {address}" for address, _ in service_endpoints) + "".join(
-        f" --node {name}" for name in names
-    )
-    holder = wait_for_holder(lab)
-    with ExitStack() as stack, DefaultSelector() as selector:
-        servers = {lb.name: stack.enter_context(listen(lab, lb.name, 81)) for lb in lab.topology.lbs}
-        for server in servers.values():
-            selector.register(server, EVENT_READ, server)
-        ctl(f"service set named --port 81 --set proxy_protocol=true --set check={{tcp=80}}{keys}")
-        until(lambda: None if ctl("service show named").count("  healthy  ") >= 3 else "three members", within_s=20)
-        lab.wait_routing(STARTS_WITHIN_S)
-        await_programs(lab)  # The first service with the PROXY protocol needs new ones.
-        for refusing in ("", holder, helpers.others(lab, holder)[0]):
-            if refusing:
-                selector.unregister(servers[refusing])
-                servers[refusing].close()
-            for _, client, (address, _) in product(range(5), ("client", *names), service_endpoints):
-                own = lab.topology.instance(client).address("private", ip_address(address).version)
-                with connect(lab, client, (address, 81)) as connection:
-                    served, named = accepted(selector)
-                    with served:
-                        connection.sendall(b"?")
-                        assert (named, served.recv(9)) == ((own, connection.getsockname()[1]), b"?")
-        idle = [stack.enter_context(connect(lab, name, service_endpoints[0])) for name in names]
-        assert all(map(ask, idle))
-        ctl("flows kill --service default")
-        for connection in idle:
-            with pytest.raises(ConnectionResetError):
-                ask(connection)
-        banned = " ".join(str(lb.private) for lb in lab.topology.lbs)
-        ctl(f"client ban {banned}")
-        for name in names:
-            assert UNANSWERED in responding_nodes(lab, service_endpoints[0], 1, name, timeout_s=0.3)
-        assert ask(stack.enter_context(connect(lab, "client", service_endpoints[0])))
 
 
 @pytest.mark.release

@@ -1,4 +1,4 @@
-"""Tests ECMP with the routing daemon configurations in the manual.
+"""Tests ECMP with the manual's configurations for BIRD. The day with BGP also runs the one for FRR.
 
 Every load balancer announces the same address, and a router spreads connections across them.
 """
@@ -39,56 +39,30 @@ LAB_ADDRESSES = dict(
     )
 )
 FLOWS = 100
-FRR = "/usr/lib/frr"
-
-needs_frr = pytest.mark.skipif(not Path(FRR, "bgpd").exists(), reason="FRR is not installed (Debian: frr)")
 
 
 def with_lab_addresses(text: str) -> str:
     return re.sub(r"(203\.0\.113|198\.51\.100)\.\d+", lambda match: LAB_ADDRESSES[match[0]], text)
 
 
-def configurations(page: str) -> tuple[str, str, str]:
-    """Return the manual's configurations: BIRD and FRR for a load balancer, and BIRD for the router."""
-    lb_config, routers = re.findall(r"```text\n(router id .*?)```", page, re.DOTALL)
-    (frr,) = re.findall(r"```text\n(ip prefix-list .*?)```", page, re.DOTALL)
-    return lb_config, frr, routers
-
-
-def bird_commands(name: str, file: Path) -> list[list[str]]:
-    return [["bird", "-f", "-c", str(file), "-s", str(file.with_suffix(".ctl"))]]
-
-
-def frr_commands(name: str, file: Path) -> list[list[str]]:
-    """Return the commands for FRR's daemons, and one that loads the configuration once they are connected."""
-    own = f"gale-{name}"
-    subprocess.run(["install", "-d", "-o", "frr", "-g", "frr", f"/run/frr/{own}"], check=True)
-    known = f"vtysh -N {own} -c 'show zebra client summary'"
-    load = f"until {known} | grep ^bfd && {known} | grep ^bgp; do sleep 0.5; done; exec vtysh -N {own} -f {file}"
-    return [*([f"{FRR}/{daemon}", "-N", own] for daemon in ("zebra", "bgpd", "bfdd")), ["sh", "-c", load]]
-
-
-@pytest.fixture(params=["bird", pytest.param("frr", marks=needs_frr)])
-def routing_daemons(request: pytest.FixtureRequest, lab: Lab, tmp_path: Path) -> Iterator[None]:
-    """Run a routing daemon on each load balancer and BIRD on the router, configured as on the page."""
-    bird, frr, routers = configurations(PAGE.read_text())
-    lb_config, commands = (frr, frr_commands) if request.param == "frr" else (bird, bird_commands)
+@pytest.fixture
+def routing_daemons(lab: Lab, tmp_path: Path) -> Iterator[None]:
+    """Run BIRD on each load balancer and on the router, configured as on the page."""
+    lb_config, routers = re.findall(r"```text\n(router id .*?)```", PAGE.read_text(), re.DOTALL)
     started: list[subprocess.Popen[bytes]] = []
     try:
         for name, address in {**LOAD_BALANCERS, "client": ROUTER}.items():
             file = tmp_path / f"{name}.conf"
             own = re.sub(r"203\.0\.113\.2\b", address, lb_config)
             file.write_text(with_lab_addresses(routers if name == "client" else own))
-            for words in (bird_commands if name == "client" else commands)(name, file):
-                started.append(subprocess.Popen(lab.command(name, words), env=dict(os.environ)))
+            bird = ["bird", "-f", "-c", str(file), "-s", str(file.with_suffix(".ctl"))]
+            started.append(subprocess.Popen(lab.command(name, bird), env=dict(os.environ)))
         yield
     finally:
         for process in started:
             process.terminate()
         for process in started:
             process.wait()
-        for name in LOAD_BALANCERS:
-            shutil.rmtree(f"/run/frr/gale-{name}", ignore_errors=True)
 
 
 def missing_next_hops(lab: Lab, *names: str) -> str | None:

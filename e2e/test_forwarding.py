@@ -1,4 +1,4 @@
-"""Tests traffic through every load balancer while nodes fail and return, and while the leader dies."""
+"""Tests traffic through every load balancer, also while a node fails and returns."""
 
 import time
 
@@ -13,7 +13,7 @@ from tests.support.labs import CLUSTER
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 OPTIONS = CLUSTER
-pytestmark = pytest.mark.thorough("nodes and load balancers restart")
+pytestmark = pytest.mark.thorough("a node restarts")
 CHECKS_TIMEOUT_S = 1.0
 REMOVED_WITHIN_S = 10.0
 NODES = ("node-0", "node-1", "node-2")
@@ -60,26 +60,3 @@ def test_a_killed_node_is_removed_everywhere_and_returns_after_its_checks(lab: L
         # It needs three checks, a third of the timeout apart.
         assert time.monotonic() - started_s >= 2 * CHECKS_TIMEOUT_S / 3
         until(lambda: None if "node-1" in traffic.between(gone_s).nodes else "a request to node-1", within_s=5)
-
-
-@pytest.mark.release("the short day covers its usual case")
-def test_the_leader_dies_without_a_failed_request_and_catches_up_when_it_returns(lab: Lab) -> None:
-    servers = lab.topology.api_servers
-    with lab.watch(interval_s=0.05) as watch, lab.traffic(rate=300) as traffic:
-        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
-        first = helpers.leader(lab, watch)
-        private = lab.topology.instance(first).private
-        others = [server for server in servers if view.host(server) != private]
-        began_s = time.monotonic()
-        lab.kill(first)
-        until(lambda: view.missing_for_leader(watch.latest, others, private), within_s=10)
-        await_answers(lab, traffic, 200, began_s)
-        while_dead = traffic.between(began_s)
-        assert not while_dead.failed, while_dead.failures  # The dead one's BPF programs keep forwarding too.
-
-        lab.kill("node-0")  # The new leader's decisions must take effect.
-        until(lambda: view.missing_for_removal(watch.latest, others, "node-0"), within_s=REMOVED_WITHIN_S)
-        lab.start("node-0")
-        lab.start(first)
-        until(lambda: helpers.missing_routing(lab, watch), within_s=STARTS_WITHIN_S)
-        until(lambda: view.missing_for_agreement(watch.latest, servers, "applied_index"), within_s=10)

@@ -90,7 +90,7 @@ def await_readiness(lab: Lab, *ready: str) -> None:
     until(lambda: mismatch(found(), set(ready)), 10, 0.1)
 
 
-def follow_the_proxy(lab: Lab, proxies: Proxies) -> None:
+def test_the_address_follows_the_proxy_and_an_l4_service_is_not_disturbed(lab: Lab, proxies: Proxies) -> None:
     first, names = wait_for_holder(lab), others(lab)
     assert proxies.answering() == first
     with ExitStack() as stack:
@@ -115,15 +115,6 @@ def follow_the_proxy(lab: Lab, proxies: Proxies) -> None:
         proxies.start(first)
         proxies.await_answer(first)
         assert set(map(node_of, kept)) == {"node-0"}
-
-
-@pytest.mark.lab(PAIR)
-def test_the_address_of_a_pair_follows_the_proxy_and_an_l4_service_is_not_disturbed(lab: Lab, proxies: Proxies) -> None:
-    follow_the_proxy(lab, proxies)
-
-
-def test_the_address_of_three_follows_the_proxy_and_an_l4_service_is_not_disturbed(lab: Lab, proxies: Proxies) -> None:
-    follow_the_proxy(lab, proxies)
 
 
 @pytest.mark.lab(PAIR)

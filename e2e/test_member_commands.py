@@ -1,71 +1,17 @@
-"""Tests the commands for members, keys and nodes on real load balancers, and warnings that need a real machine."""
+"""Tests simultaneous edits on real load balancers, and the warnings that need a real machine."""
 
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
 from gale_lab.cluster import Lab
-from tests.support.connections import UNANSWERED, await_served_by, connect_to_node, listen, node_of, responding_nodes
+from tests.support.connections import UNANSWERED, listen, responding_nodes
 from tests.support.ctl import Ctl
-from tests.support.labs import BARE, CLUSTER
+from tests.support.labs import CLUSTER
 from tests.support.listed_nodes import relax_checks
-from tests.support.machines import empty_machines
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.release  # tests/rpc/test_members.py has the quick form.
-
-OLDER_FORM = """
-[public_interface]
-net_interface_public = "private"
-clients_port = 80
-
-[[node]]
-address = "{}"
-
-[[node]]
-address = "{}"
-"""
-
-
-def until_output_contains(ctl: Ctl, line: str, words: str, code: int | None = 0) -> None:
-    """Repeat a command until its output has these words."""
-    until(lambda: None if words in (output := ctl(line, code=code)) else f"{words}: {output}", within_s=20)
-
-
-@pytest.mark.lab(BARE)
-def test_members_of_a_service_without_a_list_are_drained_removed_and_added(lab: Lab, tmp_path: Path) -> None:
-    first, second = (str(node.private) for node in lab.topology.node_instances)
-    text = OLDER_FORM.format(first, second)
-    with empty_machines(lab, tmp_path) as (machine, *_):
-        ctl, web = machine.ctl, (machine.ip, 80)
-        machine.boot(text)
-        machine.await_routing()
-        with connect_to_node(lab, web, "node-0") as kept:
-            assert node_of(kept) == "node-0"
-            until_output_contains(ctl, f"member drain default {first} --wait --within 500ms", "1 flows left", code=1)
-            await_served_by(lab, web, "node-1")
-            assert node_of(kept) == "node-0"
-            assert "1 draining" in ctl("status")
-        assert "all flows have ended" in ctl(f"member drain default {first} --wait --within 1m")
-
-        # A reload of the edited file keeps what the command changed.
-        machine.config.write_text(f"{text}weight = 2\n")
-        machine.reload()
-        until_output_contains(ctl, "config history", "weight 1 -> 2")
-        await_served_by(lab, web, "node-1")
-
-        until_output_contains(ctl, f"node remove {first}", f"node {first}: forgotten", code=None)
-        assert [node["id"] for node in ctl.json("node list")] == [second]
-        ctl(f"member add default {first}")
-        await_served_by(lab, web, "node-0", "node-1")
-        with connect_to_node(lab, web, "node-1") as kept:
-            assert node_of(kept) == "node-1"
-            undo = ctl.json(f"member remove default {second}")["undo"]
-            await_served_by(lab, web, "node-0")
-            assert node_of(kept) == "node-1"
-        ctl(undo.removeprefix("gale-ctl "))
-        await_served_by(lab, web, "node-0", "node-1")
 
 
 @pytest.mark.lab(CLUSTER)

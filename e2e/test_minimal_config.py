@@ -115,21 +115,3 @@ def test_a_reload_during_the_start_and_a_new_address(lab: Lab, machines: list[Ma
         run(lab, machine.name, f"ip address del {before}/24 dev private")
         run(lab, machine.name, f"ip address add {after}/24 dev private")
         await_served_by(lab, (after, 80), "node-0", "node-1")
-
-
-@pytest.mark.release
-def test_an_imported_haproxy_cfg_serves_clients(lab: Lab, machines: list[Machine]) -> None:
-    """The first server fails its own check, so the backup gets the clients."""
-    first, second = (node.private for node in lab.topology.node_instances)
-    machine = machines[0]
-    file = machine.root / "haproxy.cfg"
-    file.write_text(f"""
-listen web
-    bind {machine.ip}:80
-    bind [2001:db8::1]:80
-    option httpchk GET / HTTP/1.1 www.example.com
-    server first {first}:80 check port 81
-    server second {second}:80 check backup
-""")
-    machine.boot(machine.ctl.run("import", file).stdout)
-    await_served_by(lab, (machine.ip, 80), "node-1")

@@ -1,4 +1,7 @@
-"""Tests the ready-made checks against real servers, and that an imported haproxy.cfg follows a switchover of Redis."""
+"""Tests the checks for DNS against a real server, and that gale follows a switchover of Redis.
+
+The Redis services come from the manual and from an imported haproxy.cfg. e2e/servers has the other ready-made checks.
+"""
 
 import re
 import shutil
@@ -13,7 +16,7 @@ from gale.config.writing import to_toml
 from gale_lab.cluster import Lab
 from tests.support.connections import self_signed, service_addresses, serving
 from tests.support.ctl import Ctl
-from tests.support.databases import CHECKS_PAGE, POSTGRESQL, imported_service
+from tests.support.databases import CHECKS_PAGE, imported_service
 from tests.support.labs import BARE
 from tests.support.listed_nodes import edit, mismatch, status_page
 from tests.support.waiting import until
@@ -22,8 +25,7 @@ OPTIONS = BARE
 pytestmark = [
     pytest.mark.release,
     pytest.mark.skipif(
-        not (POSTGRESQL and all(map(shutil.which, ("redis-server", "mariadbd", "mariadb", "postfix", "dnsmasq")))),
-        reason="apt-get install redis-server mariadb-{client,server}-core postgresql postfix dnsmasq-base",
+        not all(map(shutil.which, ("redis-server", "dnsmasq"))), reason="apt-get install redis-server dnsmasq-base"
     ),
 ]
 
@@ -45,40 +47,16 @@ HAPROXY = r"""listen redis
 """
 # This one does not ask in the usual words, so it is imported as steps.
 UNUSUAL_HAPROXY = HAPROXY.replace("6400", "6401").replace(r"info\ replication", "info")
-FILES = {
-    "postfix/main.cf": """compatibility_level = 3.6
-queue_directory = HERE/queue
-data_directory = HERE/data
-myhostname = mail.example
-alias_maps =
-maillog_file = /dev/stdout
-smtpd_peername_lookup = no
-smtpd_client_event_limit_exceptions = static:all
-""",
-    "postfix/master.cf": """25 inet n - n - - smtpd
-26 inet n - n - - smtpd -o smtpd_delay_reject=no -o smtpd_client_restrictions=reject
-proxymap unix - - n - - proxymap
-postlog unix-dgram n - n - 1 postlogd
-""",
-    "users.sql": "CREATE USER watch;\nCREATE USER locked IDENTIFIED BY 'word';\n",
-    "pg_hba.conf": "host all nobody all reject\nhost all postgres all trust\nhost all all all scram-sha-256\n",
-}
+DNSMASQ = [
+    *("dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts"),
+    *("--local=/example/", "--host-record=db.example,192.0.2.1"),
+]
 CHECKS = [  # Each has a member's port, its check, and a part of the reason for which it fails, or "" if it passes.
     (6379, f'protocol = "redis", password = "{PASSWORD}"', ""),
     (6379, 'protocol = "redis"', "NOAUTH"),
     (6379, 'protocol = "redis", password = "Sesame"', "WRONGPASS"),
     (6380, 'protocol = "redis", tls = true, user = "watch", password = "Sesame"', ""),
     (6380, 'protocol = "redis", tls = true, verify = true', "its certificate is refused"),
-    (3306, 'protocol = "mysql"', ""),
-    (3306, 'protocol = "mysql", user = "watch"', ""),
-    (3306, 'protocol = "mysql", user = "locked"', "Access denied for user"),
-    (25, 'protocol = "redis"', "220 mail.example"),
-    (5432, 'protocol = "postgresql"', ""),
-    (5432, 'protocol = "postgresql", user = "watch"', ""),
-    (5432, 'protocol = "postgresql", user = "nobody"', "pg_hba.conf rejects connection"),
-    (5433, 'protocol = "postgresql"', "the database system is"),
-    (25, 'protocol = "smtp"', ""),
-    (26, 'protocol = "smtp"', "554 5.7.1"),
     (53, 'protocol = "dns", query = "db.example"', ""),
     (53, 'protocol = "dns", query = "db.example A", tcp = true', ""),
     (53, 'protocol = "dns", query = "gone.example"', "NXDOMAIN"),
@@ -93,50 +71,16 @@ def redis_server(folder: Path, *options: str) -> list[str]:
     return ["redis-server", "--dir", str(folder), "--save", "", "--repl-diskless-sync-delay", "0", *access, *options]
 
 
-def other_servers(folder: Path) -> dict[str, list[str]]:
-    """Write the files of the servers other than Redis, and return each one's command."""
-    (folder / "queue").mkdir()
-    (folder / "postfix").mkdir()  # Postfix inspects every file below its configuration before it starts.
-    for name, text in FILES.items():
-        (folder / name).write_text(text.replace("HERE", str(folder)))
-    (folder / "postgres").mkdir()
-    shutil.chown(folder / "postgres", "postgres")
-    as_postgres = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups", "--reset-env", "sh", "-c"]
-    postgres = (
-        f"{POSTGRESQL}/postgres -c listen_addresses='*' -k '' -c hba_file={folder}/pg_hba.conf -c shared_buffers=1MB"
-        " -c fsync=off -c dynamic_shared_memory_type=sysv"
-    )
-    mariadb = f"--no-defaults --user=root --datadir={folder}/mariadb --innodb-log-file-size=4M"
-    return {
-        # The second PostgreSQL is a standby that takes no sessions. Its port is open all the same.
-        "postgresql": [
-            *as_postgres,
-            f"cd {folder}/postgres && {POSTGRESQL}/initdb --no-sync one && cp -a one two && touch two/standby.signal"
-            f" && ({postgres} -D two -p 5433 -c hot_standby=off & {postgres} -D one)",
-        ],
-        "mariadb": [
-            *("sh", "-c"),
-            f"mariadb-install-db {mariadb} --skip-test-db --force && mariadbd"
-            f" {mariadb} --socket={folder}/socket --init-file={folder}/users.sql --skip-name-resolve",
-        ],
-        "postfix": ["postfix", "-c", f"{folder}/postfix", "start-fg"],
-        "dnsmasq": [
-            *("dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts"),
-            *("--local=/example/", "--host-record=db.example,192.0.2.1"),
-        ],
-    }
-
-
 @contextmanager
 def servers(lab: Lab, logs: Path) -> Iterator[None]:
-    """Run all servers on node-0, and a replica of its Redis on node-1."""
+    """Run Redis and dnsmasq on node-0, and a replica of its Redis on node-1."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         folder.chmod(0o755)
         self_signed(folder)
         tls = f"--tls-port 6380 --tls-auth-clients no --tls-cert-file {folder}/crt --tls-key-file {folder}/key"
-        for name, command in {"redis": redis_server(folder, *tls.split()), **other_servers(folder)}.items():
-            stack.enter_context(serving(lab, "node-0", command, logs / name))
+        stack.enter_context(serving(lab, "node-0", redis_server(folder, *tls.split()), logs / "redis"))
+        stack.enter_context(serving(lab, "node-0", DNSMASQ, logs / "dnsmasq"))
         replica = redis_server(logs, "--replicaof", str(lab.topology.instance("node-0").private), "6379")
         stack.enter_context(serving(lab, "node-1", replica, logs / "replica"))
         yield
@@ -210,11 +154,6 @@ def test_checks_of_real_servers_and_a_switchover_of_redis(lab: Lab, tmp_path: Pa
         assert redis("node-1", second, 6379, "get", "writes") == "20"
         assert redis("node-0", first, 6379, "replicaof", second, "6379") == "OK"
 
-        def denied_logins() -> int:
-            """Count the checks that went as far as a login. MariaDB would block a host whose checks stop earlier."""
-            return (tmp_path / "mariadb").read_text().count("Access denied for user 'gale'")
-
-        until(lambda: None if denied_logins() >= 3 else "three checks of MariaDB", within_s=40, pause_s=0.2)
         until(lambda: wrong_result(lab), within_s=30, pause_s=0.5)
         assert "check: tcp protocol redis role master password ***" in Ctl.of(lab)("service show redis")
     assert not re.search(f"Sesame|{PASSWORD}", lab.log("lb-0"))

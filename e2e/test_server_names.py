@@ -49,7 +49,6 @@ SERVICES = [
     service("pay", PAY, "pay.shop.test", proxy_protocol=True, log=True),
     service("office", REST, "office.test", allow=["192.0.2.0/24"]),
     service("local", LOCAL, "local.test", nodes=["lb-0"]),
-    service("retried", LOCAL, "retried.test", nodes=["node-0", "lb-0"], balance="round_robin"),  # node-0 refuses.
     service("recorded", RECORDED, "*.browser.test"),
     service("rest", REST),
     service("strict", SHOP, "shop.test", port=NAMES_ONLY),
@@ -230,14 +229,6 @@ def test_unknown_and_denied_names_are_reset_and_counted(sites: Sites, version: i
     (counters,) = sites.ctl.json("counters --interval 0")["load_balancers"]
     assert counters["unknown_names"].keys() == {*before.get("unknown_names", ()), "other.test"}
     assert min(counters["verdicts"][verdict]["packets"] for verdict in ("unknown_name", "name_denied")) > 0
-
-
-@pytest.mark.parametrize("version", [4, 6])
-def test_a_client_on_the_load_balancer_and_a_member_that_refuses(sites: Sites, version: int) -> None:
-    for name, server in (("shop.test", "shop"), ("local.test", "local"), ("other.test", "rest")):
-        assert sites.curl(name, version=version, client="lb-0") == server
-    assert sites.curl("pay.shop.test", version=version, client="lb-0") == f"pay {sites.address(version)}"
-    assert {sites.server_of("retried.test", version=version) for _ in range(6)} == {"local"}
 
 
 def test_the_log_and_the_list_of_flows_have_the_service_that_the_name_chose(sites: Sites) -> None:

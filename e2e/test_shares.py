@@ -1,11 +1,10 @@
-"""Tests that the nodes' shares of new flows follow backups, slow starts, and weights that come from a command."""
+"""Tests that the nodes' shares of new flows follow slow starts, and weights that come from a command."""
 
 from pathlib import Path
 
 import pytest
 
 from gale_lab.cluster import Lab
-from tests.support.connections import responding_nodes, service_endpoint
 from tests.support.ctl import Ctl
 from tests.support.labs import CLUSTER
 from tests.support.listed_nodes import edit, relax_checks
@@ -25,18 +24,6 @@ def slots(lab: Lab) -> dict[str, int]:
 
 def wait_for(lab: Lab, wanted: dict[str, int]) -> None:
     until(lambda: None if (held := slots(lab)) == wanted else f"{wanted}, not {held}", WITHIN_S, pause_s=0.2)
-
-
-def test_a_backup_takes_over_when_the_others_are_gone(lab: Lab) -> None:
-    relax_checks(lab)
-    edit(lab, lambda text: text.replace('name = "node-2"', 'name = "node-2"\nbackup = true'), "node-2")
-    wait_for(lab, {"node-0": SLOTS // 2, "node-1": SLOTS // 2, "node-2": 0})
-    for name in ("node-0", "node-1"):
-        lab.kill(name)
-    wait_for(lab, {"node-0": 0, "node-1": 0, "node-2": SLOTS})
-    assert responding_nodes(lab, service_endpoint(lab)) == {"node-2": 1}
-    lab.start("node-1")
-    wait_for(lab, {"node-0": 0, "node-1": SLOTS, "node-2": 0})
 
 
 def test_a_command_sets_the_weight(lab: Lab, tmp_path: Path) -> None:

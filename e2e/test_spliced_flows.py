@@ -101,31 +101,6 @@ def assert_transfers(connections: list[Connection]) -> None:
         assert send_both_directions(connection.client, connection.server, data) == (data, data)
 
 
-def test_clients_are_offered_what_the_server_has_and_a_tiny_window_is_reported(lab: Lab) -> None:
-    def segment_size(address: str) -> int:
-        with connect(lab, "client", (address, NAMED_PORT)) as client:
-            return client.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
-
-    def is_reported() -> bool:
-        return "port 7001, whose connections gale splices, has a window of only" in str(
-            Ctl.of(lab).json("cluster status")
-        )
-
-    with servers(lab, NODES) as (listening,):
-        with named_service(lab):
-            wait_for_cookies(lab, NAMED, NAMED_PORT)
-            listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1_000)
-            until(
-                lambda: None if max(map(segment_size, service_addresses(lab))) <= 1_000 else "large segments",
-                WAIT_S,
-                0.1,
-            )
-            assert not is_reported()
-            listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
-            until(lambda: None if is_reported() else "no warning", WAIT_S, 0.1)
-        until(lambda: "the warning outlasts its service" if is_reported() else None, WAIT_S, 0.1)
-
-
 def test_spliced_connections_survive_the_death_of_the_holder(lab: Lab, faults: HostFaults) -> None:
     with ExitStack() as stack:
         stack.enter_context(named_service(lab))

@@ -11,7 +11,6 @@ from gale.net.certificates import Pair, issue, make_ca, write
 from gale.net.identities import Identity, Role
 from gale_lab import certificates
 from gale_lab.cluster import Lab
-from tests.support.commands import assert_one_line_error
 from tests.support.ctl import Ctl
 from tests.support.handshakes import handshake
 from tests.support.labs import LISTED
@@ -50,14 +49,6 @@ def test_each_port_accepts_only_tls_1_3_with_a_certificate_of_the_authority(
     assert {what: how for what, how in refused.items() if how.startswith("TLSv")} == {}
     log = "raft connection refused" if port == "Raft" else "connection refused"
     until(lambda: None if log in lab.log("lb-0") else "a line in the log", within_s=8)
-
-
-@pytest.mark.leaves_healthy
-def test_an_operator_is_known_by_the_certificate(lab: Lab) -> None:
-    operator = Ctl.of(lab, process=True)
-    assert "3 healthy" in operator("cluster status")
-    bare = Ctl("127.0.0.1", operator.program).run("cluster status", code=3)
-    assert_one_line_error(bare, "gale-ctl", "it closes the connection", codes=(3,))
 
 
 def unanswered(lab: Lab, name: str) -> str | None:

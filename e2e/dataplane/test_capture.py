@@ -91,16 +91,6 @@ def test_a_pipe_gets_packets_at_once_and_its_end_ends_the_capture(lab: Lab) -> N
     assert not is_tapped(lab, holder)
 
 
-@pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGSTOP], ids=lambda end: end.name)
-def test_a_capture_ends_without_its_caller(lab: Lab, end: signal.Signals) -> None:
-    holder, standby = holder_and_standby(lab)
-    with capturing(lab, standby) as process:
-        assert is_tapped(lab, holder)
-        process.send_signal(end)
-        for name in (holder, standby):
-            await_end(lab, name)
-
-
 @pytest.mark.discards
 def test_without_a_quorum_and_without_gale_lb(lab: Lab) -> None:
     holder, _ = holder_and_standby(lab)

@@ -1,4 +1,4 @@
-"""Keeps flows open in every mode and IP version while machines die, or are drained, replaced and restarted.
+"""Keeps flows open in every mode and IP version while machines die or restart.
 
 The node of each flow is known, so the tests can tell the flows that may break from those that must survive.
 """
@@ -13,10 +13,8 @@ from gale_lab import view
 from gale_lab.cluster import Lab
 from tests.support import clients, helpers
 from tests.support.clients import MATRIX, endpoint_of
-from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
 from tests.support.labs import SINGLE, VIRTUAL
-from tests.support.reconfigure import reconfigured
 from tests.support.startup import start
 from tests.support.waiting import until
 
@@ -31,9 +29,7 @@ def flows_of_node(cells: FlowMatrix, node: str) -> dict[tuple[str, int], int]:
 
 
 @pytest.mark.thorough("keeps flows open in every mode")
-@pytest.mark.parametrize(
-    (), [pytest.param(id="one", marks=pytest.mark.lab(SINGLE)), pytest.param(id="three", marks=pytest.mark.release)]
-)
+@pytest.mark.lab(SINGLE)
 def test_only_the_flows_of_a_dead_node_break_and_they_are_reset(lab: Lab, faults: HostFaults) -> None:
     """The node's machine is cut off and sends nothing, so the resets must come from the load balancers."""
     with lab.watch(0.05) as watch, open_flow_matrix(lab) as cells:
@@ -50,38 +46,6 @@ def test_only_the_flows_of_a_dead_node_break_and_they_are_reset(lab: Lab, faults
         assert len(kept.broken) == had[cell], (cell, kept.broken)
         assert {broken.kind for broken in kept.broken} == {"reset"}, (cell, kept.broken)
     assert_no_misrouting(cells)
-
-
-@pytest.mark.release
-def test_nodes_come_and_go_and_no_request_fails(lab: Lab) -> None:
-    """One node is added, and one is drained and undrained. Existing flows stay, and new ones follow the changes."""
-    with reconfigured(lab, drain_timeout="0s"), lab.watch(0.05) as watch:
-        lab.stop("node-1")
-        until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), REMOVED_WITHIN_S)
-        with (
-            open_flow_matrix(lab) as cells,
-            lab.traffic([endpoint_of(lab, *cell) for cell in MATRIX], rate=50) as traffic,
-        ):
-            lab.start("node-1")
-            until(lambda: helpers.missing_routing(lab, watch), STARTED_WITHIN_S)
-            Ctl.of(lab)("node drain node-2")
-            until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-2"), within_s=10)
-            for mode, version in MATRIX:
-                answered = clients.curl(lab, endpoint_of(lab, mode, version), 30)
-                assert "node-2" not in answered
-                assert "node-1" in answered
-            helpers.undrain(lab, watch)
-            until(lambda: helpers.missing_routing(lab, watch), within_s=10)
-            wait_for_round(cells, time.monotonic() + 0.2)
-    assert all(flows_of_node(cells, "node-2").values()), "nothing would have moved"
-    for cell, kept in cells.items():
-        assert not kept.broken, (cell, kept.broken)
-        assert kept.last is not None
-        assert kept.last.alive == 30, cell
-    assert_no_misrouting(cells)
-    assert traffic.final is not None
-    assert not traffic.final.total.failed, traffic.final.total.failures
-    assert traffic.final.total.ok > 200
 
 
 @pytest.mark.release

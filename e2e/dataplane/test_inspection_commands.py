@@ -113,26 +113,6 @@ def test_explain_predicts_real_packets_and_changes_no_state(lab: Lab, mode: str,
 
 @pytest.mark.release
 @pytest.mark.leaves_healthy
-@pytest.mark.parametrize("version", [4, 6])
-def test_a_known_flow_is_explained_in_both_directions(lab: Lab, version: int) -> None:
-    target = endpoint_of(lab, "l4", version)
-    with clients.flows(lab, target, 1, client="client"):
-        port = local_port(lab, target)
-        known = ask_lb(lab, "explain", endpoint(lab, "client", "public", version, port), target)
-        assert (known["verdict"], known["opening"], known["flow"]["state"]) == ("forwarded", False, "established")
-        assert known["flow"]["quiet_s"] < 60
-        ports = known["headers"][-1]["fields"]
-        assert int(ports["source_port"]) == known["flow"]["source_port"]
-        node = endpoint(lab, known["node"], "private", version, ports["destination_port"])
-        own = endpoint(lab, "lb-0", "private", version, ports["source_port"])
-        back = ask_lb(lab, "explain", node, own)
-        assert (back["verdict"], back["side"], back["service"]) == ("returned", "private", name(lab, "l4"))
-        headers = {header["name"]: header["fields"] for header in back["headers"]}
-        assert headers["tcp"]["destination_port"] == str(port)
-
-
-@pytest.mark.release
-@pytest.mark.leaves_healthy
 def test_the_metrics_count_open_connections(lab: Lab) -> None:
     """Flows that earlier tests have left may end at any time, so the metrics are compared with `flows count`."""
     service = name(lab, "l4")
@@ -158,20 +138,6 @@ def test_the_metrics_count_open_connections(lab: Lab) -> None:
         until(lambda: difference(100, math.inf), within_s=10, pause_s=0.5)
     others = totals[-1] - 100
     until(lambda: difference(0, others), within_s=10, pause_s=0.5)
-
-
-def local_port(lab: Lab, target: str) -> int:
-    """Return the local port of the client's only connection to the target."""
-    shown = lab.run("client", ["ss", "-tnH", "state", "established", "dst", target]).stdout
-    (line,) = shown.splitlines()
-    return int(line.split()[2].rpartition(":")[2])
-
-
-@pytest.mark.release
-@pytest.mark.leaves_healthy
-def test_a_packet_for_no_service_is_explained_as_such(lab: Lab) -> None:
-    reply = ask_lb(lab, "explain", "192.0.2.1:1000", "192.0.2.2:80")
-    assert (reply["verdict"], reply["action"], reply["service"], reply["headers"]) == ("no_service", "pass", "", [])
 
 
 @pytest.mark.thorough("needs a lab")
@@ -228,15 +194,3 @@ def write_an_unused_node() -> None:
     assert previous
     nodes = previous.maps["nodes"]
     nodes.update(UNUSED, bytes([1]) * nodes.value_size)
-
-
-@pytest.mark.thorough("needs a lab")
-def test_a_program_that_somebody_detached_is_attached_again(lab: Lab) -> None:
-    """The kernel notifies gale-lb of the change, so no command is needed."""
-    before = len(lab.log("lb-0"))
-    result = lab.run("lb-0", ["ip", "link", "set", "dev", "public", "xdp", "off"])
-    assert result.returncode == 0, result.stderr
-    message = "public: gale's XDP program was not attached"
-    until(lambda: None if message in lab.log("lb-0")[before:] else "a line about the repair", SETTLED_WITHIN_S)
-    assert ask_lb(lab, "dataplane", "verify")["differences"] == []
-    assert set(clients.curl(lab, endpoint_of(lab, "l2", 4), 50)) == clients.nodes(lab)

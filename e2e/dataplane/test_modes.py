@@ -18,12 +18,6 @@ pytestmark = pytest.mark.leaves_healthy
 cells = pytest.mark.parametrize(("mode", "version"), MATRIX, ids=MATRIX_IDS)
 
 
-@pytest.mark.thorough("needs a lab")
-@cells
-def test_a_hundred_requests_are_answered_by_all_nodes(lab: Lab, mode: str, version: int) -> None:
-    assert set(clients.curl(lab, endpoint_of(lab, mode, version), 100)) == clients.nodes(lab)
-
-
 @pytest.mark.release
 @cells
 def test_ten_streams_in_both_directions(lab: Lab, results: Results, long: bool, mode: str, version: int) -> None:

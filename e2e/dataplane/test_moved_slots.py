@@ -18,7 +18,7 @@ from tests.support import clients, helpers
 from tests.support.clients import FlowFeed, endpoint_of
 from tests.support.faults import HostFaults
 from tests.support.floating import wait_for_standbys
-from tests.support.labs import ROUTED, SITE
+from tests.support.labs import SITE
 from tests.support.reconfigure import reconfigure
 from tests.support.waiting import STARTS_WITHIN_S, until
 
@@ -89,14 +89,3 @@ def test_pinned_connections_survive_the_death_of_the_holder(lab: Lab, faults: Ho
 def missing_new_holder(lab: Lab, watch: StatusFeed, gone: str, since_s: float) -> str | None:
     holder = view.holder(report for report in watch.latest.values() if report.at_s > since_s)
     return None if holder and helpers.name_of(lab, holder) != gone else "another holder"
-
-
-@pytest.mark.lab(ROUTED)
-def test_pinned_connections_survive_when_a_router_sends_them_to_another_load_balancer(lab: Lab) -> None:
-    with lab.watch(0.05) as watch, flows_around_a_move(lab, watch) as kept:
-        first, *others = lab.topology.lbs
-        for other in others:
-            assert_flows_survive(kept, time.monotonic() + REPLICATED_S)
-            route = lab.topology.virtual_route(first, other, 4)
-            lab.run("client", ["ip", "route", "replace", route.network, "via", route.gateway])
-            assert_flows_survive(kept, time.monotonic() + 0.2)

@@ -1,6 +1,4 @@
-"""Upgrades machines from each release one at a time, and downgrades one again, under load."""
-
-from dataclasses import replace
+"""Upgrades machines from the latest release one at a time, and downgrades one to the first release, under load."""
 
 import pytest
 
@@ -13,7 +11,7 @@ from e2e.dataplane.flow_matrix import (
 from gale_lab.clients.feed import StatusFeed, python
 from gale_lab.cluster import Lab
 from tests.support import clients, helpers, released
-from tests.support.clients import MATRIX, endpoint_of, flows, nodes
+from tests.support.clients import endpoint_of, flows
 from tests.support.ctl import Ctl
 from tests.support.labs import VIRTUAL
 from tests.support.startup import start
@@ -43,56 +41,12 @@ def until_versions(lab: Lab, watch: StatusFeed, *wanted: str) -> None:
     until(missing, STARTS_WITHIN_S)
 
 
-@pytest.mark.release
-@pytest.mark.parametrize(
-    ("version", "options"), [(RELEASED, replace(VIRTUAL, nodes=2, udp=False, site=False))], ids=[RELEASED]
-)
-def test_an_upgrade_one_by_one_fails_no_request_and_breaks_no_flow(released_lab: Lab) -> None:
-    lab = released_lab
-    target = [endpoint_of(lab, *cell, lb.name) for cell in MATRIX for lb in lab.topology.lbs]
-    with (
-        lab.watch(interval_s=0.05) as watch,
-        lab.traffic(target, rate=20) as single,
-        lab.traffic(target, rate=20, concurrency=12, keep=True) as kept,
-    ):
-        until_versions(lab, watch, *[RELEASED] * 3)
-        with open_flow_matrix(lab, "lb-0", FLOWS) as through_one, open_flow_matrix(lab, "lb-1", FLOWS) as through_other:
-            for name in followers_first(lab, watch):
-                lab.stop(name)
-                start(lab, name)
-                until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
-            until_versions(lab, watch, *[gale.__version__] * 3)
-            for cells in (through_one, through_other):
-                wait_for_round(cells, watch.reports[-1].at_s)
-        assert_flows_intact(through_one, through_other)
-        for name in sorted(nodes(lab)):
-            lab.stop(name)
-            lab.start(name)
-            until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
-    for traffic in (single, kept):
-        assert traffic.final is not None
-        failures = [(endpoint, counts.listed) for endpoint, counts in traffic.final.endpoints.items() if counts.failed]
-        assert traffic.final.total.failed == 0, str(failures)
-    for lb in lab.topology.lbs:
-        assert "found no room" not in lab.log(lb.name)
-
-
 @pytest.mark.thorough("runs a release")
-@pytest.mark.parametrize("options", [released.FLOATING], ids=["floating"])
-@pytest.mark.parametrize(
-    ("version", "hook"),
-    [
-        pytest.param("0.3.0", "auto", marks=pytest.mark.release),
-        pytest.param("0.4.0", "xdp", marks=pytest.mark.release),
-        pytest.param("0.6.0", "xdp", marks=pytest.mark.release),
-        pytest.param("0.7.0", "xdp", marks=pytest.mark.release),
-        (released.LATEST, "xdp"),
-    ],
-)
-def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab, version: str, hook: str) -> None:
+@pytest.mark.parametrize(("version", "options"), [(released.LATEST, released.FLOATING)], ids=[released.LATEST])
+def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab, version: str) -> None:
     """The address moves between versions, and then a service is added.
 
-    The releases forward in XDP. With `auto`, gale changes to TC on the lab's veths, but most real cards stay in XDP.
+    Most real cards stay in XDP, so this test does too. In test_upgrade_procedure.py, gale uses TC on the lab's veths.
     """
     lab = released_lab
     target = endpoint_of(lab, "l4", 4)
@@ -103,10 +57,10 @@ def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab,
         with flows(lab, target, FLOWS) as translated, flows(lab, endpoint_of(lab, "l2", 4), FLOWS) as bridged:
             for name in followers_first(lab, watch):
                 lab.stop(name)
-                lab.configure(name, hook=hook)
+                lab.configure(name, hook="xdp")
                 start(lab, name)
                 until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
-                assert ("xdp" in lab.run(name, ["ip", "link", "show", "public"]).stdout.split()) == (hook == "xdp")
+                assert "xdp" in lab.run(name, ["ip", "link", "show", "public"]).stdout.split()
             until_versions(lab, watch, *[gale.__version__] * 3)
             # The status shows a new version a moment before the Raft log has it.
             announced = f'cause="announced itself anew" who={lab.topology.instance(name).private}:'

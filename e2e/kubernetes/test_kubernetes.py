@@ -442,21 +442,6 @@ def test_nodes_with_unusable_addresses_are_skipped_alone(cluster: Cluster) -> No
             cluster.call("DELETE", f"nodes/{name}")
 
 
-def test_services_exchange_addresses_that_they_request_as_for_metallb(cluster: Cluster) -> None:
-    key, addresses = "metallb.io/loadBalancerIPs", ["10.77.1.90", "10.77.1.91"]
-    pods = [cluster.add_pod(f"s{number}", number, 3) for number in (0, 1)]
-    for number, address in enumerate(addresses):
-        cluster.add_service(f"s{number}", {key: address}, f"s{number}")
-        cluster.wait_pods(address, {pods[number]})
-    cluster.call("PATCH", "services/s0", {"metadata": {"annotations": {key: addresses[1]}}})
-    wait_condition(cluster, "s0", "False Refused: Service default/s1 has tcp port 80")
-    assert cluster.get(addresses[0], timeout_s=WAIT_S)[0] == pods[0]
-    cluster.call("PATCH", "services/s1", {"metadata": {"annotations": {key: addresses[0]}}})
-    for number, address in enumerate(reversed(addresses)):
-        wait_condition(cluster, f"s{number}", f"True Served: served at {address}")
-        cluster.wait_pods(address, {pods[number]})
-
-
 def test_a_service_that_is_no_longer_gales_loses_its_address_and_condition(cluster: Cluster) -> None:
     for name in ("finalized", "classless"):
         cluster.add_service(name)

@@ -287,15 +287,6 @@ SERVERS = {
     "Valkey": (redis, Redis, CONDA / "valkey-server-9/bin/valkey-server"),
     "Postfix": (postfix, Postfix, Path("/usr/sbin/postfix")),
 }
-# A shorter run leaves out the close relatives of these servers. MySQL blocks an address after 100 broken handshakes.
-SHORT_RUNS = [
-    ("MySQL 8.4", 110),
-    ("MariaDB", 30),
-    ("Debian's PostgreSQL", 30),
-    ("PgBouncer", 30),
-    ("Redis", 30),
-    ("Postfix", 30),
-]
 
 
 @pytest.fixture
@@ -312,8 +303,8 @@ def namespace() -> Iterator[str]:
         netns.remove(name)
 
 
-@pytest.mark.parametrize(("name", "count"), [*SHORT_RUNS, *((name, 300) for name in SERVERS)])
-def test_checks_do_no_harm_and_know_a_live_server(name: str, count: int, namespace: str) -> None:
+@pytest.mark.parametrize("name", SERVERS)
+def test_checks_do_no_harm_and_know_a_live_server(name: str, namespace: str) -> None:
     scenario, kind, program = SERVERS[name]
     if not (program.exists() and POSTGRESQL and all(map(shutil.which, ("mariadb", "redis-cli")))):
         pytest.skip(
@@ -326,7 +317,7 @@ def test_checks_do_no_harm_and_know_a_live_server(name: str, count: int, namespa
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
             folder.chmod(0o755)
             server = kind(program, folder, stack)
-            server.rounds = count
+            server.rounds = 300  # MySQL blocks an address after 100 broken handshakes.
             scenario(server)
 
     netns.inside(namespace, run)

@@ -163,9 +163,9 @@ STEPS = {
     "packet-sustained": _tests("tests/packet/test_sustained_load.py", "bpf/ gale/dataplane/flows/", options="-n2"),
     "packet-comparison": _tests("tests/packet/test_splice_comparison.py", "bpf/"),
     "labs-checks": _tests(
-        _files("e2e", "agentless checks failed_checks hostnames patroni protocol_checks retries shares unanswered"),
+        _files("e2e", "agentless checks failed_checks hostnames protocol_checks retries shares unanswered"),
         f"{_CHECKS} {_LAB} gale/lb/changes/hostnames.py",
-        apt=f"{_DATABASES} dnsmasq-base patroni python3-pysyncobj",
+        apt="dnsmasq-base redis-server",
     ),
     "labs-outcomes": _tests(
         "e2e/outcomes",
@@ -186,7 +186,7 @@ STEPS = {
     "labs-addresses": _tests(
         _files("e2e", "ecmp floating_neighbours hardening silent_link site source_checks transit"),
         f"{_FLOATING} {_LAB} gale/dataplane/next_hops/ gale/dataplane/host/ gale/lb/api/access.py",
-        apt="bird2 frr wireguard-go wireguard-tools",
+        apt="bird2 wireguard-go wireguard-tools",
     ),
     "labs-local": _tests(
         _files("e2e", "address_command foreign_programs local_check"), f"{_FLOATING} {_LAB}", apt="haproxy"
@@ -197,11 +197,9 @@ STEPS = {
     ),
     "labs-switching": _tests("e2e/test_switching.py", f"{_FLOATING} {_LAB} gale/importers/", apt="haproxy keepalived"),
     "labs-recovery": _tests(
-        _files("e2e", "backup joining rebuilding recovery rejoining"), f"{_RAFT} {_COMMANDS} {_LAB} docs/RECOVERY.md"
+        _files("e2e", "joining rebuilding recovery"), f"{_RAFT} {_COMMANDS} {_LAB} docs/RECOVERY.md"
     ),
-    "labs-dataplane": _tests(
-        "e2e/dataplane", f"bpf/ gale/dataplane/ {_LAB}", apt="fail2ban sip-tester tcpdump tshark vsftpd"
-    ),
+    "labs-dataplane": _tests("e2e/dataplane", f"bpf/ gale/dataplane/ {_LAB}", apt="fail2ban sip-tester tcpdump tshark"),
     "placement": _tests(
         "e2e/placement", _PACKETS, 40, apt=f"{_NGINX} busybox-static docker.io haproxy iptables podman runc"
     ),

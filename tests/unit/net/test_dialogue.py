@@ -1,6 +1,6 @@
 """Runs checks that send and expect against servers that answer well, badly, slowly and without end.
 
-e2e/test_protocol_checks.py runs the ready-made checks against the real servers.
+e2e/servers runs the ready-made checks against the real servers.
 """
 
 import asyncio

@@ -1,11 +1,10 @@
-"""Tests passive FTP and SIP with RTP, using real programs that need many ports and the same node for each client."""
+"""Tests SIP with RTP, which needs many ports and the same node for each client. e2e/pair/test_ftp.py has FTP."""
 
 import re
 import shutil
 import socket
 import struct
 import subprocess
-import tempfile
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -27,47 +26,28 @@ from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import until
 
 OPTIONS = VIRTUAL
-FILES, CALLS = 6, 3
+CALLS = 3
 READY_WITHIN_S = 20.0 * TIMEOUT_FACTOR
 PACKETS, SAMPLES = 50, 160
 """A second of speech has this many packets, and each packet has this many samples."""
 RTP_HEADER, PCMA = 12, 8
 SERVICE = """
 [[service]]
-name = "{name}-{mode}"
+name = "sip-{mode}"
 mode = "{mode}"
-protocols = ["{protocol}"]
+protocols = ["udp"]
 ports = [{port}, "{first}-{last}"]
 affinity = "client"
 addresses = ["{addresses}"]
 """
-VSFTPD = """
-listen_ipv6=YES
-listen_port={port}
-background=NO
-anonymous_enable=YES
-local_enable=NO
-no_anon_password=YES
-anon_root={root}
-port_enable=NO
-pasv_min_port={first}
-pasv_max_port={last}
-pasv_address={address}
-"""
 
 pytestmark = pytest.mark.release
-cells = pytest.mark.parametrize(("mode", "version"), MATRIX, ids=MATRIX_IDS)
 
 
-def needs(program: str, package: str) -> pytest.MarkDecorator:
-    return pytest.mark.skipif(shutil.which(program) is None, reason=f"needs {program}: apt-get install {package}")
-
-
-def ports(name: str, mode: str) -> tuple[int, int, int]:
+def ports(mode: str) -> tuple[int, int, int]:
     """Return a service's control port and the ends of its port range. The modes share addresses, so their ports
     differ."""
-    number = int(mode[1:])
-    control = {"ftp": 2100, "sip": 5060}[name] + number
+    control = 5060 + int(mode[1:])
     return control, 10 * control, 10 * control + 9
 
 
@@ -77,24 +57,22 @@ def address(lab: Lab, version: int) -> str:
 
 @pytest.fixture
 def serving(lab: Lab, mode: str) -> Iterator[Lab]:
-    """Give the lab a service for FTP and one for SIP in the test's mode."""
+    """Give the lab a service for SIP in the test's mode."""
     file, served = lab.store.config("lb-0"), '", "'.join(address(lab, version) for version in (4, 6))
     with without_firewalls(lab), reconfigured(lab):
-        for name, protocol in (("ftp", "tcp"), ("sip", "udp")):
-            port, first, last = ports(name, mode)
-            table = SERVICE.format(
-                name=name, mode=mode, protocol=protocol, port=port, first=first, last=last, addresses=served
-            )
-            file.write_text(file.read_text() + table)
+        port, first, last = ports(mode)
+        file.write_text(
+            file.read_text() + SERVICE.format(mode=mode, port=port, first=first, last=last, addresses=served)
+        )
         reload(lab, "lb-0")
         until(lambda: missing_members(lab), READY_WITHIN_S, pause_s=0.1)
         yield lab
 
 
 def missing_members(lab: Lab) -> str | None:
-    """Return None once all three nodes have slots in the lab's own services and in the two new ones."""
+    """Return None once all three nodes have slots in the lab's own services and in the new one."""
     listed = Ctl.of(lab)("service list -o json", code=None)
-    return None if listed.count('"routing": 3,') == len(MODES) + 2 else listed
+    return None if listed.count('"routing": 3,') == len(MODES) + 1 else listed
 
 
 def missing_listener(lab: Lab, port: int) -> str | None:
@@ -115,38 +93,6 @@ def on_nodes(lab: Lab, commands: dict[str, Sequence[str]], port: int) -> Iterato
             process.terminate()
         for process in running:
             process.wait()
-
-
-@pytest.fixture
-def folder() -> Iterator[Path]:
-    """Yield a temporary folder that every user may read."""
-    with tempfile.TemporaryDirectory() as name:
-        path = Path(name)
-        path.chmod(0o755)
-        yield path
-
-
-@needs("vsftpd", "vsftpd")
-@cells
-def test_ftp_in_passive_mode(serving: Lab, folder: Path, mode: str, version: int) -> None:
-    """Control and data connections must reach the same node, because any other would refuse the data connection."""
-    (port, first, last), commands = ports("ftp", mode), {}
-    for node in serving.topology.node_instances:
-        root, file = folder / node.name, folder / f"{node.name}.conf"
-        root.mkdir()
-        (root / "name").write_text(f"{node.name}\n")
-        file.write_text(VSFTPD.format(port=port, first=first, last=last, root=root, address=address(serving, 4)))
-        commands[node.name] = ["vsftpd", str(file)]
-    target = f"[{address(serving, 6)}]" if version == 6 else address(serving, 4)
-    curl = ["curl", "--silent", "--show-error", "--max-time", "15", *[f"ftp://{target}:{port}/name"] * FILES]
-    with on_nodes(serving, commands, port):
-        until(lambda: serving.run("client", curl).stderr or None, READY_WITHIN_S)
-        for extra in ([], ["--disable-epsv"] if version == 4 else []):
-            result = serving.run("client", [*curl, *extra])
-            assert not result.stderr
-            names = result.stdout.split()
-            assert len(names) == FILES
-            assert len(set(names)) == 1
 
 
 class Echoes:
@@ -203,22 +149,22 @@ def scenario(name: str, changes: Sequence[tuple[str, str]], file: Path) -> Path:
     return file
 
 
-@needs("sipp", "sip-tester")
-@cells
-def test_sip_with_rtp(serving: Lab, folder: Path, mode: str, version: int) -> None:
+@pytest.mark.skipif(shutil.which("sipp") is None, reason="needs sipp: apt-get install sip-tester")
+@pytest.mark.parametrize(("mode", "version"), MATRIX, ids=MATRIX_IDS)
+def test_sip_with_rtp(serving: Lab, tmp_path: Path, mode: str, version: int) -> None:
     """A call's media must reach the node that answered the call, and return. Each node has its own media port."""
-    (port, first, _), commands = ports("sip", mode), {}
+    (port, first, _), commands = ports(mode), {}
     served = address(serving, version)
-    answer = scenario("uas", [(r"\[media_ip\]", served)], folder / "uas.xml")
+    answer = scenario("uas", [(r"\[media_ip\]", served)], tmp_path / "uas.xml")
     for number, node in enumerate(serving.topology.node_instances):
         own = node.address("private", version) if mode == "l4" else served
         media = ["-mi", str(own), "-mp", str(first + 2 * number), "-rtp_echo"]
-        (folder / node.name).mkdir()
+        (tmp_path / node.name).mkdir()
         sipp = ["sipp", "-sf", str(answer), "-i", str(own), "-bind_local", "-p", str(port), *media, "-nostdin"]
-        commands[node.name] = ["env", "-C", str(folder / node.name), *sipp]
-    play = f'play_pcap_audio="{speech(folder / "speech.pcap")}"/>\\1<pause milliseconds="1500"/>\\2<send'
+        commands[node.name] = ["env", "-C", str(tmp_path / node.name), *sipp]
+    play = f'play_pcap_audio="{speech(tmp_path / "speech.pcap")}"/>\\1<pause milliseconds="1500"/>\\2<send'
     changes = [(r'play_pcap_audio="pcap/g711a.pcap"/>(.*?)<pause.*?DTMF.*?(<!--[^<]*)<send', play)]
-    call = scenario("uac_pcap", changes, folder / "uac.xml")
+    call = scenario("uac_pcap", changes, tmp_path / "uac.xml")
     target = f"[{served}]:{port}" if version == 6 else f"{served}:{port}"
     client = serving.topology.client.address(serving.topology.layout.front.value, version)
     once = ["sipp", "-sf", str(call), "-i", str(client), target, "-m", "1", "-nostdin", "-timeout", "20s"]
