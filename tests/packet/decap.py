@@ -1,12 +1,6 @@
-"""Run single frames through a node's programs (bpf/node/decap.c), and build tunnel packets for them."""
+"""Run single frames through a node's programs (bpf/node/decap.c)."""
 
 import re
-from typing import Any
-
-from scapy.layers.inet import IP, TCP, UDP
-from scapy.layers.inet6 import IPv6
-from scapy.layers.l2 import Dot1AD, Dot1Q, Ether
-from scapy.packet import Packet
 
 from gale.dataplane.encoding.address import packed
 from gale.dataplane.programs.program import load_source
@@ -16,31 +10,14 @@ from gale.linux.bpf.test_run import run_program
 
 BALANCER, BALANCER6 = "10.0.0.1", "2001:db8::1"
 NODE, NODE6 = "10.0.0.11", "2001:db8::11"
-CLIENT, CLIENT6 = "198.51.100.7", "2001:db8:c::7"
 VIP, VIP6 = "192.0.2.80", "2001:db8:5::80"
 ANY_SEGMENT = "192.0.2.81"
 """This service has no MSS limit."""
-UNKNOWN_HOST, UNKNOWN_HOST6 = "203.0.113.9", "2001:db8:9::9"
 
 SEGMENT, SEGMENT6 = 1440, 1400
-XDP_DROP, XDP_PASS = 1, 2
-TC_NEXT = (1 << 32) - 1
-"""This is TC_ACT_UNSPEC, after which the next filter runs."""
 
 NAMES = [name.lower() for name in re.findall(r"    VERDICT\((\w+), ", (BPF_DIRECTORY / "node/decap.c").read_text())]
 """These are the names of the node's verdicts."""
-
-ETHER = Ether(src="02:00:00:00:02:01", dst="02:00:00:00:02:11")
-TUNNELS = {4: IP(src=BALANCER, dst=NODE, ttl=64, flags="DF", id=0), 6: IPv6(src=BALANCER6, dst=NODE6, hlim=64)}
-INSIDE = {
-    4: IP(src=CLIENT, dst=VIP, ttl=63, id=7) / TCP(sport=40000, dport=80, flags="PA") / b"GET /",
-    6: IPv6(src=CLIENT6, dst=VIP6, hlim=63, fl=5) / UDP(sport=40000, dport=53) / b"question",
-}
-TAGS = {
-    "untagged": ETHER,
-    "one VLAN": ETHER / Dot1Q(vlan=7, prio=3),
-    "two VLANs": ETHER / Dot1AD(vlan=8) / Dot1Q(vlan=7),
-}
 
 
 class Node:
@@ -71,17 +48,3 @@ class Node:
 
     def counters(self) -> list[int]:
         return [total for (total,) in self.program.maps["decap_verdicts"].totals().values()]
-
-
-def tunnelled(outer: int, inner: int, start: Packet = ETHER, **fields: Any) -> Packet:
-    """Return a tunnel packet with these outer and inner IP versions. `fields` change the outer header."""
-    header = TUNNELS[outer].copy()
-    for name, value in fields.items():
-        header.setfieldval(name, value)
-    return start / header / INSIDE[inner]
-
-
-def raw(packet: Packet, at: int, value: bytes) -> bytes:
-    """Return a frame with the bytes at an offset replaced."""
-    frame = bytes(packet)
-    return frame[:at] + value + frame[at + len(value) :]

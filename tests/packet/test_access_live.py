@@ -1,6 +1,5 @@
 """Send unusual frames from a banned client to a service whose port a server on the load balancer also uses."""
 
-import socket
 import struct
 from contextlib import closing
 
@@ -10,7 +9,7 @@ from gale.dataplane.encoding.address import plain
 from gale.dataplane.encoding.packets import PROTOCOL_UDP, frame
 from tests.packet.balancer import mac
 from tests.packet.live import DNS, started
-from tests.packet.network import CLIENT, NODE, PUBLIC, Network, namespace
+from tests.packet.network import CLIENT, NODE, PUBLIC, Network, raw_socket
 from tests.packet.two_balancers import mac_of
 from tests.support.timeouts import is_readable
 
@@ -22,9 +21,7 @@ BROADCAST, PRIORITY_TAG = b"\xff" * 6, b"\x81\x00\x00\x00"
 @pytest.mark.parametrize("interface", ["public", "private"])
 def test_no_frame_leads_a_banned_client_to_a_local_server(net: Network, interface: str) -> None:
     host, client = (net.client, CLIENT) if interface == "public" else (net.node, NODE)
-    with namespace(host):
-        sender = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
-        sender.bind(("eth0", 0))
+    sender = raw_socket(host)
     packet = plain(client), plain(PUBLIC), PROTOCOL_UDP, struct.pack("!4H", 999, DNS, 9, 0) + b"x"
     frames = [
         frame(destination + sender.getsockname()[4] + PRIORITY_TAG * tags, *packet)

@@ -3,7 +3,7 @@
 import socket
 import subprocess
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, closing
 from dataclasses import replace
 
@@ -25,7 +25,7 @@ from gale.node.prepare import programs
 from gale.runtime.clock import SystemClock
 from tests.packet import needs
 from tests.packet.live import DNS, SETTINGS4, WEB, WEB_ON_NODES, exchange, loaded, reachable, started
-from tests.packet.machine import NAMES, SITE, Machine, run_scenario
+from tests.packet.machine import NAMES, SITE, Machine
 from tests.packet.network import PUBLIC, Network, eventually, namespace, one_arm, run
 from tests.packet.restarts import assert_new_connections_work, continuous_traffic, restarted, until
 from tests.packet.two_balancers import FLOATING, FOR_EVER_MS, SOURCE
@@ -184,6 +184,12 @@ def test_a_start_waits_for_a_link_that_it_has_reset(net: Network) -> None:
         assert "LOWER_UP" in net.ip(net.balancer, "link", "show", "private")
 
 
+@pytest.fixture
+async def machine(net: Network) -> AsyncIterator[Machine]:
+    with namespace(net.balancer), ExitStack() as stack:
+        yield Machine(net, stack)
+
+
 class Watched:
     """Watched runs the feature LostFrames for a machine, whose client keeps sending datagrams."""
 
@@ -213,62 +219,50 @@ class Watched:
         return self._machine.plane.inspection.nodes.node_interfaces["private"]
 
 
-def test_an_unknown_driver_that_refuses_frames_gets_them_through_tc(net: Network, imitate) -> None:
+async def test_an_unknown_driver_that_refuses_frames_gets_them_through_tc(net: Network, machine, imitate) -> None:
     imitate("private", "new", **CLAIMS_REDIRECTS)
     net.offload(net.node, "gro", "off")
+    await machine.start(SITE, NAMES)
+    watched = Watched(machine)
+    assert watched.path == REDIRECTED
+    await watched.until(lambda: watched.path != REDIRECTED)
+    assert watched.path == "through TC: the driver of private has refused frames from XDP"
+    assert (watched.codes, list(watched.feature._totals)) == (["fallback"], [("private", "refused")])
+    machine.connect(WEB, WEB_ON_NODES)
 
-    async def scenario(machine: Machine) -> None:
-        await machine.start(SITE, NAMES)
-        watched = Watched(machine)
-        assert watched.path == REDIRECTED
-        await watched.until(lambda: watched.path != REDIRECTED)
-        assert watched.path == "through TC: the driver of private has refused frames from XDP"
-        assert (watched.codes, list(watched.feature._totals)) == (["fallback"], [("private", "refused")])
-        machine.connect(WEB, WEB_ON_NODES)
+    before = machine.plane.inspection
+    machine.commit(SITE, NAMES, Service("shop", 443, 81, server_names=("shop.test",)))
+    await until(machine.plane, lambda: machine.plane.inspection is not before)
+    assert watched.path != REDIRECTED, "new programs must not lose frames again"
 
-        before = machine.plane.inspection
-        machine.commit(SITE, NAMES, Service("shop", 443, 81, server_names=("shop.test",)))
-        await until(machine.plane, lambda: machine.plane.inspection is not before)
-        assert watched.path != REDIRECTED, "new programs must not lose frames again"
-
-        net.offload(net.node, "gro", "on")
-        for state in ("down", "up"):
-            net.ip(net.node, "link", "set", "eth0", state)
-        await watched.until(lambda: machine.plane.inspection.nodes.node_interfaces == {"private": REDIRECTED})
-        assert watched.codes == []
-
-    run_scenario(net, scenario)
+    net.offload(net.node, "gro", "on")
+    for state in ("down", "up"):
+        net.ip(net.node, "link", "set", "eth0", state)
+    await watched.until(lambda: machine.plane.inspection.nodes.node_interfaces == {"private": REDIRECTED})
+    assert watched.codes == []
 
 
-def test_a_full_queue_is_reported_and_changes_nothing(net: Network) -> None:
+async def test_a_full_queue_is_reported_and_changes_nothing(net: Network, machine) -> None:
     """A veth takes only a part of a batch if a frame is too long for its other end, just as if its ring were full."""
     net.ip(net.node, "link", "set", "eth0", "mtu", "1280")
-
-    async def scenario(machine: Machine) -> None:
-        await machine.start(SITE, NAMES)
-        watched = Watched(machine, size=1400)
-        await watched.feature._read_tracepoints()  # Frames that are lost before that count as dropped.
-        await watched.until(lambda: watched.codes)
-        assert (watched.codes, watched.path) == (["overload"], REDIRECTED)
-        await watched.feature._read_statistics()
-        assert list(watched.feature._totals) == [("private", "queue_full")], "no frame may be counted twice"
-
-    run_scenario(net, scenario)
+    await machine.start(SITE, NAMES)
+    watched = Watched(machine, size=1400)
+    await watched.feature._read_tracepoints()  # Frames that are lost before that count as dropped.
+    await watched.until(lambda: watched.codes)
+    assert (watched.codes, watched.path) == (["overload"], REDIRECTED)
+    await watched.feature._read_statistics()
+    assert list(watched.feature._totals) == [("private", "queue_full")], "no frame may be counted twice"
 
 
-def test_the_drops_of_a_qdisc_are_counted_in_tc(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_drops_of_a_qdisc_are_counted_in_tc(net: Network, machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lost_frames, "STATISTICS_MS", 1_000)
     run("tc", "-n", net.balancer, "qdisc", "add", "dev", "private", "root", "pfifo", "limit", "10")
-
-    async def scenario(machine: Machine) -> None:
-        machine.file = replace(machine.file, hook="tc")
-        await machine.start(SITE, NAMES)
-        run("tc", "qdisc", "change", "dev", "private", "root", "pfifo", "limit", "0")
-        watched = Watched(machine)
-        await watched.until(lambda: watched.codes)
-        assert (watched.codes, list(watched.feature._totals)) == (["overload"], [("private", "dropped")])
-
-    run_scenario(net, scenario)
+    machine.file = replace(machine.file, hook="tc")
+    await machine.start(SITE, NAMES)
+    run("tc", "qdisc", "change", "dev", "private", "root", "pfifo", "limit", "0")
+    watched = Watched(machine)
+    await watched.until(lambda: watched.codes)
+    assert (watched.codes, list(watched.feature._totals)) == (["overload"], [("private", "dropped")])
 
 
 def test_losses_in_another_namespace_are_not_counted(net: Network) -> None:

@@ -13,7 +13,7 @@ from scapy.packet import Packet
 from gale.linux.bpf.test_run import run_program
 from tests.packet.balancer import Balancer
 from tests.packet.cases import every_builder
-from tests.packet.packets import NODE_A, NODE_MACS, PRIVATE_MAC, SOURCE, FrameBuilder, packet_of
+from tests.packet.packets import FrameBuilder, packet_of
 
 CHECKSUM_COMPLETE = 1 << 2
 """This is BPF_F_TEST_SKB_CHECKSUM_COMPLETE of linux/bpf.h."""
@@ -42,4 +42,4 @@ def test_replies_fragments_and_errors(balancer: Balancer, builder: FrameBuilder)
     for reply in replies:
         must_agree(balancer, reply, "returned")
     quoted = bytes(packet_of(builder.to_node(payload=b"data")))
-    must_agree(balancer, builder.error((NODE_MACS[NODE_A], PRIVATE_MAC), (NODE_A, SOURCE), quoted), "error_returned")
+    must_agree(balancer, builder.error_from_node(quoted), "error_returned")

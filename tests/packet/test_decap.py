@@ -11,39 +11,46 @@ from typing import Any
 import pytest
 from scapy.layers.inet import ICMP, IP, TCP, UDP
 from scapy.layers.inet6 import IPv6, IPv6ExtHdrDestOpt
-from scapy.layers.l2 import ARP, Dot1Q
+from scapy.layers.l2 import ARP, Dot1AD, Dot1Q, Ether
 from scapy.packet import Packet, Padding, Raw
 
 from gale.dataplane.encoding.address import packed
 from gale.linux.bpf.test_run import run_program
 from tests.packet.balancer import same
-from tests.packet.decap import (
-    ANY_SEGMENT,
-    BALANCER,
-    BALANCER6,
-    CLIENT,
-    CLIENT6,
-    ETHER,
-    INSIDE,
-    NAMES,
-    NODE,
-    NODE6,
-    SEGMENT,
-    SEGMENT6,
-    TAGS,
-    TC_NEXT,
-    TUNNELS,
-    UNKNOWN_HOST,
-    UNKNOWN_HOST6,
-    VIP,
-    VIP6,
-    XDP_DROP,
-    XDP_PASS,
-    Node,
-    raw,
-    tunnelled,
-)
+from tests.packet.decap import ANY_SEGMENT, BALANCER, BALANCER6, NAMES, NODE, NODE6, SEGMENT, SEGMENT6, VIP, VIP6, Node
 from tests.packet.oracle import ones_complement_sum
+
+CLIENT, CLIENT6 = "198.51.100.7", "2001:db8:c::7"
+UNKNOWN_HOST, UNKNOWN_HOST6 = "203.0.113.9", "2001:db8:9::9"
+XDP_DROP, XDP_PASS = 1, 2
+TC_NEXT = (1 << 32) - 1
+"""This is TC_ACT_UNSPEC, after which the next filter runs."""
+
+ETHER = Ether(src="02:00:00:00:02:01", dst="02:00:00:00:02:11")
+TUNNELS = {4: IP(src=BALANCER, dst=NODE, ttl=64, flags="DF", id=0), 6: IPv6(src=BALANCER6, dst=NODE6, hlim=64)}
+INSIDE = {
+    4: IP(src=CLIENT, dst=VIP, ttl=63, id=7) / TCP(sport=40000, dport=80, flags="PA") / b"GET /",
+    6: IPv6(src=CLIENT6, dst=VIP6, hlim=63, fl=5) / UDP(sport=40000, dport=53) / b"question",
+}
+TAGS = {
+    "untagged": ETHER,
+    "one VLAN": ETHER / Dot1Q(vlan=7, prio=3),
+    "two VLANs": ETHER / Dot1AD(vlan=8) / Dot1Q(vlan=7),
+}
+
+
+def tunnelled(outer: int, inner: int, start: Packet = ETHER, **fields: Any) -> Packet:
+    """Return a tunnel packet with these outer and inner IP versions. `fields` change the outer header."""
+    header = TUNNELS[outer].copy()
+    for name, value in fields.items():
+        header.setfieldval(name, value)
+    return start / header / INSIDE[inner]
+
+
+def raw(packet: Packet, at: int, value: bytes) -> bytes:
+    """Return a frame with the bytes at an offset replaced."""
+    frame = bytes(packet)
+    return frame[:at] + value + frame[at + len(value) :]
 
 
 @pytest.mark.parametrize("tags", TAGS)

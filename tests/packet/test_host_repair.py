@@ -24,7 +24,7 @@ from gale.runtime.conditions import ConditionTracker
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, started
 from tests.packet.network import NODE, PRIVATE, Network, namespace, network, run
-from tests.support.timeouts import WAIT_S
+from tests.support.timeouts import eventually
 
 pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.thorough("each test builds a network")]
 
@@ -57,10 +57,7 @@ def routes() -> set[str]:
 
 async def until(condition: Callable[[], object]) -> None:
     """Wait for a condition, and then for the check that follows a repair, which could hide a missed event."""
-    end_s = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < end_s
-        await asyncio.sleep(0.01)
+    await eventually(condition)
     for _ in range(8):
         await asyncio.sleep(0.005)
 

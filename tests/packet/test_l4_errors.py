@@ -56,29 +56,16 @@ def from_node(builder: FrameBuilder, seen: Packet | bytes, who: str = NODE_A, to
     return builder.error((NODE_MACS[NODE_A], PRIVATE_MAC), (who, to), quote(seen), **{"ttl": 64, **more})
 
 
-def to_node(builder: FrameBuilder, sent: Packet | bytes, **more: Any) -> Packet:
-    return builder.error((PRIVATE_MAC, NODE_MACS[NODE_A]), (SOURCE, NODE_A), quote(sent), ttl=63, **more)
-
-
-def to_client(builder: FrameBuilder, sent: Packet | bytes, **more: Any) -> Packet:
-    return builder.error((PUBLIC_MAC, ROUTER_MAC), (VIP, CLIENT), quote(sent), ttl=63, **more)
-
-
-def must_be_translated(
-    balancer: Balancer,
-    builder: FrameBuilder,
-    part: Callable[[Packet], Packet | bytes] = quote,
-    ttl: int = 64,
-    **more: Any,
-) -> None:
-    """Check an error in each direction, which quotes this `part` of a packet. `more` are fields of that packet.
+def must_be_translated(lb: Balancer, builder: FrameBuilder, part: Callable = quote, kind=(3, 4), **fields: Any) -> None:
+    """Check an error of this kind in each direction, which quotes a `part` of a packet that has these fields.
 
     The quote keeps the TTL that the reporting router saw.
     """
-    sent, seen = (part(make(ttl=ttl, **more)) for make in (builder.from_node, builder.to_client))
-    balancer.public(from_router(builder, seen)).must_be("error_forwarded", to_node(builder, sent))
-    sent, seen = (part(make(ttl=ttl, **more)) for make in (builder.from_client, builder.to_node))
-    balancer.private(from_node(builder, seen)).must_be("error_returned", to_client(builder, sent))
+    fields = {"ttl": 64, **fields}
+    sent, seen = (quote(part(make(**fields))) for make in (builder.from_node, builder.to_client))
+    lb.public(from_router(builder, seen, kind=kind)).must_be("error_forwarded", builder.error_to_node(sent, kind=kind))
+    sent, seen = (quote(part(make(**fields))) for make in (builder.from_client, builder.to_node))
+    lb.private(from_node(builder, seen, kind=kind)).must_be("error_returned", builder.error_to_client(sent, kind=kind))
 
 
 def must_be_unrelated(balancer: Balancer, inbound: Iterable[Packet], outbound: Iterable[Packet] = ()) -> None:
@@ -92,8 +79,7 @@ def must_be_unrelated(balancer: Balancer, inbound: Iterable[Packet], outbound: I
 @pytest.fixture(params=BUILDERS, ids=builder_id)
 def builder(request: pytest.FixtureRequest) -> FrameBuilder:
     """Provide each combination of IP version and protocol."""
-    chosen: FrameBuilder = request.param
-    return chosen
+    return request.param
 
 
 @pytest.fixture
@@ -105,14 +91,7 @@ def flow(balancer: Balancer, builder: FrameBuilder) -> Balancer:
 def test_of_every_kind(balancer: Balancer, builder: FrameBuilder) -> None:
     balancer.public(builder.from_client("S"))
     for kind in KINDS[builder.version].values():
-        sent, seen = builder.from_node(payload=b"data"), builder.to_client(payload=b"data", ttl=64)
-        balancer.public(from_router(builder, seen, kind=kind)).must_be(
-            "error_forwarded", to_node(builder, sent, kind=kind)
-        )
-        sent, seen = builder.from_client(payload=b"data"), builder.to_node(payload=b"data", ttl=64)
-        balancer.private(from_node(builder, seen, kind=kind)).must_be(
-            "error_returned", to_client(builder, sent, kind=kind)
-        )
+        must_be_translated(balancer, builder, kind=kind, payload=b"data")
 
 
 @pytest.mark.parametrize("size", [8, 16, 18, 999], ids=["8 bytes", "before TCP's checksum", "with it", "whole"])
@@ -131,20 +110,20 @@ def test_only_a_first_fragment_has_the_ports_that_lead_to_its_flow(flow: Balance
 def test_half_a_checksum_stays_as_it_is(flow: Balancer, builder: FrameBuilder) -> None:
     """Half a checksum cannot be updated. The ICMP checksum, which covers the whole quote, is still right."""
     sent, seen = quote(builder.from_node())[:-3], quote(builder.to_client(ttl=64))[:-3]
-    flow.public(from_router(builder, seen)).must_be("error_forwarded", to_node(builder, sent[:-1] + seen[-1:]))
+    flow.public(from_router(builder, seen)).must_be("error_forwarded", builder.error_to_node(sent[:-1] + seen[-1:]))
 
 
 def test_the_quoted_ttl_is_kept(flow: Balancer, builder: FrameBuilder) -> None:
     must_be_translated(flow, builder, ttl=1)
 
 
-def test_the_quoted_packet_or_the_error_has_options_or_an_extension_header(
-    flow: Balancer, builder: FrameBuilder
-) -> None:
+def test_the_quote_or_the_error_has_options_or_an_extension_header(flow: Balancer, builder: FrameBuilder) -> None:
     some = {"options": [IPOption_NOP()] * 4} if builder.version == 4 else {"between": IPv6ExtHdrDestOpt()}
     must_be_translated(flow, builder, ttl=9, **some)
     sent, seen = builder.from_node(), builder.to_client(ttl=64)
-    flow.public(from_router(builder, seen, **some)).must_be("error_forwarded", to_node(builder, sent, **some))
+    flow.public(from_router(builder, seen, **some)).must_be(
+        "error_forwarded", builder.error_to_node(quote(sent), **some)
+    )
 
 
 def test_of_a_datagram_without_a_checksum(balancer: Balancer) -> None:
@@ -161,15 +140,15 @@ def test_of_a_flow_whose_port_is_not_its_clients(balancer: Balancer, builder: Fr
     balancer.public(builder.from_client("S"))
     (port,) = (entry.source_port for entry in balancer.flows.entries() if entry.client == builder.address(CLIENT))
     sent, seen = builder.from_node(dport=port), builder.to_client(ttl=64)
-    balancer.public(from_router(builder, seen)).must_be("error_forwarded", to_node(builder, sent))
+    balancer.public(from_router(builder, seen)).must_be("error_forwarded", builder.error_to_node(quote(sent)))
     sent, seen = builder.from_client(), builder.to_node(sport=port, ttl=64)
-    balancer.private(from_node(builder, seen)).must_be("error_returned", to_client(builder, sent))
+    balancer.private(from_node(builder, seen)).must_be("error_returned", builder.error_to_client(quote(sent)))
 
 
 def test_from_a_router_between_load_balancer_and_node(flow: Balancer, builder: FrameBuilder) -> None:
     """The client gets the error from the service's address, which is the only one that it knows."""
     sent, seen = (make(ttl=3) for make in (builder.from_client, builder.to_node))
-    flow.private(from_node(builder, seen, who=ROUTER)).must_be("error_returned", to_client(builder, sent))
+    flow.private(from_node(builder, seen, who=ROUTER)).must_be("error_returned", builder.error_to_client(quote(sent)))
 
 
 def test_an_expired_ttl(flow: Balancer, builder: FrameBuilder) -> None:
@@ -202,7 +181,7 @@ def test_about_a_flow_whose_port_has_gone_to_another(balancer: Balancer, builder
     balancer.public(builder.from_client("S", client=NEIGHBOUR)).must_be("opened", builder.to_node("S"))
     must_be_unrelated(balancer, [from_router(builder, builder.to_client())])
     sent, seen = builder.from_node(), builder.to_client(client=NEIGHBOUR, ttl=64)
-    balancer.public(from_router(builder, seen)).must_be("error_forwarded", to_node(builder, sent))
+    balancer.public(from_router(builder, seen)).must_be("error_forwarded", builder.error_to_node(quote(sent)))
 
 
 def test_to_another_address(flow: Balancer, builder: FrameBuilder) -> None:

@@ -39,9 +39,9 @@ from tests.packet.network import (
     namespace,
     network,
     one_arm,
+    raw_socket,
 )
 from tests.packet.two_balancers import mac_of
-from tests.support.timeouts import WAIT_S
 
 MEGABYTES = 4
 MTU = 1500
@@ -129,12 +129,8 @@ def test_a_reply_out_of_a_vlan(net: Network, dataplane: BpfDataplane) -> None:
         mac = mac_of(net, "private")
         before = dataplane.verdicts()
         reply = IP(src=NODE, dst=PRIVATE) / TCP(sport=WEB_ON_NODES, dport=node.getpeername()[1], flags="A")
-        with namespace(net.client), socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3)) as seen:
-            seen.bind(("eth0", 0))
-            seen.settimeout(WAIT_S)
-            with namespace(net.node), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw:
-                raw.bind(("eth0", 0))
-                raw.send(bytes(Ether(dst=mac) / Dot1Q(vlan=7) / reply))
+        with raw_socket(net.client) as seen, raw_socket(net.node) as raw:
+            raw.send(bytes(Ether(dst=mac) / Dot1Q(vlan=7) / reply))
             frame = Ether(seen.recv(2048))
         assert verdicts_since(dataplane, before)["returned"] == 1
         assert (frame.type, frame[IP].src, frame[TCP].dport) == (0x0800, PUBLIC, client.getsockname()[1])

@@ -114,7 +114,7 @@ def in_ms(milliseconds: int) -> int:
 
 
 def mac_of(net: Network, interface: str = "public") -> str:
-    return net.ip(net.balancer, "-br", "link", "show", interface).split()[2]
+    return net.mac(net.balancer, interface)
 
 
 def resolve_mac(net: Network, of: str, address: str, within_s: float = 0.7) -> str:
