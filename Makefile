@@ -48,7 +48,7 @@ e2e-package: ## Test the packages for Debian 12 and 13, their units, an upgrade,
 	.venv/bin/python -m pytest e2e/containers/test_package.py e2e/containers/test_getting_started.py \
 		e2e/containers/test_pipx.py e2e/containers/test_units.py e2e/containers/test_upgrade.py --containers
 
-e2e-containers: ## Run the playbooks, also with WireGuard, and then e2e/hosts on six containers.
+e2e-containers: ## Run the playbooks and then e2e/hosts on six containers, and the playbooks with WireGuard.
 	.venv/bin/python -m pytest e2e/containers/test_fleet.py e2e/containers/test_wireguard_fleet.py --containers
 
 sim: ## Simulate the control plane with a seeded network, clock and disk: make sim SEED=1 RUNS=100

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.containers.base import CACHE_DIRECTORY, SUITES
+from e2e.containers.base import CACHE_DIRECTORY
 from e2e.containers.packages import present_package, previous_package
 from e2e.containers.tutorial_cluster import TutorialCluster, tutorial_cluster
 
@@ -26,9 +26,10 @@ def _only_one_run() -> Iterator[None]:
         yield
 
 
-@pytest.fixture(scope="session", params=SUITES)
+@pytest.fixture(scope="session")
 def suite(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
+    """Return the machines' Debian release. Only tests to which it matters choose one or several, as a parameter."""
+    return str(getattr(request, "param", "bookworm"))
 
 
 @pytest.fixture(scope="session")

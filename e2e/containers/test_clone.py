@@ -35,17 +35,12 @@ def type_in_clone(machine: Machine, text: str) -> str:
     return machine.run(f"cd {CLONE}\nset -e\n{text}")
 
 
-def test_the_demo_passes(machine: Machine) -> None:
+def test_the_demo_and_the_tests_pass_and_the_clone_can_be_installed_and_removed(machine: Machine) -> None:
+    """This is a single test, because each new machine would install the packages and compile the programs again."""
     assert "The demo has passed" in type_in_clone(machine, DEMO)
-    assert machine.run(LINKS) == ""
-
-
-def test_the_tests_of_the_readme_pass(machine: Machine) -> None:
     assert " passed, 0 failed" in type_in_clone(machine, TESTS)
     assert machine.run(LINKS) == ""
 
-
-def test_the_clone_can_be_installed_and_removed(machine: Machine) -> None:
     install, remove = (block.text for block in blocks(ROOT / "docs/INSTALLING.md") if block.where == ("a clone",))
     type_in_clone(machine, install)
     assert machine.run(LINKS).split() == sorted(COMMANDS)

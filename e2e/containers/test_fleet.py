@@ -7,11 +7,7 @@ import pytest
 
 from e2e.containers.fleet import NUMBERS, PLAYBOOKS, Fleet, booted
 
-pytestmark = [
-    pytest.mark.release,
-    pytest.mark.timeout(7200),
-    pytest.mark.parametrize("suite", ["bookworm"], indirect=True),
-]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(7200)]
 INVENTORY = "ansible/e2e-hosts.ini"
 
 

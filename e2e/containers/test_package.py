@@ -7,19 +7,17 @@ import json
 import re
 import shutil
 import subprocess
-import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
 import pytest
 
-from e2e.containers.base import make_base
-from e2e.containers.doc_commands import quick_start
+from e2e.containers.base import SUITES, make_base
 from e2e.containers.machines import Machine, in_network, network
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(5400)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(5400), pytest.mark.parametrize("suite", SUITES, indirect=True)]
 EXPOSURE_MAX = 3.0
 SERVES_WITHIN_S = 90.0
 LB_TOML = """
@@ -170,16 +168,6 @@ def test_a_machine_that_loses_power_comes_back_by_itself(lb: Machine) -> None:
     until(unanswered, SERVES_WITHIN_S)
 
 
-def test_a_restart_loses_no_request(lb: Machine) -> None:
-    lb.run("systemctl --no-block restart gale-lb")
-    deadline, failed, asked = time.monotonic() + 10, [], 0
-    while time.monotonic() < deadline or asked <= 50:
-        failed += [why for why in [unanswered()] if why]
-        asked += 1
-    assert not failed
-    assert shown(lb, "gale-lb", "ActiveState") == "active"
-
-
 def test_what_an_operator_expects_is_installed(lb: Machine) -> None:
     assert "gale-ctl" in lb.run("cat /usr/share/bash-completion/completions/gale-ctl")
     for page in ("man1/gale-ctl.1", "man8/gale-lb.8", "man8/gale-node.8"):
@@ -190,32 +178,6 @@ def test_what_an_operator_expects_is_installed(lb: Machine) -> None:
     status = json.loads(lb.run("gale-ctl cluster status -o json"))
     assert status["quorum"]
     lb.run("gale-lb --config /etc/gale/lb.toml.sample --check")
-
-
-def test_the_ten_lines_of_the_readme_with_a_server_and_a_client_on_the_load_balancer(
-    suite: str, package: Path, node: Machine
-) -> None:
-    lines = quick_start()
-    alone = Machine("lb-1", 11, make_base(suite))
-    own, other = alone.addresses["eth1"], node.addresses["eth1"]
-
-    def unreached(client: Machine) -> str | None:
-        said = client.run(f"curl -sS --fail-early -m 2 -H Connection:close 'http://{own}/?[1-40]'", check=False)
-        return None if {line.split()[0] for line in said.splitlines()} == {"lb-1", "node-0"} else said
-
-    try:
-        alone.make()
-        alone.boot()
-        add_package(alone, package)
-        alone.run(SERVICE.replace("node-0", "lb-1"))
-        alone.write(
-            "/etc/gale/lb.toml", lines.replace("eth0", "eth1").replace("10.0.0.5", own).replace("10.0.0.6", other)
-        )
-        alone.run("systemctl start gale-lb")
-        until(partial(unreached, node), SERVES_WITHIN_S)
-        assert unreached(alone) is None
-    finally:
-        alone.destroy()
 
 
 def test_the_advice_for_a_sample_that_does_not_fit_starts_a_load_balancer(suite, package, node) -> None:

@@ -1,6 +1,5 @@
 """Builds a cluster from a wheel that pipx has installed below /root, where the package's units could not see it."""
 
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -10,10 +9,15 @@ from pathlib import Path
 import pytest
 
 from e2e.containers.base import ROOT, inside, make_base
+from e2e.containers.distributions import token_in
 from e2e.containers.machines import Machine, alike_machines, in_network
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.release,
+    pytest.mark.timeout(3600),
+    pytest.mark.parametrize("suite", ["trixie"], indirect=True),
+]
 NETWORKS = {"eth0": ("private", "192.168.1")}
 NUMBERS = {"lb-0": 2, "lb-1": 3, "web-1": 21}
 CTL = "/root/.local/bin/gale-ctl"
@@ -38,10 +42,6 @@ def machines(suite: str, tmp_path: Path) -> Iterator[dict[str, Machine]]:
 
 def ctl(machine: Machine, arguments: str) -> str:
     return machine.run(f"{CTL} {arguments} || {{ journalctl --no-pager --unit='gale-*' --lines=25; false; }}")
-
-
-def token_in(printed: str) -> str:
-    return re.findall(r"--token (\S+)", printed)[0]
 
 
 def unanswered() -> str | None:

@@ -5,10 +5,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from e2e.containers.base import ROOT, make_base
+from e2e.containers.base import ROOT, SUITES, make_base
 from e2e.containers.machines import Machine, network
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1800), pytest.mark.parametrize("suite", SUITES, indirect=True)]
 DAEMON = r"""#!/usr/bin/perl
 use Socket;
 sub notify {

@@ -7,12 +7,13 @@ from pathlib import Path
 import pytest
 
 import gale
+from e2e.containers.base import SUITES
 from e2e.containers.procedures import Procedure
 from e2e.containers.tutorial_cluster import tutorial_cluster
 from tests.support.released import PREVIOUS
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(5400)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(5400), pytest.mark.parametrize("suite", SUITES, indirect=True)]
 
 
 def version_of(machine) -> str:

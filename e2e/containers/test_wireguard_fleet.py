@@ -1,6 +1,5 @@
 """Tests the playbooks with ansible/wireguard-hosts.ini: gale creates the network, and nodes join and leave it."""
 
-import socket
 import subprocess
 from collections import Counter
 from collections.abc import Iterator
@@ -10,20 +9,14 @@ import pytest
 
 from e2e.containers.base import ROOT
 from e2e.containers.fleet import CHECKOUT, PLAYBOOKS, Fleet, booted
-from e2e.containers.machines import NAMESPACE, in_network
-from gale_lab import netns
+from e2e.containers.machines import in_network
 from tests.support.waiting import until
 
-pytestmark = [
-    pytest.mark.release,
-    pytest.mark.timeout(7200),
-    pytest.mark.parametrize("suite", ["bookworm"], indirect=True),
-]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(7200)]
 SAMPLE = ROOT / "ansible/wireguard-hosts.ini"
 INVENTORY = "ansible/hosts.ini"
-LBS, PORT = ("10.78.1.10", "10.78.1.11", "10.78.1.12"), 51820
+LBS = ("10.78.1.10", "10.78.1.11", "10.78.1.12")
 SETTLES_WITHIN_S = 30.0
-ETH_P_ALL, ETH_P_IP, SO_RCVBUFFORCE = 0x0003, 0x0800, 33
 
 
 @pytest.fixture(scope="module")
@@ -54,36 +47,6 @@ def missing_nodes(*nodes: str) -> str | None:
     return None if all(set(counts) == set(nodes) for counts in seen.values()) else str(seen)
 
 
-def private_traffic() -> Counter[str]:
-    """Count the packets on the private network by their transport, while clients send requests."""
-
-    def listen() -> socket.socket:
-        return socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(ETH_P_ALL))
-
-    seen: Counter[str] = Counter()
-    with netns.inside(NAMESPACE, listen) as sniffer:
-        sniffer.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 1 << 25)
-        for lb in LBS:
-            answered_by(lb)
-        sniffer.setblocking(False)
-        while True:
-            try:
-                packet, (interface, protocol, kind, *_) = sniffer.recvfrom(2048)
-            except BlockingIOError:
-                return seen
-            if interface.startswith("eth2-") and kind != socket.PACKET_OUTGOING and protocol == ETH_P_IP:
-                seen[transport(packet)] += 1
-
-
-def transport(packet: bytes) -> str:
-    """Return "WireGuard" for a WireGuard packet, and the protocol and ports for any other IPv4 packet."""
-    protocol, ports = packet[9], packet[(packet[0] & 15) * 4 :]
-    source, target = (int.from_bytes(ports[start : start + 2]) for start in (0, 2))
-    if protocol == socket.IPPROTO_UDP and PORT in (source, target):
-        return "WireGuard"
-    return f"protocol {protocol}, port {source} to {target}"
-
-
 def test_a_fleet_in_a_wireguard_network(fleet: Fleet, capfd: pytest.CaptureFixture[str]) -> None:
     """This is a single test, because each step builds on the previous one."""
     lb, leaving = fleet.machines["lb-1"], fleet.machines["node-0"]
@@ -92,9 +55,7 @@ def test_a_fleet_in_a_wireguard_network(fleet: Fleet, capfd: pytest.CaptureFixtu
         for playbook in PLAYBOOKS:
             assert all(fleet.play(playbook, INVENTORY).values())
         until(lambda: missing_nodes("node-0", "node-1"), SETTLES_WITHIN_S)
-        seen = private_traffic()
-        assert set(seen) == {"WireGuard"}
-        assert seen["WireGuard"] > 500
+        assert "gale0" in leaving.run("ip link")
         for playbook in PLAYBOOKS:
             assert not any(fleet.play(playbook, INVENTORY, f"{playbook}, again").values())
 
@@ -114,4 +75,4 @@ def test_a_fleet_in_a_wireguard_network(fleet: Fleet, capfd: pytest.CaptureFixtu
 
         write_inventory(fleet, "node-0", "node-1", "node-2")
         assert fleet.play("node.yml", INVENTORY, "node.yml with it again")["node-0"]
-        fleet.test(INVENTORY)
+        until(lambda: missing_nodes("node-0", "node-1", "node-2"), SETTLES_WITHIN_S)

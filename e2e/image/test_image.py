@@ -192,6 +192,7 @@ def test_a_single_container_is_operated_and_removed(host: Host, lab: Lab, engine
     assert list(host.engine.path("/var/lib/gale-old").glob("*/etc/gale/tls/lb/ca.key"))
 
 
+@pytest.mark.parametrize("kind", [Kind("docker", "trixie")], ids=str)  # Only the image matters here.
 def test_the_address_command_of_the_manual_calls_an_api(host: Host, lab: Lab) -> None:
     page = (ROOT / "docs/HIGH-AVAILABILITY.md").read_text()
     (line,) = re.findall(r"(?m)^address_command = .*", page)

@@ -40,6 +40,8 @@ def test_one_command_builds_a_release_and_compiles_once(tmp_path: Path) -> None:
         checked = engine.shell("sha256sum --check SHA256SUMS", cwd=release).stdout
         assert checked.count(": OK") == len(list(release.iterdir())) - 1 == 6
 
+        needed = engine.shell("dpkg-deb --field gale_*.deb Depends", cwd=release).stdout
+        assert not re.search("bpfcc|llvm|clang|linux-libc-dev", needed)
         unpack = f"python3 -m zipfile -e {release}/*.whl wheel; dpkg-deb --extract {release}/gale_*.deb package"
         engine.shell(f"{unpack}; podman rmi {IMAGE}; podman load --input {release}/*.tar", cwd=tmp_path)
         (programs,) = {

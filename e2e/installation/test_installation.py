@@ -1,8 +1,7 @@
-"""Installs gale in each supported way, and forwards packets with it on a machine that has no compiler.
+"""Installs gale's wheel, and forwards packets with it on a machine that has no compiler.
 
-Only the first build compiles. The others find its results in the build cache, as they would for a user.
-
-The tests need debhelper, pipx and pip's package index. Set GALE_TEST_PYTHON to install the wheel for another Python.
+The tests need pip's package index. Set GALE_TEST_PYTHON to install the wheel for another Python. e2e/containers tests
+the Debian package and pipx.
 """
 
 import os
@@ -122,32 +121,6 @@ def check(machine: Machine, commands: Path) -> str:
 
 def test_the_wheel_forwards_in_a_plain_virtual_environment(venv: Path, machine: Machine) -> None:
     assert_forwards(machine, venv / "bin")
-
-
-@pytest.mark.skipif(not shutil.which("pipx"), reason="needs pipx: apt-get install pipx")
-def test_pipx_builds_from_a_git_url_and_forwards(
-    clone: Path, work: Path, locked_versions: dict[str, str], machine: Machine
-) -> None:
-    """The pipx of Debian 12 rejects a URL without a host name."""
-    folders = {"PIPX_HOME": str(work / "pipx"), "PIPX_BIN_DIR": str(work / "pipx-bin")}
-    run(
-        "pipx",
-        "install",
-        "--pip-args=--no-compile",
-        f"gale @ git+file://localhost{clone}",
-        env=locked_versions | folders,
-    )
-    assert_forwards(machine, work / "pipx-bin")
-
-
-@pytest.mark.skipif(not shutil.which("dh"), reason="needs debhelper: apt-get install debhelper")
-def test_the_debian_package_forwards(clone: Path, work: Path, machine: Machine) -> None:
-    run(clone / "scripts/deb", "--no-lintian")
-    (built,) = (clone / "build/deb").glob("gale_*.deb")
-    package = shutil.copy(built, work)
-    assert not re.search("bpfcc|llvm|clang|linux-libc-dev", run("dpkg-deb", "--field", package, "Depends"))
-    machine.run(f"dpkg --install {package}")
-    assert_forwards(machine, Path("/usr/bin"))
 
 
 def test_edited_sources_and_damaged_programs_are_never_loaded(venv: Path, machine: Machine) -> None:

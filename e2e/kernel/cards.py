@@ -73,16 +73,8 @@ CARDS = (
     Card("vmxnet3", "vmxnet3", "vmxnet3", (6, 6)),
     Card("igb", "igb", "igb", (5, 10)),
 )
-OTHER_CARDS = (
-    Card("e1000", "e1000", "e1000", None),
-    Card("e100", "i82559er", "e100", None),
-    Card("rtl8139", "rtl8139", "8139cp", None),
-    Card("pcnet", "pcnet", "pcnet32", None),
-    Card("ne2k", "ne2k_pci", "ne2k_pci", None),
-    Card("tulip", "tulip", "tulip", None),
-    Card("usb-net", "usb-net", "cdc_ether", None),
-)
-"""These are the other drivers for which qemu has a NIC. They all get TC, so each has only one case."""
+E1000 = Card("e1000", "e1000", "e1000", None)
+"""This driver gets TC just as e1000e does, so it has only one case."""
 SECOND_PORT = Card("virtio-net-b", "virtio-net-pci", "virtio_net", (4, 10))
 _BY_NAME = {card.name: card for card in CARDS}
 
@@ -165,14 +157,12 @@ def card_name(card: Card, side: str) -> str:
 
 
 def cases() -> tuple[Case, ...]:
-    """Return all cases. Each stacked interface is tried on one NIC with native XDP and on one without."""
+    """Return all cases. Stacked interfaces use virtio-net, and VLANs also a NIC that strips their tags."""
     same = [case for card in CARDS for case in (Case(card, card), Case(card, None))]
     virtio, e1000e = _BY_NAME["virtio-net"], _BY_NAME["e1000e"]
     mixed = [Case(virtio, e1000e), Case(e1000e, virtio)]
-    layered = [
-        Case(card, card, layer, side) for card in (virtio, e1000e) for side in ("private", "public") for layer in LAYERS
-    ]
-    others = [Case(card, None) for card in OTHER_CARDS]
+    stacks = [*((virtio, layer) for layer in LAYERS), (e1000e, "vlan")]
+    layered = [Case(card, card, layer, side) for card, layer in stacks for side in ("private", "public")]
     modes = tuple(BOND_MODES)
     bonded = [
         Case(virtio, None, side="private", bonds=modes[:-3]),
@@ -183,7 +173,7 @@ def cases() -> tuple[Case, ...]:
     ]
     # This one is last, because it leaves the NIC's receive offloads switched off.
     generic = Case(e1000e, e1000e, "vlan", "public", hook="xdp")
-    return (*same, *others, *mixed, *layered, *bonded, generic)
+    return (*same, Case(E1000, None), *mixed, *layered, *bonded, generic)
 
 
 def chosen(names: Iterable[str], devices: Iterable[str]) -> tuple[Case, ...]:

@@ -130,11 +130,6 @@ class HostFaults(Faults):
         new.write_text(f"{seconds:+g}\n")
         new.replace(self._clock(name))
 
-    def use_host_clock(self, name: str) -> None:
-        """Let a load balancer use the host's clock again after its next start."""
-        with self._lab.edit_record() as notes:
-            notes.environments.pop(name, None)
-
     def _clock(self, name: str) -> Path:
         return self._lab.store.config(name).with_suffix(".clock")
 

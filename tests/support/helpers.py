@@ -203,25 +203,9 @@ def removed_nodes(watch: StatusFeed, since_s: float, nodes: set[str]) -> set[str
     }
 
 
-def undrain(lab: Lab, watch: StatusFeed) -> None:
-    """Undrain every node that is drained."""
-    until(lambda: None if len(watch.latest) == len(lab.servers) else "every view", within_s=10)
-    statuses = [report.status for report in watch.latest.values() if report.status]
-    drained = {node["id"] for status in statuses for node in status["nodes"] if node["drained"]}
-    for node in sorted(drained):
-        Ctl.of(lab, others(lab)[0])("node undrain", node, "--timeout", WAIT_S)
-
-
 def missing_commit(calls: OperatorFeed, began_s: float = 0.0) -> str | None:
     """Return None once a command that started after a given monotonic time has succeeded."""
     return None if calls.done(began_s) else f"an order that is done: {calls.all[-3:]}"
-
-
-def transitions(lab: Lab, name: str, node: str) -> list[tuple[int, str]]:
-    """Return the sequence number and the change of each of a node's transitions in a load balancer's log."""
-    changed = rf'event="node \w+ changed" node={re.escape(node)} from="?([^"=]*?)"? to="?([^"=]*?)"? cause='
-    pattern = re.compile(rf"{changed}.*\bsequence=(\d+)")
-    return [(int(match[3]), f"{match[1]} -> {match[2]}") for match in pattern.finditer(lab.log(name))]
 
 
 def hello_frame(lab: Lab, name: str, listener: str) -> bytes:

@@ -54,7 +54,7 @@ CLAIMS = {
     "Kernels and processors": {
         "Linux 6.1 and 6.12 accept every BPF program": "gate-verifier kernel-verifier",
         "Linux 6.1 forwards in every mode, and the check refuses Linux 5.10": "kernel-packets kernel-lab kernel-check",
-        "The compilers of Debian 13 and testing": "kernel-bcc",
+        "The compiler of Debian 13": "kernel-bcc",
         "Kernels with the restrictions of Ubuntu and Red Hat": "containers-hardened",
         "User-Mode Linux 6.12 without BTF": "kernel-no-btf",
         "One emulated aarch64 processor, with pages of 4 and 16 KiB": "kernel-arm64",

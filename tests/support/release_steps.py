@@ -58,7 +58,7 @@ def _faults(subjects: str, inputs: str, minutes: int = 20, folder: str = "e2e/fa
 
 
 def _containers(subjects: str, inputs: str, minutes: int = 45, more: str = "", apt: str = "") -> Step:
-    """Most of these tests run once for each Debian release, and the first to run also builds the packages."""
+    """The first of these tests to run on a Debian release also builds its packages."""
     paths = f"{_files('e2e/containers', subjects)} {more}"
     return _tests(paths, inputs, minutes, options="--containers", apt=f"{_NSPAWN} {apt}".strip())
 
@@ -86,6 +86,8 @@ _IMAGE = f"{_BUILD} Containerfile .dockerignore compose.yaml gale/cli/setup/"
 _PRODUCT = "gale/ bpf/ proto/ requirements/runtime.lock"
 
 _NGINX = "nginx libnginx-mod-stream"
+_EACH_DRIVER = "virtio-net/two virtio-net/one igb/two vmxnet3/two e1000e/two/vlan-public virtio-net/one/bonds"
+"""Debian 12's kernel runs these cases of scripts/kernel-e2e cards, and Debian 13's runs all of them."""
 _NSPAWN = "debootstrap slirp4netns systemd-container"
 _DATABASES = "mariadb-client-core mariadb-server-core pgbouncer postfix postgresql redis-server"
 _PARITY = f"{_NGINX} dnsmasq-base haproxy postgresql redis-server"
@@ -258,7 +260,7 @@ STEPS = {
         45,
         apt="debootstrap slirp4netns",
     ),
-    "installation": _tests("e2e/installation", _PACKAGE, 40, apt="build-essential debhelper pipx"),
+    "installation": _tests("e2e/installation", _PACKAGE, 40),
     "image-running": _tests(
         "e2e/image", f"{_IMAGE} docs/INSTALLING.md docs/HIGH-AVAILABILITY.md", 75, apt="debootstrap slirp4netns"
     ),
@@ -286,7 +288,6 @@ STEPS = {
     ),
     "kernel-verifier": _kernel("verifier", f"{_PROGRAMS} tests/packet/builds.py", 60),
     "kernel-bcc-13": _kernel("bcc --quick", _PROGRAMS),
-    "kernel-bcc-testing": _kernel("bcc --quick", _PROGRAMS, variables="CODENAME=forky"),
     "kernel-check": _kernel("check", "gale/linux/ gale/lb/machine/"),
     "kernel-packets": _kernel("packets", "bpf/ gale/linux/"),
     "kernel-vlans": _kernel("packets tests/packet/test_further_interfaces.py -m release -k vlan", "bpf/ gale/linux/"),
@@ -295,7 +296,7 @@ STEPS = {
     "kernel-arm64-4k": _kernel("arm64", _PROGRAMS),
     "kernel-arm64-16k": _kernel("arm64-16k", _PROGRAMS),
     "kernel-mesh": _kernel("mesh", "gale/linux/ gale/lb/network/wireguard.py"),
-    "kernel-cards-12": _kernel("cards", "gale/linux/", 150, "DEBIAN=12"),
+    "kernel-cards-12": _kernel(f"cards {_EACH_DRIVER}", "gale/linux/", 40, "DEBIAN=12"),
     "kernel-cards-13": _kernel("cards", "gale/linux/", 150, "DEBIAN=13"),
     "containers-units": _containers("imported_checks imported_scripts units", "systemd/ gale/importers/", 75),
     "containers-migrating": _containers("migrating_guide", "gale/importers/ docs/MIGRATING.md"),

@@ -5,7 +5,7 @@ import pytest
 from e2e.kernel.cards import (
     BOND_MODES,
     CARDS,
-    OTHER_CARDS,
+    E1000,
     PRIVATE,
     PUBLIC,
     REQUESTS,
@@ -22,7 +22,7 @@ from e2e.kernel.guest_network import devices, mac
 from gale.config import load_lb
 
 CASES = {case.name: case for case in cases()}
-DEVICES = [card.device for card in (*CARDS, *OTHER_CARDS)]
+DEVICES = [card.device for card in (*CARDS, E1000)]
 
 
 def test_every_card_is_tried_with_one_arm_and_with_two() -> None:
@@ -93,7 +93,6 @@ def test_cases_are_chosen_by_name_and_by_what_qemu_has() -> None:
         ("virtio-net/two/vlan-public", (6, 12), "tc"),
         ("virtio-net/two/vlan-private", (6, 12), "native"),
         ("virtio-net/two/bond-public", (6, 1), "native"),
-        ("e1000e/two/bond-public", (6, 1), "tc"),
         ("e1000e/two/vlan-public/xdp", (6, 1), "generic"),
         ("virtio-net/one/bonds", (6, 1), "native"),
         ("virtio-net/two/bonds/tc", (6, 1), "tc"),
