@@ -147,7 +147,9 @@ def test_files_that_include_each_other_are_refused() -> None:
         planned("keepalived", "include loop\n", loop="include loop\n")
 
 
-def test_sctp_is_not_imported() -> None:
+def test_udp_and_sctp() -> None:
+    text = WEB.replace("protocol TCP", "protocol UDP")
+    assert planned("keepalived", text).services[0].protocols == ("udp",)
     assert not planned("keepalived", WEB.replace("protocol TCP", "protocol SCTP")).services
 
 
