@@ -1,4 +1,7 @@
-"""Tests the static pod in a cluster that kubeadm has made. Each test leaves that cluster complete and healthy."""
+"""Tests the static pod in a cluster that kubeadm has made. Each test leaves that cluster complete and healthy.
+
+The tests may leave the API servers bound to their own addresses. A pod's connection then depends on gale alone.
+"""
 
 import shutil
 import time
@@ -198,6 +201,16 @@ def remove_gale(machines: list[Machine]) -> None:
         assert "gale" not in left.replace(lab_prefix(SWITCH), "")
 
 
+def bind_api_servers(machines: list[Machine], to_own_address: bool) -> None:
+    for machine in machines:
+        address = machine.ip if to_own_address else "0.0.0.0"
+        edit = f"sed '/--bind-address/d; /- kube-apiserver$/a\\    - --bind-address={address}' {API_SERVER} >edited"
+        if machine.run(f"{edit}; cmp edited {API_SERVER} || true"):
+            kill = f"kill -KILL {process_id(machine, 'kube-apiserver')}"
+            replace(machine, "kube-apiserver", f"mv edited {API_SERVER}; {kill}")
+    await_healthy(machines[0])
+
+
 def take_over(master: Machine, *others: Machine) -> None:
     printed = master.run(documented("the machine with the address"))
     for machine in others:
@@ -210,6 +223,7 @@ def take_over(master: Machine, *others: Machine) -> None:
 
 def test_an_address_like_that_of_kube_vip_is_taken_over(machines: list[Machine], client: Client) -> None:
     """kube-vip's leader adds the address to its interface, where its own API server answers."""
+    bind_api_servers(machines, to_own_address=False)
     remove_gale(machines)
     master, standby, _ = machines
     master.run(f"ip address add {ENDPOINT}/32 dev eth0 preferred_lft 0; busybox arping -U -c 2 -I eth0 {ENDPOINT}")
@@ -224,11 +238,7 @@ def test_an_address_like_that_of_kube_vip_is_taken_over(machines: list[Machine],
 
 
 def test_keepalived_and_haproxy_are_replaced(machines: list[Machine], client: Client) -> None:
-    for machine in machines:  # This leaves the endpoint's port to HAProxy.
-        edit = f"sed '/- kube-apiserver$/a\\    - --bind-address={machine.ip}' {API_SERVER} >edited"
-        kill = f"kill -KILL {process_id(machine, 'kube-apiserver')}"
-        replace(machine, "kube-apiserver", f"{edit}; mv edited {API_SERVER}; {kill}")
-    await_healthy(machines[0])
+    bind_api_servers(machines, to_own_address=True)  # This leaves the endpoint's port to HAProxy.
     remove_gale(machines)
     for machine in machines:
         machine.path("/etc/haproxy/haproxy.cfg").write_text(HAPROXY)

@@ -39,7 +39,8 @@ from gale.runtime.runner import Job, run_slice
 log = structlog.get_logger()
 
 NEIGHBOURS_MS = 1_000  # The next hops are refreshed this often.
-INTERFACES_MS = 200  # The attachment of the programs is checked at most this often.
+INTERFACES_MS = 200  # The attachment of the programs is checked this often, and sooner after a change of interfaces.
+PAUSE_PER_CHECK = 5  # Such an early check waits this many times as long as the previous check took.
 VERIFY_MS = 60_000  # All maps are compared with what was written this often.
 ATTACH_MS = 2_000  # While the previous programs forward, next hops and nodes get at least this long to become ready.
 WRITES_MAX = 250  # One step performs at most this many writes.
@@ -114,7 +115,8 @@ class Reconciler:
         self._complete_since_ms: int | None = None  # when the maps first held a committed view
         # After a failure every step tries again, so no step without a refresh can end the problem.
         self._neighbours = Job(self._refresh_neighbours, every_ms=NEIGHBOURS_MS, retry_s=0, clock=self._now_s)
-        self._interfaces_checked_ms = 0
+        self._interfaces_checked_ms = self._interfaces_check_took_ms = 0
+        self._have_interfaces_changed = False
         self._verified_ms: int | None = None
         self._next_hop_lines = LogRateLimiter("further changes of next hops were not logged")
 
@@ -221,12 +223,25 @@ class Reconciler:
             log.warning("forwarding starts although not everything is ready", missing=waits_for)
         return True
 
+    def note_interface_change(self) -> None:
+        """Check the interfaces in the next step, unless those checks are slow at present.
+
+        Until gale's filter is on a container's new interface, the kernel refuses that container's connections to the
+        services. The filter should therefore be there before the container's program has started.
+        """
+        self._have_interfaces_changed = True
+
     def _verify_when_due(self, now_ms: int) -> None:
         """Check the interfaces, and once a minute all maps."""
-        if self.programmed.attached and now_ms - self._interfaces_checked_ms >= INTERFACES_MS:
-            self._interfaces_checked_ms = now_ms
+        pause_ms = INTERFACES_MS
+        if self._have_interfaces_changed:
+            pause_ms = min(pause_ms, PAUSE_PER_CHECK * self._interfaces_check_took_ms)
+        if self.programmed.attached and now_ms - self._interfaces_checked_ms >= pause_ms:
+            self._interfaces_checked_ms, self._have_interfaces_changed = now_ms, False
+            began_ms = self._clock.monotonic_ms()
             with self._conditions.catching(INTERFACE_FAULT):
                 self.record_repairs(self._dataplane.check_attachment())
+            self._interfaces_check_took_ms = self._clock.monotonic_ms() - began_ms
             if self._verified_ms is None or now_ms - self._verified_ms >= VERIFY_MS:
                 self._verified_ms = now_ms
                 with self._conditions.catching(VERIFICATION_FAILED):

@@ -427,3 +427,19 @@ def test_every_feature_has_a_name_for_its_problem() -> None:
     features = [feature for feature in Feature.__subclasses__() if feature.__module__.startswith("gale.")]
     assert len(features) > 15
     assert [feature for feature in features if not getattr(feature, "name", "")] == []
+
+
+@pytest.mark.parametrize(("takes_ms", "checks"), [(0, 12), (100, 6)], ids=["quick checks", "slow checks"])
+async def test_changing_interfaces_are_checked_in_every_step_unless_that_is_slow(takes_ms: int, checks: int) -> None:
+    box = await Box().routing(WEB)
+    box.clock.now_ms += 200
+
+    def check_attachment() -> tuple[str, ...]:
+        box.clock.now_ms += takes_ms
+        return ()
+
+    box.dataplane.check_attachment = Mock(side_effect=check_attachment)
+    for _ in range(12):
+        box.controller.reconciler.note_interface_change()
+        await box.steps(1)
+    assert box.dataplane.check_attachment.call_count == checks
