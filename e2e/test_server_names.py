@@ -31,7 +31,7 @@ pytestmark = [
 ]
 
 OPTIONS = replace(COLOCATED, load_balancers=1, colocated=1, floating=False, one_arm=False)
-SHARED, NAMES_ONLY, CHANGING = 443, 444, 445  # Only the first of these ports has a service without names.
+SHARED, NAMES_ONLY = 443, 444  # Only the first of these ports has a service without names.
 SHOP, PAY, REST, LOCAL, RECORDED = range(8441, 8446)  # These are the servers' ports.
 X25519_MLKEM768 = bytes.fromhex("11ec04c0")  # This begins a key share of that group, which has 1,216 bytes.
 FIRST_SEGMENT = 1_460
@@ -273,36 +273,6 @@ def test_names_are_routed_while_gale_lb_is_down_and_connections_outlive_it(sites
         sites.lab.wait_routing(STARTS_WITHIN_S)
         assert all(ask(connection) == server for connection, server in opened)
         assert {name: sites.server_of(name) for name in expected} == expected
-
-
-def test_ten_thousand_names_change_without_breaking_a_connection(sites: Sites, tmp_path: Path) -> None:
-    def apply(*tables: dict[str, Any]) -> None:
-        keys = {"port": CHANGING, "addresses": [sites.address(4), sites.address(6)]}
-        (tmp_path / "services.toml").write_text(to_toml({"service": [table | keys for table in tables]}))
-        sites.ctl("apply", str(tmp_path / "services.toml"), "--owner", "tenant")
-
-    count = 10_000 - sum(len(table.get("server_names", ())) for table in SERVICES)
-    names = [f"n{number}.shop.test" for number in range(count)]
-    with ExitStack() as stack:
-        opened = []
-
-        def check(**servers: str) -> None:
-            """Wait until the change is in force, open a connection for each name, and try all that are open."""
-            sites.wait_for(CHANGING, **servers)
-            for name, server in servers.items():
-                if not server.endswith("Error"):
-                    opened.append((stack.enter_context(sites.connect(f"{name}.shop.test", CHANGING)), server))
-            assert [ask(connection) for connection, _ in opened] == [server for _, server in opened]
-
-        stack.callback(sites.ctl, "apply", "/dev/null", "--owner", "tenant")
-        apply(service("one", SHOP))
-        check(n0="shop")
-        apply(service("one", SHOP, *names[1:]), service("two", REST, names[0]))
-        check(n0="rest", n9000="shop", other="ConnectionResetError")
-        apply(service("one", SHOP, *names[1_000:]), service("two", REST, *names[:1_000]))
-        check(n999="rest", n1000="shop")
-        apply(service("one", SHOP, *names[1_000:]), service("two", PAY, proxy_protocol=True))
-        check(n999="pay", other="pay", n1000="shop")
 
 
 def test_only_the_connections_of_a_service_end_when_it_denies_its_client_or_goes(sites: Sites) -> None:

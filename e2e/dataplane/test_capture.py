@@ -1,4 +1,4 @@
-"""Runs gale-ctl capture on a standby while a client connects, and checks that each capture ends with its caller."""
+"""Runs gale-ctl capture on a standby while a client connects, and checks that each capture ends."""
 
 import json
 import os

@@ -176,8 +176,6 @@ def devices(required_cards: Sequence[tuple[Card, str]], descriptors: Sequence[in
         if card.device == "igb":  # Its virtual functions would take the numbers of other devices on its bus.
             options += ["-device", f"pcie-root-port,id=port{number},chassis={number + 1}"]
             device += f",bus=port{number}"
-        if card.device == "usb-net":
-            options += ["-device", "qemu-xhci"]
         options += ["-netdev", f"tap,id=net{number},vhost=off,{how}", "-device", device]
     if any(card == SECOND_PORT for card, _ in required_cards):  # LACP needs to know the speed of a link.
         options += ["-global", "virtio-net-device.speed=1000", "-global", "virtio-net-device.duplex=full"]
