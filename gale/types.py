@@ -395,7 +395,7 @@ class SharedFlows:
     entries: bytes  # Each entry is a struct shared_flow (bpf/abi.h) of SHARED_FLOW_SIZE bytes.
     # For each source number in `entries`, these are the addresses as the map `sources` has them.
     sources: Mapping[int, bytes] = field(default_factory=dict)
-    strays: bytes = b""  # These are the pinned connections of l2 and l3, with SHARED_PINNED_SIZE bytes each.
+    pinned: bytes = b""  # These are the pinned connections of l2 and l3, with SHARED_PINNED_SIZE bytes each.
     # These are the return routes of `entries`, with SHARED_ROUTE_SIZE bytes each. Version 0.3.0 sends none.
     ways: bytes = b""
     # These are possible SYN cookies (syn_cookies.c) of SHARED_COOKIE_SIZE bytes. Versions before 0.5.0 send none.
@@ -409,7 +409,7 @@ class SharedFlows:
     @property
     def count(self) -> int:
         """Return the number of flows, including pinned connections."""
-        return len(self.entries) // SHARED_FLOW_SIZE + len(self.strays) // SHARED_PINNED_SIZE
+        return len(self.entries) // SHARED_FLOW_SIZE + len(self.pinned) // SHARED_PINNED_SIZE
 
     @property
     def records(self) -> int:

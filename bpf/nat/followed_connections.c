@@ -59,7 +59,7 @@ long record_followed(struct followed_syn *syn) {
     if (!entry->is_repeated)
         entry->started = bpf_jiffies64();
     if (!entry->is_repeated || entry->index != syn->index || entry->version != syn->version)
-        entry->mishap = NO_MISHAP;
+        entry->error = NO_ATTEMPT_ERROR;
     entry->sequence = syn->sequence;
     entry->index = syn->index;
     entry->version = syn->version;
@@ -122,18 +122,18 @@ long count_started(struct call call) {
 }
 
 /* Note what has happened to a connection, if it is followed. */
-static __always_inline void note_mishap(const union address *client, __be16 client_port, __u16 listener,
-                                        enum mishap mishap) {
+static __always_inline void note_attempt_error(const union address *client, __be16 client_port, __u16 listener,
+                                               enum attempt_error error) {
     __u64 hash = flow_hash(client, client_port, listener);
     struct followed *entry = followed_at(hash);
 
     if (!DRY_RUN && entry->key == followed_key(hash))
-        entry->mishap = mishap;
+        entry->error = error;
 }
 
 /* Note that a node has reset a connection that it had accepted, and that its client had not closed. */
 long note_node_reset(struct return_path *path) {
     if (path)
-        note_mishap(&path->client, path->client_port, path->listener, CONNECTION_RESET);
+        note_attempt_error(&path->client, path->client_port, path->listener, CONNECTION_RESET);
     return 0;
 }

@@ -66,7 +66,7 @@ struct followed_syn {
     __u16 version, kind, node;
 };
 
-enum mishap { NO_MISHAP, SYN_REFUSED, SYN_IGNORED, CONNECTION_RESET };
+enum attempt_error { NO_ATTEMPT_ERROR, SYN_REFUSED, SYN_IGNORED, CONNECTION_RESET };
 
 /* This is a connection whose outcome gale-lb waits for (followed_connections.c).
  */
@@ -78,7 +78,7 @@ struct followed {
     __u16 version;
     __u16 kind, node; /* These are as in struct counted_member. */
     __u8 is_repeated; /* The client has retransmitted its SYN. */
-    __u8 mishap;      /* This is an enum mishap, for the latest attempt. */
+    __u8 error;       /* This is an enum attempt_error, for the latest attempt. */
     __u8 padding[8];
 };
 #define FOLLOWED 4096

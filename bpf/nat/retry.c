@@ -50,8 +50,8 @@ long may_retry(struct failed_attempt *failed) {
     struct attempts *tried = &selection->attempts;
     bool in_range = has_option(failed->listener, IN_RANGE); /* Most such ports are closed even on healthy nodes. */
 
-    note_mishap(&failed->client, failed->client_port, failed->listener,
-                failed->failure == SILENT ? SYN_IGNORED : SYN_REFUSED);
+    note_attempt_error(&failed->client, failed->client_port, failed->listener,
+                       failed->failure == SILENT ? SYN_IGNORED : SYN_REFUSED);
     if (!DRY_RUN) {
         *suspect_since(failed->node) = *suspect_since(selection->drawn) = selection->now | 1;
         if (!in_range)

@@ -222,7 +222,7 @@ long has_cookie_proof(struct packet_meta *meta) {
 
 #define UNPROVED_REPEATS 3
 #define UNPROVED_PATIENCE TICKS(1)
-#define BARE_ACK_PATIENCE TICKS(30) /* A former holder stops its keepalives sooner (stalled_openings.py). */
+#define BARE_ACK_PATIENCE TICKS(30) /* A former holder stops its keepalives sooner (stalled_connects.py). */
 
 /*
  * Return true if the first segment may still follow one that has only a cookie's tag. A client sends a later segment at

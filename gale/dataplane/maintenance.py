@@ -18,7 +18,7 @@ from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.pending_cookies import PendingCookies
 from gale.dataplane.flows.pending_headers import PendingHeaders
 from gale.dataplane.flows.pinned_connections import PinnedConnections
-from gale.dataplane.flows.stalled_openings import StalledOpenings
+from gale.dataplane.flows.stalled_connects import StalledConnects
 from gale.dataplane.hairpin.hairpin import Hairpin
 from gale.dataplane.listening.local_addresses import LocalMacs
 from gale.dataplane.listening.own_ports import MachinePorts
@@ -73,7 +73,7 @@ class Maintenance:
         self._client_routes = ClientRoutes(program.maps, public, lambda: maps.directory)
         self.public_links = PublicLinks(public, self._client_routes.gateways)
         self._headers = PendingHeaders(program.maps)
-        self._openings = StalledOpenings(tables)
+        self._stalled_connects = StalledConnects(tables)
         self._cookies = PendingCookies(tables)
         self._sweeper = PinnedConnectionSweeper(pinned, maps)
         self.retired = RetiredListeners(maps, program.maps)
@@ -111,7 +111,7 @@ class Maintenance:
             for descriptor in self._nodes.filenos():
                 self._loop.remove_reader(descriptor)
             self._loop = None
-        self._openings.close()
+        self._stalled_connects.close()
         self._cookies.close()
         self._public_socket.close()
         self._local_macs.close()
@@ -129,7 +129,7 @@ class Maintenance:
         self._nodes.tracker.sweep()
         self._machine_ports.renew()
         self._headers.repeat()
-        self._openings.prompt()
+        self._stalled_connects.prompt()
         self._cookies.prompt()
         self._advance_jobs()
 

@@ -137,7 +137,7 @@ def _allocate(
     allocator = Allocator(config, foreign, before.last_used)
     asked = {}
     found = {}
-    in_vain = set[str]()
+    unused = set[str]()
     for name, service in managed.items():
         logged = before.logged.get(name, [])
         present = [*filter(config.pool_of, logged[0]["addresses"] if logged else service.addresses)]
@@ -165,8 +165,8 @@ def _allocate(
             message = f"{error}{'; its earlier ports stay served' if kept else ''}"
             found[name] = Translation(service, kept, held, REFUSED, message, note=note)
             if given_up:
-                in_vain.add(name)
-    return found, in_vain
+                unused.add(name)
+    return found, unused
 
 
 def _request(

@@ -36,7 +36,7 @@ class Prober:
         self._proxy_ports: Mapping[str, int] = {}
         self.set_probe(check, interval_s, timeout_s)
         self._passed = self._failed = 0  # These count consecutive results.
-        self._lifeless = 0  # This counts consecutive failures that do not show that the service is alive.
+        self._hard_failures = 0  # This counts consecutive failures that do not show that the service is alive.
         self.serving = check is None
         self.reason = "" if self.serving else UNSEEN
         self.drains = False  # It is set while the service replies with a `drain_status`.
@@ -83,8 +83,8 @@ class Prober:
             self._failed = 0
         is_unchanged = (failure is None, drain) == (self.serving, self.drains) and self.reason != UNSEEN
         # The load balancers keep the connections of a full server, so they must learn when it fails in another way.
-        self._lifeless = self._lifeless + 1 if failure and not is_busy(failure) else 0
-        is_unchanged &= not (is_busy(self.reason) and self._lifeless >= self.fall)
+        self._hard_failures = self._hard_failures + 1 if failure and not is_busy(failure) else 0
+        is_unchanged &= not (is_busy(self.reason) and self._hard_failures >= self.fall)
         if is_unchanged or self._needs_more_results():
             return
         self.serving = failure is None

@@ -31,7 +31,7 @@ def flow_batch(message: FlowSyncMessage) -> pb.FlowBatch:
         entries=flows.entries,
         complete=message.complete,
         sources=dict(flows.sources),
-        strays=flows.strays,
+        strays=flows.pinned,
         ways=flows.ways,
         cookies=flows.cookies,
         splices=flows.splices,

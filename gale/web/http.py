@@ -84,7 +84,7 @@ class Http:
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
         """Serve one connection until it ends. Raises ValueError if the client is too slow or does not speak HTTP."""
         try:
-            await self._converse(reader, writer, source)
+            await self._serve_connection(reader, writer, source)
             async with asyncio.timeout(WRITE_S):
                 writer.close()
                 await writer.wait_closed()
@@ -93,7 +93,7 @@ class Http:
         except TimeoutError:
             raise ValueError("it does not read the response") from None
 
-    async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
+    async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
         """Respond to one request after another, for as long as the connection is kept alive."""
         who = _who(writer)
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_MAX)

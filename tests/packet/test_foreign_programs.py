@@ -13,7 +13,7 @@ from itertools import count
 
 import pytest
 
-from gale.core.machine.filter_order import OVERTAKINGS_MAX, describe_obstacles
+from gale.core.machine.filter_order import REORDERINGS_MAX, describe_obstacles
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.hairpin.pair import DetourPair, VethPair
 from gale.dataplane.host.filter_order import obstacles_to
@@ -171,7 +171,7 @@ def test_during_a_move_each_packet_passes_gale_once(net: Network, source: str) -
         dataplane = started(net, TC)
     with ExitStack() as stack, closing(dataplane), ForeignProgram(PASS_ON) as other:
         with continuous_traffic(net, stack), counting_host_traffic(net, dataplane):
-            for _ in range(OVERTAKINGS_MAX):
+            for _ in range(REORDERINGS_MAX):
                 other.unlink()
                 other.link("public", "private", first=True)
                 assert settle(dataplane)
@@ -181,10 +181,10 @@ def test_during_a_move_each_packet_passes_gale_once(net: Network, source: str) -
 @needs.TCX
 def test_a_program_that_insists_on_being_first_is_named_and_left_there(net: Network) -> None:
     with closing(started(net, SETTINGS4)) as dataplane, ForeignProgram(PASS_ON) as other:
-        for attempt in range(OVERTAKINGS_MAX + 2):
+        for attempt in range(REORDERINGS_MAX + 2):
             other.unlink()
             other.link("private", first=True)
-            assert bool(settle(dataplane)) == (attempt < OVERTAKINGS_MAX)
+            assert bool(settle(dataplane)) == (attempt < REORDERINGS_MAX)
         assert in_tcx("private")[0] == other.id
         assert describe_obstacles(dataplane.obstacles) == [
             f"private: the TCX program '{NAME}' with ID {other.id} keeps moving in front of gale,"

@@ -37,7 +37,7 @@ class SyncingBalancer(MovingSlots):
     def exported(self, everything: bool = False) -> list[SharedFlows]:
         """Return the exported batches that contain connections."""
         parts = self.sharing.everything() if everything else self.sharing.changes()
-        return [part for part in parts if part.strays]
+        return [part for part in parts if part.pinned]
 
     def sync_to(self, other: "SyncingBalancer", everything: bool = False) -> int:
         """Send connections to another load balancer, and return how many were sent."""
@@ -194,15 +194,15 @@ def test_malformed_records_are_refused(pair: Pair, client: Client) -> None:
     first, second = move(pair)
     first.node_for(client.packet())
     (part,) = first.exported()
-    fields = pinned_sharing._RECORD.unpack(part.strays)
+    fields = pinned_sharing._RECORD.unpack(part.pinned)
     for at, value in ((2, 0), (2, 0xFFFF), (3, 64), (4, 0xFFFFFFFF)):
         wrong = pinned_sharing._RECORD.pack(*fields[:at], value, *fields[at + 1 :])
-        assert second.sharing.adopt(replace(part, strays=wrong)) == 1
+        assert second.sharing.adopt(replace(part, pinned=wrong)) == 1
     unknown = pinned_sharing._RECORD.pack(bytes(36), *fields[1:])
-    assert second.sharing.adopt(replace(part, strays=unknown)) == 0
+    assert second.sharing.adopt(replace(part, pinned=unknown)) == 0
     assert second.program.maps["strays"].entries() == []
     with pytest.raises(DataplaneError, match=f"not a whole number of {SHARED_PINNED_SIZE}-byte connections"):
-        second.sharing.adopt(replace(part, strays=bytes(65)))
+        second.sharing.adopt(replace(part, pinned=bytes(65)))
 
 
 @pytest.mark.parametrize("programs", [FLOATING], indirect=True, ids=["held"])

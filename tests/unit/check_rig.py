@@ -21,7 +21,7 @@ from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import Announce, Command
 from gale.core.state.listed_nodes import nodes_to_show
 from gale.core.state.outcome import Outcome
-from gale.lb.checks.direct_probe import Way
+from gale.lb.checks.direct_probe import NodePath
 from gale.lb.checks.node_checks import retire_delisted_nodes
 from gale.lb.checks.prober import Prober
 from gale.lb.loop.feature import Feature
@@ -94,7 +94,7 @@ class Rig:
         if address not in self.resets_acks:
             raise TimeoutError("no answer")
 
-    def _way(self, number: int, address: str, is_out: bool) -> Way | None:
+    def _way(self, number: int, address: str, is_out: bool) -> NodePath | None:
         return (NextHopStatus(address), ()) if is_out or number in self.dataplane.view.nodes else None
 
     async def count_flows(self, _: str) -> dict[str, int | None]:
@@ -112,7 +112,7 @@ class Rig:
             me = Announce(0, ME, "", gale.__version__, shared, False, False, self.members)
             self.lb = ControlLoop(me, self.consensus, self.dataplane, self.clock)
             checks = self.lb.node_checks(
-                lambda: SOURCES, Prober(self.lb.local, self.lb.health, lambda: SOURCES, find_way=self._way).probe
+                lambda: SOURCES, Prober(self.lb.local, self.lb.health, lambda: SOURCES, find_path=self._way).probe
             )
             self.lb.features += [self.lb.configurator(), checks]
             work = (

@@ -59,13 +59,13 @@ def merge_in_steps(
                whereas the rules of ownership refuse an edit of the rest
     """
     stated = {name: file.by_name[name].addresses for name in pinned if name in file.by_name}
-    olds = [_as_written(base, stated) for base in bases]
+    previous_values = [_as_written(base, stated) for base in bases]
     new, now = _as_written(file, stated), _as_written(cluster, stated)
     result: dict[str, Any] = {}
     conflicts: list[Conflict] = []
     lagging: list[str] = []
     for name in {**now, **new}:
-        before = [old.get(name) for old in olds]
+        before = [old.get(name) for old in previous_values]
         edited = new.get(name)
         if foreign and name in foreign:
             current = _without_inherited_addresses(foreign[name], cluster.default_addresses, stated)

@@ -554,8 +554,8 @@ class Service:
         for name, limit in (("max_connections", self._most), ("client_max_connections", self.client_max_connections)):
             require(not limit or self.mode == "l4", name, limit, rule)
         rule = f"{self.mode} cannot see where a UDP flow begins: use mode l4"
-        sees_openings = self.mode == "l4" or "tcp" in self.protocols
-        require(not self.client_max_rate or sees_openings, "client_max_rate", self.client_max_rate, rule)
+        sees_new_connections = self.mode == "l4" or "tcp" in self.protocols
+        require(not self.client_max_rate or sees_new_connections, "client_max_rate", self.client_max_rate, rule)
 
     @property
     def _most(self) -> int:

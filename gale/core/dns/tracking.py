@@ -112,7 +112,7 @@ class NameTracker:
     def _rotates(self) -> bool:
         return len(self._returns) == RETURNS and self._replies - self._returns[0] < WINDOW
 
-    def hasten(self, pause_ms: int) -> None:
+    def look_up_sooner(self, pause_ms: int) -> None:
         """Have the name looked up before its TTL ends, but no sooner than `pause_ms` after the last reply."""
         if self._replied_ms is not None:
             self.due_ms = min(self.due_ms, self._replied_ms + pause_ms)

@@ -98,7 +98,7 @@ class Logged(NamedTuple):
     is_leaving: bool = False  # It is the holder, and a move is planned.
     is_flushed: bool = False  # The last flows have been sent for that move.
     lease_ms: int = 0  # the end of its lease
-    is_beaten: bool = False  # Another load balancer has reported a better claim (claims.py).
+    is_outranked: bool = False  # Another load balancer has reported a better claim (claims.py).
 
 
 class Probe(NamedTuple):
@@ -121,7 +121,7 @@ def transition(state: AddressState, here: Situation, logged: Logged, probe: Prob
         state = state._replace(lease_ms=NEVER)
     if not state.is_in_use(here.now_ms):
         state = state._replace(since_ms=here.now_ms)
-    elif logged.is_beaten and state.has_claim(here.now_ms):
+    elif logged.is_outranked and state.has_claim(here.now_ms):
         state = state._replace(served_ms=NEVER, lease_ms=NEVER, heard_ms=here.now_ms)
     if here.quorum or not here.may_take:
         role, state = _with_quorum(_plan_deferral(state, here, logged), here, logged)

@@ -52,6 +52,6 @@ def beats(own: Claim, other: Claim) -> bool:
     return lead > 0 or (lead == 0 and own.has_served and own.age_ms > other.age_ms)
 
 
-def is_beaten(own: Claim, others: Mapping[str, Claim], holder: str) -> bool:
+def is_outranked(own: Claim, others: Mapping[str, Claim], holder: str) -> bool:
     """Return whether the address belongs to one of the other load balancers. The log says that `holder` has it."""
     return any(not beats(own, other) if name == holder else beats(other, own) for name, other in others.items())

@@ -15,8 +15,8 @@ SHARED_PORTS = "*"
 """This stands in for the service of all ports at which every service has `server_names`."""
 
 
-class Sighting(NamedTuple):
-    """A Sighting has the first and the latest time at which a service had too many half-open connections."""
+class FloodPeriod(NamedTuple):
+    """A FloodPeriod has the first and the latest time at which a service had too many half-open connections."""
 
     first_ms: int
     last_ms: int
@@ -26,13 +26,11 @@ class Sighting(NamedTuple):
         return self.last_ms - self.first_ms >= BEGINS_AFTER_MS
 
 
-def next_sightings(before: Mapping[str, Sighting], over_limit: Collection[str], now_ms: int) -> dict[str, Sighting]:
-    """Return the sightings by service, after a look that has found the services in `over_limit`."""
-    sightings = {
-        service: sighting
-        for service, sighting in before.items()
-        if sighting.is_flood and now_ms - sighting.last_ms < ENDS_AFTER_MS
+def next_floods(before: Mapping[str, FloodPeriod], over_limit: Collection[str], now_ms: int) -> dict[str, FloodPeriod]:
+    """Return the period of each service, after a check that has found the services in `over_limit`."""
+    floods = {
+        service: flood for service, flood in before.items() if flood.is_flood and now_ms - flood.last_ms < ENDS_AFTER_MS
     }
     for service in over_limit:
-        sightings[service] = Sighting(before[service].first_ms if service in before else now_ms, now_ms)
-    return sightings
+        floods[service] = FloodPeriod(before[service].first_ms if service in before else now_ms, now_ms)
+    return floods

@@ -150,8 +150,8 @@ class _Rebalancing:
         if receivers and not any(self.owners) and not any(self.previous):
             self.owners = array("H", receivers[::-1])
             return
-        givers = {owner for owner in set(self.owners) if self._gives(owner)}
-        movable = [slot for slot, owner in enumerate(self.owners) if owner in givers]
+        donors = {owner for owner in set(self.owners) if self._gives(owner)}
+        movable = [slot for slot, owner in enumerate(self.owners) if owner in donors]
         # Slots that an absent node owned before move last, so that it can get them back when it returns.
         if absent := set(self.previous) - {NO_NODE, *self._weights}:
             movable.sort(key=lambda slot: self.previous[slot] in absent)

@@ -27,7 +27,9 @@ def destinations(services: Iterable[Service], host: Host) -> set[Destination]:
     }
 
 
-def rivalled(services: Iterable[Service], shared: SharedConfig, state: ClusterState, host: Host) -> set[str]:
+def with_local_listeners(
+    services: Iterable[Service], shared: SharedConfig, state: ClusterState, host: Host
+) -> set[str]:
     """Return the services for whose clients a program on this machine listens.
 
     One of their own members counts only if the operator has asked for a bypass, because it gets clients unchecked.

@@ -7,9 +7,9 @@ in front of a filter with a lower priority number. What stays in front is an obs
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
-OVERTAKINGS_MAX = 3
-OVERTAKINGS_WITHIN_MS = 600_000
-"""gale moves a filter to the front at most OVERTAKINGS_MAX times within this period."""
+REORDERINGS_MAX = 3
+REORDERINGS_WITHIN_MS = 600_000
+"""gale moves a filter to the front at most REORDERINGS_MAX times within this period."""
 
 FILTER_REMEDY = "give it a priority above 7072, unless it passes every packet on to the next filter"
 
@@ -32,21 +32,21 @@ class Obstacle:
 
 
 @dataclass(frozen=True, slots=True)
-class Overtakings:
-    """Overtakings is the history of one filter's moves to the front."""
+class Reorderings:
+    """Reorderings is the history of one filter's moves to the front."""
 
     times_ms: tuple[int, ...] = ()
     yielded_to: frozenset[int] = frozenset()
     """The filter stays behind the programs with these IDs. It is empty if the filter may move."""
 
-    def facing(self, programs: Collection[int], now_ms: int) -> "Overtakings":
+    def facing(self, programs: Collection[int], now_ms: int) -> "Reorderings":
         """Return the history after finding these programs in front. The filter moves unless it has then yielded."""
         if self.yielded_to.issuperset(programs):
             return self
-        recent = tuple(time_ms for time_ms in self.times_ms if now_ms - time_ms < OVERTAKINGS_WITHIN_MS)
-        if len(recent) >= OVERTAKINGS_MAX:
+        recent = tuple(time_ms for time_ms in self.times_ms if now_ms - time_ms < REORDERINGS_WITHIN_MS)
+        if len(recent) >= REORDERINGS_MAX:
             return replace(self, yielded_to=frozenset(programs))
-        return Overtakings((*recent, now_ms))
+        return Reorderings((*recent, now_ms))
 
 
 def suspects(

@@ -39,20 +39,20 @@ class FollowedConnections:
         services, found = self._directory().services, dict[tuple[str, str], list[Connection]]()
         self._ages_s = {}
         for slot in compress(count(), memoryview(table).cast("I")[::_WORDS].tolist()):
-            _, started, sequence, index, version, kind, node, is_repeated, mishap = _ENTRY.unpack_from(
+            _, started, sequence, index, version, kind, node, is_repeated, error = _ENTRY.unpack_from(
                 table, slot * _ENTRY.size
             )
             age_s = idle_seconds(started, now)
             if age_s < HANDSHAKE_S:
                 continue
-            connection = Connection(slot, node, age_s, bool(is_repeated), mishap == _SYN_REFUSED)
+            connection = Connection(slot, node, age_s, bool(is_repeated), error == _SYN_REFUSED)
             # The numbers are read first, so an unchanged version proves that they are this connection's.
             numbers, path = self._maps["sequences"][index], self._maps["returns"][index]
             if path.word >> VERSION_SHIFT & 0x1FFF != version or not flags_of(path.word) & flags()["used"]:
-                connection = connection._replace(is_forgotten=mishap != _SYN_IGNORED)
+                connection = connection._replace(is_forgotten=error != _SYN_IGNORED)
             elif flags_of(path.word) & (flags()["answered"] | flags()["established"]):
                 first = socket.ntohl(sequence) + 1
-                connection = _accepted(connection, path, numbers, first, started, mishap == _CONNECTION_RESET)
+                connection = _accepted(connection, path, numbers, first, started, error == _CONNECTION_RESET)
             service, kind = divmod(kind, len(KINDS))
             if service < len(services):
                 found.setdefault((services[service], KINDS[kind]), []).append(connection)

@@ -156,7 +156,7 @@ class _Round:
     ) -> None:
         self._tables, self._clients, self._arrived_s, self._since_s = tables, clients, arrived_s, since_s
         # A flow that is silent from now on gets a probe. The rounds in between would only repeat that for idle ones.
-        self._starts_anew = since_s >= SETTLED_S or not paused_s
+        self._is_fresh_start = since_s >= SETTLED_S or not paused_s
         # Many flows make the rounds long. Each kind of probe must still have its tries before the next kind is added.
         self._tried_s = min(since_s, paused_s) if since_s < FIRST_ROUNDS_S else since_s
         self._is_routed = "sources" in tables.program.maps
@@ -206,7 +206,7 @@ class _Round:
         if not is_open_tcp or not self._is_own(listener, source):
             return False, math.inf, -math.inf
         is_new = self._arrived_s is not None and self._held_since_s(listener, source) >= self._arrived_s - 1
-        adopts = is_new and (self._starts_anew or not was_watched)
+        adopts = is_new and (self._is_fresh_start or not was_watched)
         is_watched, is_unheard = adopts or was_watched, adopts or (was_watched and has_first_stamp)
         silence_s = silence_before_probe_s(bits, is_watched, is_unheard, listener not in timeouts_s, self._patience)
         # A half-open flow expires while it is left alone for TIME-WAIT, so a watched one counts until it is closed.

@@ -13,7 +13,7 @@ from gale.dataplane.encoding.address import packed
 from gale.dataplane.flows.client_resets import ClientResets, Destination, stale_acks
 from gale.dataplane.flows.entry_state import handshake_ack
 from gale.dataplane.flows.live_tables import FlowTables
-from gale.dataplane.flows.stalled_openings import AT_ONCE
+from gale.dataplane.flows.stalled_connects import AT_ONCE
 from gale.dataplane.flows.table import idle_seconds
 from gale.linux.bpf import jiffies
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import structlog
 
-from gale.core.machine.filter_order import Obstacle, Overtakings
+from gale.core.machine.filter_order import Obstacle, Reorderings
 from gale.errors import GaleError
 from gale.linux.bpf import tcx
 from gale.linux.bpf.by_id import program_name
@@ -52,7 +52,7 @@ class FilterOrder:
 
     def __init__(self, pin_folder: Path | None = None) -> None:
         self._pin_folder = pin_folder
-        self._overtakings: dict[tuple[str, ...], Overtakings] = {}
+        self._reorderings: dict[tuple[str, ...], Reorderings] = {}
         self._seen: dict[tuple[int, str], tcx.ProgramList] = {}
         self.is_moving = False
         """This is set if the last call of `restore` has moved filters, so that the next one should follow soon."""
@@ -74,7 +74,7 @@ class FilterOrder:
         indexes = {link.name: link.index for link in links if link}
         hooks = {own: (indexes[own.interface], own.direction) for own in by_priority if own.interface in indexes}
         self._seen = {hook: listed for hook in set(hooks.values()) if (listed := tcx.programs(*hook))}
-        self._overtakings = {own.key: self._overtakings.get(own.key, Overtakings()) for own in hooks}
+        self._reorderings = {own.key: self._reorderings.get(own.key, Reorderings()) for own in hooks}
         self.is_moving = False
         repairs, obstacles, moves = list[str](), list[Obstacle](), 0
         for own, hook in hooks.items():
@@ -92,7 +92,7 @@ class FilterOrder:
                     kind = own.name.partition(":")[0]
                     repairs.append(f"{own.interface}: {_describe(programs[0])} ran before the filter {kind}")
             else:
-                insists = bool(self._overtakings[own.key].yielded_to)
+                insists = bool(self._reorderings[own.key].yielded_to)
                 obstacles += [Obstacle(own.interface, _describe(other), insists) for other in programs]
         self.obstacles = tuple(dict.fromkeys(obstacles))
         return repairs
@@ -100,8 +100,8 @@ class FilterOrder:
     def _may_overtake(self, own: OwnFilter, programs: list[Filter]) -> bool:
         if not programs:
             return True
-        history = self._overtakings[own.key].facing([other.program for other in programs], int(time.monotonic() * 1000))
-        self._overtakings[own.key] = history
+        history = self._reorderings[own.key].facing([other.program for other in programs], int(time.monotonic() * 1000))
+        self._reorderings[own.key] = history
         return not history.yielded_to
 
     def _move(self, own: OwnFilter, hook: TcHook, entry: Filter) -> bool:

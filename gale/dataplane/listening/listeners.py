@@ -231,23 +231,27 @@ def _numbered(
     successors = {entry.previous: entry for entry in served.values()}
     unserved = {}
     for number, entry in retained.items():
-        heir = successors.get(number)
+        successor = successors.get(number)
         if entry.named:  # Its flows continue for as long as its service stays at this destination.
-            heir = named.get((entry.key, entry.service), wanted.get(entry.key))
-            heir = heir if heir and (heir.service, heir.mode) == (entry.service, "l4") else None
-        elif heir:  # A service that has got names keeps the flows that it had before.
-            heir = named.get((entry.key, entry.service), heir)
+            successor = named.get((entry.key, entry.service), wanted.get(entry.key))
+            successor = (
+                successor if successor and (successor.service, successor.mode) == (entry.service, "l4") else None
+            )
+        elif successor:  # A service that has got names keeps the flows that it had before.
+            successor = named.get((entry.key, entry.service), successor)
         if number not in reclaimed:
-            unserved[number] = _retired(entry, heir, floating.get(entry.address, _NOT_A_FLOATING_ADDRESS)[0])
+            unserved[number] = _retired(entry, successor, floating.get(entry.address, _NOT_A_FLOATING_ADDRESS)[0])
     return Directory(served | unserved, reclaimed, services)
 
 
-def _retired(entry: ListenerEntry, heir: ListenerEntry | None, floating: int) -> ListenerEntry:
-    """Return a listener that is no longer served. Its flows belong to the service of `heir`, or else to none."""
-    if heir is None or heir.is_placeholder:
+def _retired(entry: ListenerEntry, successor: ListenerEntry | None, floating: int) -> ListenerEntry:
+    """Return a listener that is no longer served. Its flows belong to the service of `successor`, or else to none."""
+    if successor is None or successor.is_placeholder:
         return replace(entry, service=NO_SERVICE, floating=floating)
-    idle_timeout_s = (heir if heir.mode == "l4" else entry).idle_timeout_s if entry.mode == "l4" else 0
-    return replace(entry, service=heir.service, access=heir.access, idle_timeout_s=idle_timeout_s, floating=floating)
+    idle_timeout_s = (successor if successor.mode == "l4" else entry).idle_timeout_s if entry.mode == "l4" else 0
+    return replace(
+        entry, service=successor.service, access=successor.access, idle_timeout_s=idle_timeout_s, floating=floating
+    )
 
 
 def match_unchanged(

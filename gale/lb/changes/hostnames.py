@@ -103,13 +103,13 @@ class HostnameLookups(Feature):
             self._outdated.update(self._trackers)
         self._event_seen = state.last_event
         for name in self._outdated - self._running.keys():
-            self._trackers[name].hasten(RELOAD_PAUSE_MS)
+            self._trackers[name].look_up_sooner(RELOAD_PAUSE_MS)
         self._outdated.intersection_update(self._running)
         for node_name, _ in self._health.check_reasons:
             if node := state.nodes.get(node_name):
                 for address in (node.info.address, node.info.address6):
                     for name in state.shared.hostnames_by_address.get(address, ()):
-                        self._trackers[name].hasten(FAILING_PAUSE_MS)
+                        self._trackers[name].look_up_sooner(FAILING_PAUSE_MS)
 
     def _track_names(self, state: ClusterState) -> None:
         """Track the names of a new configuration. It may also have changed which addresses are usable."""

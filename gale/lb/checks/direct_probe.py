@@ -27,19 +27,19 @@ from gale.types import NextHopStatus
 PORT = LOWEST - 1
 _RST = 0x04
 
-Way = tuple[NextHopStatus, Sequence[str]]
-"""A Way is the next hop to a node, and the sources of its tunnels if they come from `forwarding.tunnel_source`."""
+NodePath = tuple[NextHopStatus, Sequence[str]]
+"""A NodePath is the next hop to a node, and the sources of its tunnels if they come from `forwarding.tunnel_source`."""
 
 
-class DirectWays:
-    """DirectWays finds out how clients' packets get to a node, or how they would if it were not out."""
+class DirectPaths:
+    """DirectPaths finds out how clients' packets get to a node, or how they would if it were not out."""
 
     def __init__(self, programs: Callable[[], BpfDataplane], settings: Callable[[], DataplaneSettings]) -> None:
         self._programs, self._settings = programs, settings
         self._tunnel_sources: dict[tuple[int, int], Sequence[str]] = {}  # These outlast a node's entry in the maps.
 
-    def find(self, number: int, address: str, is_out: bool) -> Way | None:
-        """Return the way to a node. If it is not in the maps, there is one only if these probes have taken it out."""
+    def find(self, number: int, address: str, is_out: bool) -> NodePath | None:
+        """Return the path to a node. If it is not in the maps, there is one only if these probes have taken it out."""
         nodes, key = self._programs().nodes, (number, ip_version(address))
         hop = next((hop for hop in nodes.reached(number) if hop.address == address), None)
         if hop:

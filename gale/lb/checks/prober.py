@@ -11,7 +11,7 @@ from gale.core.health.checks.tally import CheckTarget
 from gale.core.health.checks.tracker import HealthTracker
 from gale.core.text.host_port import host_of
 from gale.dataplane.encoding.packets import ACK
-from gale.lb.checks.direct_probe import DirectProbe, Way
+from gale.lb.checks.direct_probe import DirectProbe, NodePath
 from gale.lb.checks.syn_probe import ask_for_options
 from gale.lb.loop.local import LocalLoadBalancer
 from gale.net.probe import Result, probe
@@ -25,7 +25,7 @@ class Prober:
     """A Prober sends real probes, for the health checks and for outlier detection.
 
     `sources` returns this load balancer's current addresses. `source_for` takes the address of a node and the source
-    address of the target, and returns the source address to use. `find_way` is `DirectWays.find`.
+    address of the target, and returns the source address to use. `find_path` is `DirectPaths.find`.
     """
 
     def __init__(
@@ -34,13 +34,13 @@ class Prober:
         health: HealthTracker,
         sources: Callable[[], OwnSources],
         source_for: Callable[[str, str], str] = lambda _address, source: source,
-        find_way: Callable[[int, str, bool], Way | None] = lambda *_: None,
+        find_path: Callable[[int, str, bool], NodePath | None] = lambda *_: None,
     ) -> None:
         self._lb = lb
         self._health = health
         self._sources = sources
         self._source_for = source_for
-        self._find_way = find_way
+        self._find_path = find_path
         self._direct = DirectProbe()
         self._source_ports: dict[str, SourcePorts] = {}  # by source address
         self._service_ports = set[int]()
@@ -78,9 +78,9 @@ class Prober:
         if node is None or node.info.address in map(host_of, state.load_balancers):
             return Result(skipped=True)  # A load balancer's machine does not treat the probe like a client's packet.
         is_out = target in self._health.blocked_paths.at_fault
-        if (way := self._find_way(node.number, target.address, is_out)) is None:
+        if (path := self._find_path(node.number, target.address, is_out)) is None:
             return Result(skipped=True)  # Without a next hop, the packets of clients are not sent there either.
-        hop, prefix = way[0], way[1] if target.mode == "l3" else ()
+        hop, prefix = path[0], path[1] if target.mode == "l3" else ()
         source = random.choice(prefix) if prefix else own.address6 if ":" in target.address else own.address
         result = await self._direct.ask(target, hop, source, timeout_s)
         if prefix and result.problem:

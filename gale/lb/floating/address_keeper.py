@@ -22,7 +22,7 @@ from gale.core.floating.address_state import (
     transition,
 )
 from gale.core.floating.assignment import CLAIMED, assignment
-from gale.core.floating.claims import is_beaten
+from gale.core.floating.claims import is_outranked
 from gale.core.floating.own_standing import KnownReaches
 from gale.core.floating.pair import Partner
 from gale.core.floating.reach import Claim
@@ -67,7 +67,7 @@ class AddressKeeper:
             here = here._replace(quorum=False)
         answered = self._search(here)
         for local in self._addresses.all:
-            local.logged = self._read_log(local)._replace(is_beaten=self._is_beaten(local, here))
+            local.logged = self._read_log(local)._replace(is_outranked=self._is_outranked(local, here))
             probe = None if answered is None else self._probe(local, here, local.number in answered, ineligible)
             self._change(local, transition(local.state, here, local.logged, probe), here.now_ms)
 
@@ -85,12 +85,12 @@ class AddressKeeper:
         reach = self._reaches.by_name.get(holder)
         return reach is None or Claim(local.number) in reach.claims  # A claim without details predates the split.
 
-    def _is_beaten(self, local: LocalAddress, here: Situation) -> bool:
+    def _is_outranked(self, local: LocalAddress, here: Situation) -> bool:
         if not local.state.has_claim(here.now_ms) or not (own := local.state.claim(local.number, here)):
             return False
         reaches = ((name, reach) for name, reach in self._reaches.by_name.items() if name != self._lb.address)
         others = {name: claim for name, reach in reaches if (claim := reach.claim_of(local.number))}
-        return is_beaten(own, others, self._holder(local))
+        return is_outranked(own, others, self._holder(local))
 
     def extend_leases(self, now_ms: int) -> None:
         """Write extended leases to the data plane at once, so that they need no step. All other changes need one."""
@@ -144,7 +144,7 @@ class AddressKeeper:
         elif new is Role.CLAIMING:
             log.info("the quorum is back: this load balancer asks to keep an address", address=name)
         elif old in (Role.STANDING_IN, Role.CLAIMING) and new not in (Role.LEASED, Role.LEFT_TO_KERNEL):
-            why = {"reason": "another one has the better claim"} if local.logged.is_beaten else {}
+            why = {"reason": "another one has the better claim"} if local.logged.is_outranked else {}
             log.info("this load balancer no longer answers for an address", address=name, **why)
         else:
             log.debug("the state of an address has changed", address=name, before=old.value, after=new.value)

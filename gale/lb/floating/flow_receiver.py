@@ -45,10 +45,10 @@ MIRROR_BLOCKED = Condition(
 
 def split_batch(flows: SharedFlows) -> Iterator[SharedFlows]:
     """Split a batch into parts that take only a few milliseconds each to insert."""
-    yield replace(flows, strays=b"")
+    yield replace(flows, pinned=b"")
     size = PINNED_PER_PART * SHARED_PINNED_SIZE
-    for start in range(0, len(flows.strays), size):
-        yield SharedFlows({}, b"", strays=flows.strays[start : start + size])
+    for start in range(0, len(flows.pinned), size):
+        yield SharedFlows({}, b"", pinned=flows.pinned[start : start + size])
 
 
 def _next_read_ms(message: FlowSyncMessage, peer_clock: PeerClock, now_ms: int) -> int:

@@ -8,7 +8,7 @@ from gale.core.conditions import Condition
 from gale.core.config.service import split_port
 from gale.core.config.shared_config import Service, SharedConfig
 from gale.core.health.checks.tracker import HealthTracker
-from gale.core.machine.bypass import at_ports_of, has_never_served, is_ready, rivalled, with_bypasses
+from gale.core.machine.bypass import at_ports_of, has_never_served, is_ready, with_bypasses, with_local_listeners
 from gale.core.machine.hosts import Host
 from gale.core.state.cluster_state import ClusterState
 from gale.core.text.listing import join_some
@@ -64,7 +64,7 @@ class Bypasses(Feature):
         serving = [old for old in self._services if not old.bypass and self._programmed.attached]
         if never_served := self._never_served(state, shared, {service.name for service in serving}):
             host = self._host()
-            found = rivalled(never_served, shared, state, host)
+            found = with_local_listeners(never_served, shared, state, host)
             new |= found - at_ports_of(never_served if found else [], serving, host)
         self._new = [service for service in shared.services if service.name in new and service.mode == "l4"]
         self._shared, self._polled = shared, "due"
@@ -96,7 +96,7 @@ class Bypasses(Feature):
         if (host, unready) == self._polled:
             return
         self._polled = (host, unready) if requested or unready else None
-        listened = rivalled([*requested, *self._new], shared, state, host) if self._polled else set()
+        listened = with_local_listeners([*requested, *self._new], shared, state, host) if self._polled else set()
         waiting = at_ports_of(self._new, unready, host) & listened
         kept = waiting | {service.name for service in unready}  # The other program may only be restarting.
         self._new = [service for service in self._new if service.name in kept]

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from gale.contracts import Clock
 from gale.core.conditions import Condition, Severity
-from gale.core.flows.syn_floods import SHARED_PORTS, Sighting, next_sightings
+from gale.core.flows.syn_floods import SHARED_PORTS, FloodPeriod, next_floods
 from gale.lb.loop.feature import Feature
 from gale.types import LocalStatus
 
@@ -24,19 +24,19 @@ class SynFloodMonitor(Feature):
     def __init__(self, services_over_limit: Callable[[], Collection[str]], clock: Clock) -> None:
         super().__init__(clock)
         self._services_over_limit = services_over_limit
-        self._sightings: dict[str, Sighting] = {}
+        self._floods: dict[str, FloodPeriod] = {}
         self._polls = self.add_job(self._poll, POLL_MS)
 
     def _poll(self) -> None:
-        self._sightings = next_sightings(self._sightings, self._services_over_limit(), self._clock.monotonic_ms())
+        self._floods = next_floods(self._floods, self._services_over_limit(), self._clock.monotonic_ms())
         self._conditions.report_all(SYN_FLOOD, map(_condition, self._flooded()))
-        self._polls.keep_pace(POLL_MS if self._sightings else 0)
+        self._polls.keep_pace(POLL_MS if self._floods else 0)
 
     def status(self, status: LocalStatus) -> LocalStatus:
         return replace(status, flooded=self._flooded())
 
     def _flooded(self) -> tuple[str, ...]:
-        return tuple(sorted(service for service, sighting in self._sightings.items() if sighting.is_flood))
+        return tuple(sorted(service for service, flood in self._floods.items() if flood.is_flood))
 
 
 def _condition(service: str) -> Condition:

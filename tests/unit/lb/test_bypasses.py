@@ -7,7 +7,7 @@ import pytest
 
 from gale.core.config.service import Member
 from gale.core.config.shared_config import Service
-from gale.core.machine.bypass import rivalled, with_bypasses
+from gale.core.machine.bypass import with_bypasses, with_local_listeners
 from gale.core.machine.hosts import Host
 from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.dataplane.listening.directory import service_tag
@@ -78,7 +78,7 @@ async def test_the_wait_outlasts_a_restart_of_the_other_program(machine):
 async def test_a_local_member_does_not_get_clients_without_its_check(bound, member_port, expected):
     box = await Box().routing(NodeInfo("local", OWN))
     service = Service("db", 8080, 8080, (FLOATING,), nodes=(Member("local", member_port),))
-    found = rivalled([service], replace(SHARED, services=(service,)), box.consensus.state, host(*bound))
+    found = with_local_listeners([service], replace(SHARED, services=(service,)), box.consensus.state, host(*bound))
     assert bool(found) == expected
 
 
@@ -92,5 +92,5 @@ async def test_a_local_member_counts_as_the_listener_of_a_requested_bypass():
     box = await Box().routing(NodeInfo("local", OWN))
     service = Service("api", 8080, 8080, (FLOATING,), nodes=(Member("local"),), bypass=True)
     shared, state = replace(SHARED, services=(service,)), box.consensus.state
-    assert rivalled([service], shared, state, host("::")) == {"api"}
-    assert not rivalled([service], shared, state, host(OWN))
+    assert with_local_listeners([service], shared, state, host("::")) == {"api"}
+    assert not with_local_listeners([service], shared, state, host(OWN))

@@ -43,8 +43,8 @@ class BackupWaits:
         if choice.member and now_ms - self._since_ms[service.name] < state.shared.health.checks_timeout_ms:
             # This move is for good. The backup may be back at once, or the next member may be about to fail as well.
             successors = (member for member in state.members_of(service) if member.priority == choice.waiting)
-            is_way_back = (choice.waiting or 0) < choice.priority
-            if is_way_back or not any(self._needs_ms(state, member, now_ms) for member in successors):
+            is_failback = (choice.waiting or 0) < choice.priority
+            if is_failback or not any(self._needs_ms(state, member, now_ms) for member in successors):
                 return False
         return all(now_ms >= self._deadline_ms(state, service, member, now_ms) for member in awaited)
 

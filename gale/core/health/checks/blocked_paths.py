@@ -83,11 +83,11 @@ class BlockedPaths:
             keeps_failing = tally.verdict == DOWN and tally.failed >= needed.get(path, 1)
             port_is_open = control in tallies and tallies[control].passed >= INITIAL_PROBES
             lacks_ipv6 = path.address != control.address and cause_of(tally.reason) == REFUSED
-            is_singled_out = lone_failures >= LONE_FAILURES or lacks_ipv6
+            fails_alone = lone_failures >= LONE_FAILURES or lacks_ipv6
             if path in already_blocked or (keeps_failing and port_is_open):
-                if path in already_blocked or is_singled_out or path.source not in floating_sources:
+                if path in already_blocked or fails_alone or path.source not in floating_sources:
                     self.at_fault.add(path)
-                self.reasons[path] = _describe_blocked_path(path, tally.reason, is_singled_out)
+                self.reasons[path] = _describe_blocked_path(path, tally.reason, fails_alone)
                 self.nodes.add(plan.subjects[path][0][0])
         for path in (path for path in self.direct.named if path in plan.subjects and tallies[path].reason):
             name = plan.subjects[path][0][0]
@@ -131,9 +131,9 @@ def _control_of(path: CheckTarget, plan: CheckPlan) -> CheckTarget:
     return CheckTarget(plan.nodes[name].info.address, path.check)
 
 
-def _describe_blocked_path(path: CheckTarget, problem: str, is_singled_out: bool) -> str:
+def _describe_blocked_path(path: CheckTarget, problem: str, fails_alone: bool) -> str:
     remedy = "allow that source in the node's firewall"
-    if not is_singled_out:
+    if not fails_alone:
         remedy = "no other node answers that source, so check the network from this load balancer too"
     elif ":" in path.address:
         remedy += ", and let its server listen on IPv6"

@@ -360,12 +360,12 @@ class HealthTracker:
             # With `fall = 1`, the verdict comes before the next review can see whether all other members fail too.
             if self._policy.fail_open and any(tally.fall for tally in tallies):
                 self._fail_open.kept.add(subject)
-        rivalry = self._primaries.review(state, self.plan, self.tallies, subject)
-        reason = self._first_reason(node, key) or rivalry
+        primary_conflict = self._primaries.review(state, self.plan, self.tallies, subject)
+        reason = self._first_reason(node, key) or primary_conflict
         self._set_reason(subject, node.info, reason)
         kept = subject in self._fail_open.kept
         if key != MACHINE:
-            status = DOWN if rivalry else UP if kept else tallies[0].verdict
+            status = DOWN if primary_conflict else UP if kept else tallies[0].verdict
             if stays_out(state, self._me, self.plan, self.tallies, subject):
                 status = BLOCKED
             status = self._data_path_status(state, node, key) or status

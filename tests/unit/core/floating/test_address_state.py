@@ -131,7 +131,7 @@ def test_a_machine_that_was_cut_off_claims_only_if_it_has_served_a_client_since(
 @pytest.mark.parametrize(("facts", "role"), [({"quorum": True}, Role.STANDBY), ({"probe": ANSWER}, Role.SEARCHING)])
 def test_a_stand_in_with_the_worse_claim_gives_up_as_soon_as_the_other_one_can_take_its_clients(facts, role):
     machine = stand_in(size=2)
-    machine.logged = Logged(is_beaten=True)
+    machine.logged = Logged(is_outranked=True)
     assert machine.run(LONG_MS) is Role.STANDING_IN
     assert (machine.run(**facts), machine.answers, machine.supports_leader) == (role, False, True)
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gale.core.floating.claims import ServedClients, beats, is_beaten
+from gale.core.floating.claims import ServedClients, beats, is_outranked
 from gale.core.floating.reach import UNLIMITED, Claim
 
 HOUR, SPLIT = 3_600_000, 12_000
@@ -32,7 +32,7 @@ def test_both_sides_name_the_same_winner(holder, standby, winner):
     claims = {"holder": Claim(0, **{"age_ms": HOUR} | holder), "standby": Claim(0, SPLIT, **standby)}
     for name, own in claims.items():
         others = {other: claim for other, claim in claims.items() if other != name}
-        assert is_beaten(own, others, "holder") is (name != winner)
+        assert is_outranked(own, others, "holder") is (name != winner)
 
 
 times = st.integers(0, 20_000) | st.just(UNLIMITED - 1)

@@ -4,7 +4,7 @@ import pytest
 
 from gale.core.config.service import Service, read_service
 from gale.core.config.speaks_first import cookie_warning
-from gale.core.flows.syn_floods import Sighting, next_sightings
+from gale.core.flows.syn_floods import FloodPeriod, next_floods
 
 
 def service(**keys: object) -> Service:
@@ -32,10 +32,10 @@ def test_always_gets_a_warning_if_the_server_speaks_first(keys: dict[str, object
 
 def reported(looks: str) -> str:
     """Return for each look, half a second apart, whether a flood is reported. A + is a look above the limit."""
-    sightings: dict[str, Sighting] = {}
+    sightings: dict[str, FloodPeriod] = {}
     result = ""
     for number, look in enumerate(looks):
-        sightings = next_sightings(sightings, ["web"] if look == "+" else [], 500 * number)
+        sightings = next_floods(sightings, ["web"] if look == "+" else [], 500 * number)
         result += "F" if any(sighting.is_flood for sighting in sightings.values()) else "."
     return result
 

@@ -1,14 +1,14 @@
 """Tests when gale overtakes another program, and which of those that stay in front it reports."""
 
-from gale.core.machine.filter_order import OVERTAKINGS_MAX, OVERTAKINGS_WITHIN_MS, Obstacle, Overtakings, suspects
+from gale.core.machine.filter_order import REORDERINGS_MAX, REORDERINGS_WITHIN_MS, Obstacle, Reorderings, suspects
 
 SIDES = ("public", "private")
 
 
-def after_a_fight() -> Overtakings:
+def after_a_fight() -> Reorderings:
     """Each round has another ID, because the other program may be loaded anew whenever it attaches."""
-    history = Overtakings()
-    for number in range(OVERTAKINGS_MAX):
+    history = Reorderings()
+    for number in range(REORDERINGS_MAX):
         history = history.facing([number], 1_000 * number)
         assert not history.yielded_to
     return history.facing([77], 10_000)
@@ -16,18 +16,18 @@ def after_a_fight() -> Overtakings:
 
 def test_gale_yields_to_a_program_for_as_long_as_that_stays() -> None:
     assert after_a_fight().yielded_to == {77}
-    assert after_a_fight().facing([77], 100 * OVERTAKINGS_WITHIN_MS).yielded_to == {77}
+    assert after_a_fight().facing([77], 100 * REORDERINGS_WITHIN_MS).yielded_to == {77}
 
 
 def test_another_program_is_overtaken_once_the_fight_is_long_past() -> None:
     assert after_a_fight().facing([78], 20_000).yielded_to == {78}
-    assert not after_a_fight().facing([78], OVERTAKINGS_WITHIN_MS).yielded_to
+    assert not after_a_fight().facing([78], REORDERINGS_WITHIN_MS).yielded_to
 
 
 def test_a_program_that_is_restarted_now_and_then_is_always_overtaken() -> None:
-    history = Overtakings()
+    history = Reorderings()
     for number in range(10):
-        history = history.facing([77], number * OVERTAKINGS_WITHIN_MS // 2)
+        history = history.facing([77], number * REORDERINGS_WITHIN_MS // 2)
         assert not history.yielded_to
 
 

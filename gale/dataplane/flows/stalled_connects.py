@@ -24,8 +24,8 @@ GIVE_UP_S = 20.0  # After CONNECT_TIMEOUT, which is ten seconds, the packet path
 AT_ONCE = 256  # Each call prompts at most this many clients, so that the event loop is not held up.
 
 
-class StalledOpenings:
-    """StalledOpenings finds the connections that wait for their node in one set of maps."""
+class StalledConnects:
+    """StalledConnects finds the connections that wait for their node in one set of maps."""
 
     def __init__(self, tables: FlowTables) -> None:
         self._tables = tables
