@@ -144,10 +144,10 @@ def require_lasting(wrong: Callable[[], str | None]) -> None:
 def restore(pair: Pair) -> None:
     """Repair everything, and wait until the first machine has the address and the scripts have said so."""
     plug_first(pair, True)
+    product = pair.product
+    product.start_all()  # This comes first, because a boot closes all sockets of a machine.
     for name in PAIR:
         pair.start_program(name)
-    product = pair.product
-    product.start_all()
 
     def wrong() -> str | None:
         seen = observe(pair)
