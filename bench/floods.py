@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from statistics import median, quantiles
 
@@ -21,7 +20,7 @@ from tests.support import helpers
 from tests.support.attacker import Attacker
 from tests.support.clients import OperatorFeed, run_operators
 from tests.support.labs import lenient_lab
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S
 
 MEMORY = Path("/dev/shm/gale-bench")
 """The journals are kept here, because a virtual disk can become slow whenever all cores are busy."""
@@ -55,7 +54,7 @@ def operated_cluster(prefix: str) -> Iterator[OperatedCluster]:
         with lab.watch(0.1, local=True) as watch:
             leader = helpers.leader(lab, watch, within_s=STARTS_WITHIN_S)
         with run_operators(lab, [NODE], names=[leader], interval_s=0.01, keep=True) as calls:
-            until(partial(helpers.missing_commit, calls), STARTS_WITHIN_S)
+            calls.wait_for_commit()
             yield OperatedCluster(lab, leader, calls)
 
 
@@ -71,7 +70,7 @@ def measure(flood: Flood, first: OperatedCluster, second: OperatedCluster, quick
         ended_s = time.monotonic()
         for role, cluster in (("flooded", flooded), ("control", control)):
             # A command that the flood has held up must count, even if it ends later.
-            until(partial(helpers.missing_commit, cluster.calls, ended_s), STARTS_WITHIN_S)
+            cluster.calls.wait_for_commit(ended_s)
             calls = [call for call in cluster.calls.all if began_s <= call.began_s < ended_s]
             took_ms[role] += [1_000 * call.took_s for call in calls]
             failed += sum(call.error is not None for call in calls)

@@ -4,6 +4,7 @@ Building a lab takes seconds, so tests that ask for the same options share one.
 """
 
 from collections.abc import Generator, Iterator
+from pathlib import Path
 
 import pytest
 
@@ -11,8 +12,10 @@ from e2e.faults.results import LATEST, Results
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from tests.support import machine
+from tests.support.disasters import Server
 from tests.support.faults import HostFaults
 from tests.support.labs import CLUSTER, Labs, lab_prefix
+from tests.support.machines import empty_machines
 
 RESULTS = pytest.StashKey[Results]()
 HAS_FAILED = pytest.StashKey[bool]()
@@ -68,6 +71,13 @@ def faults(lab: Lab) -> Iterator[HostFaults]:
     faults = HostFaults(lab)
     yield faults
     faults.repair()
+
+
+@pytest.fixture
+def machines(lab: Lab, tmp_path: Path) -> Iterator[list[Server]]:
+    """Yield the empty machines of the lab BARE."""
+    with empty_machines(lab, tmp_path, Server) as made:
+        yield made
 
 
 @pytest.fixture(scope="session")

@@ -15,17 +15,17 @@ import pytest
 
 from gale.core.floating.address_calls import LAST_WORD_MS, SILENT_PEER_MS, TIMEOUT_S
 from gale_lab.cluster import Lab
-from gale_lab.processes import namespace_command, run_command
 from tests.support.commands import run
 from tests.support.connections import answering, is_answered, service_endpoint
 from tests.support.ctl import Ctl
-from tests.support.floating import holder, wait_for_holder
+from tests.support.faults import HostFaults
+from tests.support.floating import holder, move_address, wait_for_holder
 from tests.support.helpers import others
 from tests.support.labs import lenient_lab
 from tests.support.listed_nodes import edit, mismatch
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = [pytest.mark.thorough("a lab with a provider's API"), pytest.mark.discards]
+pytestmark = [pytest.mark.release, pytest.mark.discards]
 
 OPTIONS = lenient_lab(nodes=1, agentless=True, floating=True, far_mtu=1500)
 PAIR = replace(OPTIONS, load_balancers=2)
@@ -84,16 +84,13 @@ def command_key(lab: Lab) -> str:
 @pytest.fixture
 def provider(lab: Lab) -> Iterator[Provider]:
     ports = ", ".join(f'"{lab.topology.port(lb, "public")}"' for lb in lab.topology.lbs)
-    chain = f"type filter hook forward priority 0; iifname {{ {ports} }} oifname {{ {ports} }} drop;"
-    nft = namespace_command(lab.topology.switch_namespace, ["nft", "-f", "-"])
-    run_command(nft, f"table bridge provider {{\nchain isolate {{ {chain} }}\n}}\n")
+    HostFaults(lab).drop_frames(f"iifname {{ {ports} }} oifname {{ {ports} }}")
     run(lab, ROUTER, "sysctl -w net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.public.send_redirects=0")
     provider = Provider(lab)
     with answering(lab, ROUTER, PORT, provider.answer):
+        table = f"[public_interface]\n{command_key(lab)}"
         for name in others(lab):
-            edit(
-                lab, lambda text: text.replace("[public_interface]\n", f"[public_interface]\n{command_key(lab)}"), name
-            )
+            edit(lab, lambda text: text.replace("[public_interface]\n", table), name)
         provider.await_served(wait_for_holder(lab))
         yield provider
 
@@ -112,11 +109,6 @@ def await_problem(lab: Lab, name: str, words: str) -> None:
     until(missing, 40, 0.2)
 
 
-def move(lab: Lab, name: str) -> None:
-    Ctl.of(lab, name)("address move", service_endpoint(lab)[0], lab.topology.instance(name).private)
-
-
-@pytest.mark.release
 @pytest.mark.lab(PAIR)
 def test_the_route_follows_a_restart_and_a_power_loss(lab: Lab, provider: Provider) -> None:
     first = holder(lab)
@@ -134,15 +126,14 @@ def test_the_route_follows_a_restart_and_a_power_loss(lab: Lab, provider: Provid
     provider.await_served(first)
 
 
-@pytest.mark.release
 def test_the_holder_repeats_its_call_after_a_late_one_of_another_machine(lab: Lab, provider: Provider) -> None:
     first = holder(lab)
     second = others(lab, first)[0]
     provider.delayed[second] = late = threading.Event()
     before = len(provider.arrived)
-    move(lab, second)
+    move_address(lab, second)
     until(lambda: mismatch(provider.events_of(second, before), ["gained"]), 10)
-    move(lab, first)
+    move_address(lab, first)
     provider.await_served(first)
     assert provider.events_of(second, before) == ["gained"], "its next call has to wait"
     late.set()
@@ -151,7 +142,6 @@ def test_the_holder_repeats_its_call_after_a_late_one_of_another_machine(lab: La
     assert provider.applied[-1] == (first, "gained")
 
 
-@pytest.mark.release
 @pytest.mark.lab(PAIR)
 def test_the_route_is_repaired_after_a_partition_with_two_holders(lab: Lab, provider: Provider, faults) -> None:
     first = holder(lab)
@@ -165,12 +155,11 @@ def test_the_route_is_repaired_after_a_partition_with_two_holders(lab: Lab, prov
     provider.await_served(wait_for_holder(lab))
 
 
-@pytest.mark.release
 def test_the_route_is_repaired_after_the_late_call_of_a_machine_that_has_died(lab: Lab, provider: Provider) -> None:
     first = holder(lab)
     second = others(lab, first)[0]
     provider.delayed[second] = late = threading.Event()
-    move(lab, second)
+    move_address(lab, second)
     until(lambda: "its call" if provider.delayed else None, 10)
     lab.kill(second)
     until(lambda: None if holder(lab) not in ("", second) else "a new holder", 20, 0.1)
@@ -180,7 +169,6 @@ def test_the_route_is_repaired_after_the_late_call_of_a_machine_that_has_died(la
     provider.await_served(third, (SILENT_PEER_MS + LAST_WORD_MS) / 1_000 + 5)
 
 
-@pytest.mark.release
 def test_a_failed_call_is_a_problem_and_is_repeated(lab: Lab, provider: Provider) -> None:
     first = holder(lab)
     provider.fails = True
@@ -194,14 +182,13 @@ def test_a_failed_call_is_a_problem_and_is_repeated(lab: Lab, provider: Provider
     await_problem(lab, holder(lab), "")
 
 
-@pytest.mark.release
 @pytest.mark.lab(PAIR)
 def test_a_call_that_hangs_is_ended_and_delays_no_lease(lab: Lab, provider: Provider) -> None:
     first = holder(lab)
     (second,) = others(lab, first)
     provider.delayed[second] = threading.Event()
     before = len(provider.arrived)
-    move(lab, second)
+    move_address(lab, second)
     await_problem(lab, second, "it has not finished yet")
     provider.await_served(second, TIMEOUT_S + 10)
     assert "sh has not ended within 30 s" in lab.log(second)
@@ -209,7 +196,6 @@ def test_a_call_that_hangs_is_ended_and_delays_no_lease(lab: Lab, provider: Prov
     await_problem(lab, second, "")
 
 
-@pytest.mark.release
 @pytest.mark.lab(replace(OPTIONS, load_balancers=1))
 def test_the_only_load_balancer_loses_its_address_by_an_edit_and_not_by_a_restart(lab: Lab, provider: Provider) -> None:
     for end in (lab.stop, lab.kill):

@@ -6,28 +6,19 @@ import time
 import pytest
 
 from gale_lab import view
-from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
 from tests.support import helpers
+from tests.support.clients import assert_no_failures, wait_for_answers
 from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
 from tests.support.floating import wait_for_holder
 from tests.support.labs import LISTED
 from tests.support.listed_nodes import edit
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S, until, until_equal
 
 OPTIONS = LISTED
 pytestmark = pytest.mark.thorough("nodes fail and return")
 CHECKS_TIMEOUT_S = 3.0
-
-
-def phases(watch: StatusFeed, lab: Lab) -> list[dict[str, str]]:
-    return [view.phases(watch.latest[server]) for server in lab.servers if server in watch.latest]
-
-
-def missing_phase(watch: StatusFeed, lab: Lab, node: str, *wanted: str) -> str | None:
-    now = [by_node.get(node, "unknown") for by_node in phases(watch, lab)]
-    return None if len(now) == len(lab.servers) and set(now) <= set(wanted) else f"{node} {wanted}: it is {now}"
 
 
 def list_nodes(lab: Lab, name: str, listed: str) -> None:
@@ -46,17 +37,12 @@ def tables(weights: dict[str, int]) -> str:
 
 def test_one_load_balancer_that_does_not_reach_a_node_removes_nothing(lab: Lab, faults: HostFaults) -> None:
     with lab.watch(interval_s=0.05) as watch:
-        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
+        helpers.wait_routing(lab, watch, within_s=10)
         began_s = time.monotonic()
         standby = helpers.others(lab, wait_for_holder(lab))[0]
         faults.partition([standby], ["node-0", "node-1", "node-2"])
         blind = f"{lab.topology.instance(standby).private}:9090"
-
-        def missed() -> str | None:
-            nodes = Ctl.of(lab).json("node list")
-            return None if all(node["checks"][blind] == 0 for node in nodes) else f"{standby} misses all: {nodes}"
-
-        until(missed, within_s=10)
+        until_equal(lambda: {node["checks"][blind] for node in Ctl.of(lab).json("node list")}, {0}, within_s=10)
         assert not helpers.removed_nodes(watch, began_s, {"node-0", "node-1", "node-2"})
         faults.end_packet_loss()
 
@@ -87,29 +73,30 @@ def test_reloads_one_by_one_cost_no_request(lab: Lab, order: tuple[str, ...]) ->
             list_nodes(lab, name, tables(weights))
             time.sleep(CHECKS_TIMEOUT_S)
 
+    def phases_of_node_2() -> list[str | None]:
+        return [view.phases(report).get("node-2") for report in watch.latest.copy().values()]
+
     def weight() -> int:
         return next(node["weight"] for node in Ctl.of(lab).json("node list") if node["id"] == "node-1")
 
-    failed = [helpers.logged(lab, name, "to=failed") for name in order]
+    failed = [lab.log(name).count("to=failed") for name in order]
     with lab.watch(interval_s=0.05) as watch, lab.traffic(rate=200) as traffic:
-        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
+        helpers.wait_routing(lab, watch, within_s=10)
         # A node without a connection leaves at once, so there must be enough of them for node-2 to get one.
         with lab.traffic(rate=400, concurrency=48, keep=True) as kept:
-            until(lambda: None if sum(t.ok for t in kept.totals.values()) > 400 else "requests", within_s=10)
+            wait_for_answers(kept, 400)
             assert "node-2" in kept.between(0).nodes
             reload_all({"node-0": 1, "node-1": 3})
-            until(lambda: missing_phase(watch, lab, "node-2", "draining"), within_s=5)
+            until_equal(phases_of_node_2, ["draining"] * 3, within_s=5)
             assert weight() == 3
             settled_s = time.monotonic()
-            until(lambda: None if traffic.between(settled_s).ok > 100 else "requests", within_s=10)
+            wait_for_answers(traffic, 100)
             assert "node-2" not in traffic.between(settled_s).nodes
             awaited = "requests on open connections to node-2"
             until(lambda: None if "node-2" in kept.between(settled_s).nodes else awaited, within_s=5)
-        until(lambda: missing_phase(watch, lab, "node-2", "left"), within_s=10)
+        until_equal(phases_of_node_2, ["left"] * 3, within_s=10)
         reload_all({"node-0": 1, "node-1": 1, "node-2": 1})
-        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
+        helpers.wait_routing(lab, watch, within_s=10)
         assert weight() == 1
-    assert [helpers.logged(lab, name, "to=failed") for name in order] == failed
-    for feed in (kept, traffic):
-        assert feed.final is not None
-        assert not feed.final.total.failed, feed.final.total.failures
+    assert [lab.log(name).count("to=failed") for name in order] == failed
+    assert_no_failures(kept, traffic)

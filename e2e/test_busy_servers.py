@@ -3,35 +3,27 @@
 The servers are behind a router. Each has a firewall that leaves gale another sign of life.
 """
 
-import shutil
 import socket
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import pytest
 
 from gale.core.health.checks import silent_members
 from gale_lab.cluster import Lab
 from tests.support import haproxy
-from tests.support.commands import filtered, run
-from tests.support.connections import connect, listen, open_socket, service_endpoint, serving
+from tests.support.commands import filtered, needs, run
+from tests.support.connections import connect, listen, open_socket, server_files, service_endpoint, serving
 from tests.support.labs import lenient_lab
 from tests.support.listed_nodes import await_programs, edit, mismatch, status_page
 from tests.support.timeouts import is_readable
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S, until, until_found
 
 OPTIONS = lenient_lab(load_balancers=2, nodes=5, agentless=True, floating=True, subnets=True)
-pytestmark = [
-    pytest.mark.release,
-    pytest.mark.skipif(
-        not all(map(shutil.which, ("nginx", "apache2", "haproxy", "postfix"))),
-        reason="apt-get install nginx apache2-bin haproxy postfix",
-    ),
-]
+pytestmark = [pytest.mark.release, needs("nginx", "apache2", "haproxy", "postfix")]
 
 PORT, BACKUP = 7000, "node-4"
 ONLY_SYN = "ct state established accept", f"tcp dport {PORT} tcp flags syn / syn,ack accept"
@@ -60,13 +52,7 @@ FILES = {
 
 @contextmanager
 def servers(lab: Lab, logs: Path) -> Iterator[None]:
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(TemporaryDirectory()))
-        folder.chmod(0o755)
-        for name in ("etc", "queue"):
-            (folder / name).mkdir()
-        for name, text in FILES.items():
-            (folder / name).write_text(text.replace("HERE", str(folder)) + "\n")
+    with server_files(FILES) as folder, ExitStack() as stack:
         commands = {
             "nginx": ["nginx", "-e", "stderr", "-c", f"{folder}/nginx.conf"],
             "apache": ["setsid", "apache2", "-d", str(folder), "-f", "apache.conf", "-DFOREGROUND"],
@@ -75,8 +61,7 @@ def servers(lab: Lab, logs: Path) -> Iterator[None]:
         }
         for name, (machine, _, accepted) in SERVERS.items():
             stack.enter_context(serving(lab, machine, commands[name], logs / name))
-            listening = partial(run, lab, machine, f"ss -Hltn sport {PORT}")
-            until(lambda: None if listening() else name, STARTS_WITHIN_S, 0.1)  # noqa: B023
+            until_found(partial(run, lab, machine, f"ss -Hltn sport {PORT}"), name, STARTS_WITHIN_S)
             stack.enter_context(filtered(lab, machine, *accepted, "drop"))
         yield
 

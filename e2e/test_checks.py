@@ -12,7 +12,7 @@ from tests.support.commands import filtered, further_addresses
 from tests.support.connections import answering, await_served_by, self_signed, service_endpoint
 from tests.support.floating import wait_for_holder
 from tests.support.labs import BARE, LISTED, SITE
-from tests.support.listed_nodes import edit, mismatch, phases, status_page
+from tests.support.listed_nodes import edit, member_counts, mismatch, phases, status_page
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough("checks have to time out")
@@ -66,10 +66,8 @@ def test_every_kind_of_check(lab: Lab, tmp_path: Path) -> None:
         answering(lab, "node-0", 81, serve_page),
         answering(lab, "node-0", 443, serve_securely),
     ):
-        edit(
-            lab,
-            lambda text: text + "".join(f'[[node]]\naddress = "{a}"\ncheck = {{ {c} }}\n' for a, c in checks.items()),
-        )
+        tables = "".join(f'[[node]]\naddress = "{at}"\ncheck = {{ {check} }}\n' for at, check in checks.items())
+        edit(lab, lambda text: text + tables)
         until(wrong, within_s=15, pause_s=0.1)
     assert ":secret" not in lab.log("lb-0") + str(status_page(lab))
 
@@ -109,12 +107,9 @@ def test_blocked_data_paths_are_reported_in_every_mode(lab: Lab) -> None:
     def reasons() -> dict[str, tuple[bool, ...]]:
         return {node["name"]: ("for l2" in node["why"], "for l3" in node["why"]) for node in status_page(lab)["nodes"]}
 
-    def nodes() -> dict[str, int]:
-        return {service["name"]: service["nodes"] for service in status_page(lab)["services"]}
-
     until(lambda: mismatch(reasons(), {"node-0": (False, False), "node-1": (True, True)}), within_s=15, pause_s=0.1)
     with filtered(lab, "node-1", *drop_floating_sources(lab)):
-        until(lambda: mismatch(nodes(), {"default": 1, "l2": 2, "l3": 2}), within_s=15, pause_s=0.1)
+        until(lambda: mismatch(member_counts(lab), {"default": 1, "l2": 2, "l3": 2}), within_s=15, pause_s=0.1)
         await_served_by(lab, service_endpoint(lab), "node-0")
         for lb in lab.topology.lbs:
             assert status_page(lab, lb.name)["troubles"]["ways to nodes"].startswith(

@@ -3,7 +3,6 @@
 import re
 import signal
 import socket
-import sys
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -13,26 +12,19 @@ from pathlib import Path
 import pytest
 
 from gale.dataplane.hairpin.pair import VethPair
-from gale_lab import processes, view
+from gale_lab import processes
 from gale_lab.clients.feed import python
 from gale_lab.cluster import Lab
+from gale_lab.faults import Faults
 from tests.support import helpers
 from tests.support.commands import run
-from tests.support.connections import (
-    Endpoint,
-    ask,
-    await_served_by,
-    connect,
-    service_endpoint,
-    serving,
-    web_page,
-)
+from tests.support.connections import Endpoint, ask, await_served_by, connect, service_endpoint, serving, web_page
 from tests.support.faults import HostFaults
 from tests.support.floating import wait_for_holder
 from tests.support.labs import COLOCATED
 from tests.support.listed_nodes import edit
 from tests.support.timeouts import WAIT_S
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S, until_shown
 
 pytestmark = pytest.mark.thorough("every machine is a client of every other")
 
@@ -141,24 +133,16 @@ def test_connections_survive_the_death_of_any_machine(lab: Lab, faults: HostFaul
                 for client, endpoint in paths
                 for name, connection in connect_to_every_server(lab, client, endpoint, alive)
             ]
-            faults.isolate(victim)
-            lab.kill(victim)
+            faults.power_off(victim)
             for name, connection in kept:
                 transfer(name, connection)
-        with lab.watch() as watch:
-            surviving_servers = [server for lb, server in zip(names, lab.servers, strict=True) if lb in alive]
-            until(lambda: view.missing_for_removal(watch.latest, surviving_servers, victim), within_s=20)  # noqa: B023
+        helpers.wait_removed(lab, victim, alive, within_s=20)
         for client, endpoint in paths:
             reaches_all(lab, client, endpoint, alive)
         if not holds:
             faults.repair()
             lab.start(victim)
             lab.wait_routing(STARTS_WITHIN_S)
-
-
-def missing_text(lab: Lab, route: str, words: str) -> str | None:
-    body = web_page(lab, "lb-0", f"/{route}")
-    return None if words in body else f"/{route} lacks {words}: {body[:200]}"
 
 
 @pytest.mark.release
@@ -175,8 +159,7 @@ def test_servers_with_the_address_and_port_of_the_service(lab: Lab) -> None:
         for client in ("client", lb.name):
             reaches_all(lab, client, (str(lb.private), 80), servers)
     processes.kill([lab.running("lb-0")["server"]])
-    with lab.watch() as watch:
-        until(lambda: view.missing_for_removal(watch.latest, lab.servers, "lb-0"), within_s=20)
+    helpers.wait_removed(lab, "lb-0", within_s=20)
     reaches_all(lab, "lb-0", (str(lab.topology.lbs[0].private), 80), servers[1:])
 
 
@@ -215,19 +198,19 @@ def test_one_load_balancer_with_gale_node_and_two_public_interfaces(lab: Lab, tm
             await_served_by(lab, second, *servers, client="lb-0")
 
         # Give another interface the name that one end of the veth pair needs.
-        gale_lb = lab.running("lb-0")["lb"]
+        gale_lb, page = lab.running("lb-0")["lb"], partial(web_page, lab, "lb-0")
         processes.send(gale_lb, signal.SIGSTOP)
         run(lab, "lb-0", f"ip link del {pair.near}")
         run(lab, "lb-0", f"ip link property add dev lo altname {pair.far}")
         processes.send(gale_lb, signal.SIGCONT)
-        until(partial(missing_text, lab, "readyz", "is missing, so l4 serves only clients on public"), WAIT_S)
-        until(partial(missing_text, lab, "metrics", 'gale_trouble{part="machine"} 1'), WAIT_S)
+        until_shown(partial(page, "/readyz"), "is missing, so l4 serves only clients on public", WAIT_S)
+        until_shown(partial(page, "/metrics"), 'gale_trouble{part="machine"} 1', WAIT_S)
         run(lab, "lb-0", f"ip link property del dev lo altname {pair.far}")
-        until(partial(missing_text, lab, "metrics", 'gale_trouble{part="machine"} 0'), WAIT_S)
+        until_shown(partial(page, "/metrics"), 'gale_trouble{part="machine"} 0', WAIT_S)
         await_served_by(lab, second, *servers)
 
     lab.stop("lb-0")
-    run(lab, "lb-0", f"{sys.executable} -m gale.cli.lb --config {config} --detach")
+    Faults(lab).detach("lb-0")
     assert "gale" not in run(lab, "lb-0", "ip -brief link")
     assert "mtu" not in run(lab, "lb-0", "ip route show table local")
     assert "clsact" not in run(lab, "lb-0", "tc qdisc")

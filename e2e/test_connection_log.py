@@ -14,7 +14,7 @@ from tests.support.connections import web_page
 from tests.support.ctl import Ctl
 from tests.support.labs import CLUSTER
 from tests.support.listed_nodes import relax_checks
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S, until, until_equal
 
 OPTIONS = CLUSTER
 pytestmark = pytest.mark.release
@@ -31,11 +31,10 @@ def records(lab: Lab, port: int, *words: str) -> list[dict[str, Any]]:
 
 
 def wait_for_record(lab: Lab, port: int, expected: tuple[str, int, int], *words: str) -> None:
-    def missing() -> str | None:
-        seen = [(record["ended_by"], record["bytes_in"], record["bytes_out"]) for record in records(lab, port, *words)]
-        return None if seen == [expected] else f"one record with {expected}, and not {seen}"
+    def seen() -> list[tuple[str, int, int]]:
+        return [(record["ended_by"], record["bytes_in"], record["bytes_out"]) for record in records(lab, port, *words)]
 
-    until(missing, STARTS_WITHIN_S, 0.2)
+    until_equal(seen, [expected], STARTS_WITHIN_S, 0.2)
 
 
 def upload_and_close(connection: Connection) -> None:
@@ -70,12 +69,10 @@ def test_each_connection_leaves_one_record_even_while_gale_lb_is_down(lab: Lab) 
 
         until(unwritten, STARTS_WITHIN_S, 0.2)
         lab.kill("lb-0")
-        try:
-            upload_and_close(outliving)
-            incomplete = Ctl.of(lab, "lb-1").run(HISTORY, code=1)
-            assert "its connections are missing" in " ".join(incomplete.stdout.split())
-        finally:
-            lab.start("lb-0")
+        upload_and_close(outliving)
+        incomplete = Ctl.of(lab, "lb-1").run(HISTORY, code=1)
+        assert "its connections are missing" in " ".join(incomplete.stdout.split())
+        lab.start("lb-0")
         wait_for_record(lab, outliving_port, ("client_closed", UPLOAD, GREETING))
         wait_for_record(lab, closed_port, ("client_closed", UPLOAD, GREETING), "--node", "node-0")
         lab.wait_routing(STARTS_WITHIN_S)

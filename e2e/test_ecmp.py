@@ -3,28 +3,27 @@
 Every load balancer announces the same address, and a router spreads connections across them.
 """
 
-import os
 import re
-import shutil
-import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from gale.core.floating.assignment import SOURCELESS_MS
 from gale_lab.cluster import Lab
-from tests.support.clients import keep_flows
+from tests.support import clients
+from tests.support.clients import assert_intact
+from tests.support.commands import needs
+from tests.support.connections import serving
 from tests.support.faults import HostFaults
 from tests.support.floating import is_leader, wait_for_standbys
 from tests.support.labs import ROUTED
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S, until, until_equal
 
-pytestmark = [
-    pytest.mark.release,
-    pytest.mark.skipif(shutil.which("bird") is None, reason="BIRD is not installed (Debian: bird2)"),
-]
+pytestmark = [pytest.mark.release, needs("bird")]
 
 OPTIONS = ROUTED
 PAGE = Path(__file__).parents[1] / "docs/BGP.md"
@@ -49,20 +48,14 @@ def with_lab_addresses(text: str) -> str:
 def routing_daemons(lab: Lab, tmp_path: Path) -> Iterator[None]:
     """Run BIRD on each load balancer and on the router, configured as on the page."""
     lb_config, routers = re.findall(r"```text\n(router id .*?)```", PAGE.read_text(), re.DOTALL)
-    started: list[subprocess.Popen[bytes]] = []
-    try:
+    with ExitStack() as stack:
         for name, address in {**LOAD_BALANCERS, "client": ROUTER}.items():
             file = tmp_path / f"{name}.conf"
             own = re.sub(r"203\.0\.113\.2\b", address, lb_config)
             file.write_text(with_lab_addresses(routers if name == "client" else own))
             bird = ["bird", "-f", "-c", str(file), "-s", str(file.with_suffix(".ctl"))]
-            started.append(subprocess.Popen(lab.command(name, bird), env=dict(os.environ)))
+            stack.enter_context(serving(lab, name, bird, file.with_suffix(".log")))
         yield
-    finally:
-        for process in started:
-            process.terminate()
-        for process in started:
-            process.wait()
 
 
 def missing_next_hops(lab: Lab, *names: str) -> str | None:
@@ -70,12 +63,6 @@ def missing_next_hops(lab: Lab, *names: str) -> str | None:
     routes = lab.run("client", ["ip", "route", "show", SERVICE, "proto", "bird"]).stdout
     gateways = set(re.findall(r"via (\S+)", routes))
     return None if gateways == {LOAD_BALANCERS[name] for name in names} else f"{names}, not {routes}"
-
-
-def missing_bfd_sessions(lab: Lab, directory: Path) -> str | None:
-    """Return None once the router has a BFD session with every load balancer."""
-    sessions = lab.run("client", ["birdc", "-s", f"{directory}/client.ctl", "show", "bfd", "sessions"]).stdout
-    return None if sessions.count(" Up ") == len(LOAD_BALANCERS) else sessions
 
 
 @pytest.mark.discards
@@ -86,23 +73,17 @@ def test_connections_survive_when_the_router_redistributes_them(
     lab.run("client", ["sysctl", "net.ipv4.fib_multipath_hash_policy=1"])
     # A load balancer that has lost its source address in a stall gets one again only after SOURCELESS_MS.
     until(lambda: missing_next_hops(lab, *LOAD_BALANCERS), STARTS_WITHIN_S + SOURCELESS_MS / 1_000)
-    until(lambda: missing_bfd_sessions(lab, tmp_path), STARTS_WITHIN_S)
+    sessions = partial(lab.run, "client", ["birdc", "-s", f"{tmp_path}/client.ctl", "show", "bfd", "sessions"])
+    until_equal(lambda: sessions().stdout.count(" Up "), len(LOAD_BALANCERS), STARTS_WITHIN_S)
     wait_for_standbys(lab)
-    with keep_flows(lab, f"{SERVICE}:8080", FLOWS, interval_s=0.2) as flows:
-        until(lambda: None if flows.last and flows.last.alive == FLOWS else "all flows to be open", STARTS_WITHIN_S)
-
-        faults.isolate("lb-1")  # This simulates the death of its machine.
-        lab.kill("lb-1")
+    with clients.flows(lab, f"{SERVICE}:8080", FLOWS) as flows:
+        faults.power_off("lb-1")
         until(lambda: missing_next_hops(lab, "lb-0", "lb-2"), STARTS_WITHIN_S)
-        since_s = time.monotonic()
-        until(lambda: None if flows.has_round_since(since_s) else "a round more", STARTS_WITHIN_S)
-        assert flows.broken == [], "its machine died"
+        assert_intact(flows, within_s=STARTS_WITHIN_S)
 
         lab.stop("lb-2")
         until(lambda: missing_next_hops(lab, "lb-0"), STARTS_WITHIN_S)
-        since_s = time.monotonic()
-        until(lambda: None if flows.has_round_since(since_s) else "a round more", STARTS_WITHIN_S)
-        assert flows.broken == [], "gale-lb was stopped"
+        assert_intact(flows, within_s=STARTS_WITHIN_S)
 
 
 def withdrawals(lab: Lab, name: str) -> int:

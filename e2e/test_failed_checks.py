@@ -1,6 +1,5 @@
 """Tests what failed checks and replaced members do to real connections, on three load balancers."""
 
-import socket
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -9,6 +8,8 @@ import pytest
 
 from gale.core.health.checks import silent_members
 from gale_lab.cluster import Lab
+from tests.support.both_ends import assert_reset
+from tests.support.clients import assert_no_failures
 from tests.support.commands import further_addresses
 from tests.support.connections import connect, further_server, listen, service_endpoint
 from tests.support.faults import HostFaults
@@ -46,14 +47,6 @@ def wait_for_members(lab: Lab, names: list[str], count: int) -> None:
         until(partial(missing, lb.name), within_s=20, pause_s=0.2)
 
 
-def is_reset(client: socket.socket) -> bool:
-    try:
-        client.recv(1)
-    except ConnectionResetError:
-        return True
-    return False
-
-
 @pytest.mark.release("CI changes members in the packet tests")
 def test_members_are_replaced_together_with_their_target_port(lab: Lab) -> None:
     old, new = table("moving", 7100, 7101, "node-1"), table("moving", 7100, 7102, OTHER, "check = { tcp = true }")
@@ -65,8 +58,7 @@ def test_members_are_replaced_together_with_their_target_port(lab: Lab) -> None:
             until(lambda: mismatch(traffic.between(0).nodes["old"] > 20, True), within_s=10)
             edit(lab, lambda text: text.replace(old, new))
             until(lambda: mismatch(traffic.between(0).nodes["new"] > 20, True), within_s=20)
-    assert traffic.final is not None
-    assert not traffic.final.total.failed, traffic.final.total.failures
+    assert_no_failures(traffic)
     assert traffic.final.total.nodes.keys() == {"old", "new"}
 
 
@@ -96,7 +88,8 @@ def test_connections_outlive_a_closed_port_but_not_a_dead_machine(lab: Lab, faul
         for listener in listeners.values():
             listener.close()
         wait_for_members(lab, list(services), 0)
-        assert all(is_reset(clients.pop(name)) for name in ("agent-reset", "member-reset"))
+        for name in ("agent-reset", "member-reset"):
+            assert_reset(clients.pop(name))
         until(lambda: mismatch(phases(lab)[MEMBER], "failed"), within_s=10, pause_s=0.1)
         wait_for_members(lab, list(services), 0)
         for name, client in clients.items():
@@ -110,7 +103,8 @@ def test_connections_outlive_a_closed_port_but_not_a_dead_machine(lab: Lab, faul
         kept = clients.pop("listed-keep")
         # gale first waits for this server to return, because it is the last one of its service.
         clients["listed"].settimeout(silent_members.WAIT_MS / 1000 + WAIT_S)
-        assert all(map(is_reset, clients.values()))
+        for client in clients.values():
+            assert_reset(client)
         faults.heal("node-2")
         servers["listed-keep"].sendall(b"!")
         assert kept.recv(1) == b"!"

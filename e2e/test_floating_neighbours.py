@@ -7,12 +7,15 @@ import pytest
 
 from gale_lab import netns
 from gale_lab.cluster import Lab
-from tests.support import clients, helpers
+from tests.support import helpers
+from tests.support.clients import curl_matrix
 from tests.support.commands import run
 from tests.support.connections import service_addresses
 from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
+from tests.support.floating import wait_for_holder
 from tests.support.labs import SITE
+from tests.support.startup import restart
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
@@ -25,21 +28,15 @@ def mac_of(lab: Lab, name: str) -> str:
     return run(lab, name, "ip -brief link show public").split()[2]
 
 
-def assert_all_served(lab: Lab) -> None:
-    for client in ("east", "west"):
-        for cell in clients.MATRIX:
-            clients.curl(lab, clients.endpoint_of(lab, *cell), 3, client)
-
-
 @pytest.mark.leaves_healthy
 def test_routers_keep_the_mac_address_of_another_load_balancer(lab: Lab) -> None:
-    wrong = mac_of(lab, helpers.others(lab, helpers.holder(lab))[0])
+    wrong = mac_of(lab, helpers.others(lab, wait_for_holder(lab))[0])
     with ExitStack() as stack:
         for router in lab.topology.routers:
             for address in service_addresses(lab):
                 run(lab, router.name, f"ip neighbour replace {address} dev public lladdr {wrong}")
                 stack.callback(run, lab, router.name, f"ip neighbour del {address} dev public")
-        assert_all_served(lab)
+        curl_matrix(lab, 3, "east", "west")
 
 
 @pytest.mark.release
@@ -60,17 +57,15 @@ def test_idle_load_balancers_send_keepalives(lab: Lab) -> None:
 @pytest.mark.discards
 def test_the_last_load_balancer_restarts_alone_and_reports_an_address_conflict(lab: Lab, faults: HostFaults) -> None:
     for name in ("lb-1", "lb-2"):
-        faults.isolate(name)
-        lab.kill(name)
-    lab.stop("lb-0")
-    lab.start("lb-0")
+        faults.power_off(name)
+    restart(lab, "lb-0")
 
     def listed(key: str) -> object:
         addresses = Ctl.of(lab).json("address list", code=None)
         return addresses[0][key] if isinstance(addresses, list) else None
 
     until(lambda: None if listed("lease_ms") else "a holder", STARTS_WITHIN_S, 0.2)
-    assert_all_served(lab)
+    curl_matrix(lab, 3, "east", "west")
     assert listed("conflicts") == {}
     rival = mac_of(lab, "client")
     for address in service_addresses(lab):

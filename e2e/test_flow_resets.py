@@ -52,17 +52,13 @@ def test_both_ends_are_reset_for_each_cause(lab: Lab, nodes: tuple[str, ...]) ->
         connections = connect_to_each(lab, listening, stack)
         clients = " ".join({connection.client.getsockname()[0] for connection in connections})
         ctl(f"client ban {clients}")
-        try:
-            assert_ended(lab, connections, "client_banned")
-        finally:
-            ctl(f"client unban {clients}")
+        assert_ended(lab, connections, "client_banned")
+        ctl(f"client unban {clients}")
 
         connections = connect_to_each(lab, listening, stack)
         ctl(f"node ban {nodes[1]}")
-        try:
-            assert_ended(lab, [connection for connection in connections if connection.node == nodes[1]], "node_banned")
-        finally:
-            ctl(f"node unban {nodes[1]}")
+        assert_ended(lab, [connection for connection in connections if connection.node == nodes[1]], "node_banned")
+        ctl(f"node unban {nodes[1]}")
         lab.wait_routing(STARTS_WITHIN_S)
         others = [connection for connection in connections if connection.node != nodes[1]]
         assert established(lab) == {connection.client.getsockname()[1] for connection in others}, "no flow comes back"

@@ -12,9 +12,10 @@ from gale_lab.clients.feed import python
 from gale_lab.cluster import Lab
 from tests.support.connections import await_served_by, is_answered, responding_nodes, service_endpoint, web_page
 from tests.support.ctl import Ctl
-from tests.support.floating import missing_new_holder, under_flows, wait_for_holder
+from tests.support.floating import under_flows, wait_for_holder, wait_for_new_holder
 from tests.support.foreign_programs import ACCEPT, NAME, NO_TCX, PASS_ON, WITHOUT_TCX, ForeignProgram
 from tests.support.labs import lenient_lab
+from tests.support.startup import run_code_from
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 OPTIONS = lenient_lab(nodes=2, agentless=True, floating=True, hook="tc")
@@ -57,7 +58,7 @@ def test_connections_survive_a_failover_beside_another_tcx_program(lab: Lab) -> 
         assert wait_for_holder(lab) == holder
         with under_flows(lab, 20) as load:
             lab.kill(holder)
-            until(partial(missing_new_holder, lab, holder), 20, 0.1)
+            wait_for_new_holder(lab, holder)
         assert load.broken == 0
         await_served_by(lab, service_endpoint(lab), "node-0", "node-1")
 
@@ -83,8 +84,7 @@ def restart_without_tcx(lab: Lab, tmp_path: Path) -> list[str]:
     gale_lb = python("gale.cli.lb", "--config", str(lab.store.config("lb-0")))
     lab.stop("lb-0")
     lab.run("lb-0", [*gale_lb, "--detach"]).check_returncode()
-    with lab.edit_record() as record:
-        record.environments["lb-0"] = {"PYTHONPATH": path}
+    run_code_from(lab, "lb-0", path)
     lab.start("lb-0")
     until(lambda: None if is_answered(lab, service_endpoint(lab)) else lab.log("lb-0"), STARTS_WITHIN_S, 0.2)
     return ["env", f"PYTHONPATH={path}", *gale_lb]

@@ -1,9 +1,7 @@
 """Tests a running cluster against its own local users, while TLS is turned on, and when every gale-lb has stopped."""
 
-import json
 import pwd
 import time
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -12,12 +10,14 @@ from gale.core.floating.without_quorum import SILENT_MS
 from gale.lb.api.access import INSTALLATION
 from gale_lab import certificates
 from gale_lab.cluster import Lab
+from tests.support.clients import assert_no_failures
 from tests.support.commands import assert_one_line_error
 from tests.support.ctl import PROGRAM, Ctl
 from tests.support.floating import under_flows, wait_for_holder
 from tests.support.labs import SITE, UP_WITHIN_S
-from tests.support.reconfigure import reconfigure, reload
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.listed_nodes import edit, rewrite
+from tests.support.reconfigure import reconfigure
+from tests.support.waiting import STARTS_WITHIN_S, until, until_found
 
 pytestmark = pytest.mark.release
 
@@ -36,17 +36,12 @@ def nobody(lab: Lab, server: str = "127.0.0.1") -> Ctl:
 
 def status(lab: Lab, name: str = "lb-0") -> Any:
     """Return the cluster's status through the local socket, which works with TLS and without."""
-    result = Ctl.of(lab, name).run("cluster status -o json", code=None)
-    return json.loads(result.stdout) if result.returncode in (0, 1) else None
+    reply = Ctl.of(lab, name).json("cluster status", code=None)
+    return reply if reply and "load_balancers" in reply else None
 
 
 def warnings(lab: Lab) -> list[str]:
     return [warning for lb in status(lab)["load_balancers"] for warning in lb["warnings"]]
-
-
-def edit(lab: Lab, name: str, change: Callable[[str], str]) -> None:
-    file = lab.store.config(name)
-    file.write_text(change(file.read_text()))
 
 
 def restart(lab: Lab, name: str) -> None:
@@ -77,8 +72,7 @@ def test_a_new_installation_is_closed_to_local_users_and_an_upgraded_one_warns(l
     nobody(lab)("config export")
     assert "warning: every local user" in nobody(lab)("cluster status")
 
-    edit(lab, "lb-0", lambda text: text.replace("[api]\n", "[api]\ntrust_local_users = false\n"))
-    reload(lab, "lb-0")
+    edit(lab, lambda text: text.replace("[api]\n", "[api]\ntrust_local_users = false\n"), "lb-0")
     assert_one_line_error(nobody(lab).run("client ban 192.0.2.1", code=1), "gale-ctl", "add the user to the group gale")
     assert warnings(lab) == []
     lab.stop("lb-0")
@@ -103,19 +97,17 @@ def turn_tls_on(lab: Lab) -> None:
     refused = [lab.log(name).count("refused: the flows") for name in lbs]
     with under_flows(lab, 50) as load:
         for name in (lbs[1], lbs[0], lbs[2]):  # The second one both calls a peer without TLS and is called by one.
-            edit(lab, name, lambda text, name=name: text + tables[name] + "optional = true\n")
+            rewrite(lab, lambda text, name=name: text + tables[name] + "optional = true\n", name)
             restart(lab, name)
         assert str(lab.topology.instance(nodes[0]).private) in warnings(lab)[0]
         assert_one_line_error(nobody(lab).run("config export", code=1), "gale-ctl", "the local user nobody")
         Ctl.of(lab, process=True)("config export")
         for name in nodes:
-            edit(lab, name, lambda text, name=name: text + tables[name])
-            reload(lab, name)
+            edit(lab, lambda text, name=name: text + tables[name], name)
         until(lambda: next((warning for warning in warnings(lab) if not warning.endswith("nobody")), None), within_s=20)
         for name in lbs:
-            edit(lab, name, lambda text: text.replace("optional = true\n", ""))
+            rewrite(lab, lambda text: text.replace("optional = true\n", ""), name)
             restart(lab, name)
-    assert load.traffic.final is not None
     assert (load.broken, load.traffic.final.total.failures, load.answers.twice) == (0, {}, 0)
     assert [lab.log(name).count("to=failed") for name in lbs] == failed
     assert [lab.log(name).count("refused: the flows") for name in lbs] == refused
@@ -128,12 +120,8 @@ def turn_tls_on(lab: Lab) -> None:
 def stop_every_load_balancer(lab: Lab) -> None:
     def assert_served() -> None:
         with lab.traffic(rate=50) as traffic:
-            until(
-                lambda: None if any(tally.ok + tally.failed >= 25 for tally in traffic.totals.values()) else "requests",
-                10,
-            )
-        assert traffic.final is not None
-        assert not traffic.final.total.failures
+            until_found(lambda: any(tally.ok + tally.failed >= 25 for tally in traffic.totals.values()), "requests", 10)
+        assert_no_failures(traffic)
 
     for lb in lab.topology.lbs:
         lab.stop(lb.name)

@@ -3,8 +3,6 @@
 e2e/containers/test_getting_started.py does the same under systemd.
 """
 
-import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -16,20 +14,15 @@ from gale.net.certificate_files import read_certificates
 from gale.net.certificates import Pair
 from gale_lab.cluster import Lab
 from tests.support import clients
+from tests.support.clients import assert_intact, assert_no_failures, wait_for_answers
 from tests.support.connections import is_answered
 from tests.support.labs import BARE
-from tests.support.machines import Machine, await_voters, create_token, empty_machines
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.machines import Machine, await_voters, create_token
+from tests.support.waiting import STARTS_WITHIN_S, until, until_found
 
 # The lab's own gale-lb on lb-0 is not used. The other four machines are empty, and lb-4 becomes a node.
 OPTIONS = BARE
 pytestmark = [pytest.mark.release("it sets up a cluster from empty machines"), pytest.mark.timeout(900)]
-
-
-@pytest.fixture
-def machines(lab: Lab, tmp_path: Path) -> Iterator[list[Machine]]:
-    with empty_machines(lab, tmp_path) as made:
-        yield made
 
 
 def age(certificate: Path, authority: Machine) -> bytes:
@@ -43,7 +36,7 @@ def age(certificate: Path, authority: Machine) -> bytes:
 
 def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, machines: list[Machine]) -> None:
     first, second, third, node = machines
-    address = f"{first.ip.rpartition('.')[0]}.50"
+    address = first.floating
     servers = [str(server.private) for server in lab.topology.node_instances]
 
     web = address, 80
@@ -64,7 +57,7 @@ def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, 
     assert (first.root / "etc/gale/lb.toml").exists()
 
     with lab.traffic([f"{address}:80"], rate=50, keep=True) as traffic, ThreadPoolExecutor() as pool:
-        until(lambda: None if sum(total.ok for total in traffic.totals.values()) > 20 else "requests", within_s=10)
+        wait_for_answers(traffic, 20)
         join = f"cluster join {first.ip} --token"
         node_token = create_token(first, "--role node")
         assert "admits only nodes" in second.ctl(f"{join} {node_token}", code=1)
@@ -86,25 +79,14 @@ def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, 
             machine.start(printed)
         assert second.tls("lb/machine.key").read_bytes() == key
         await_voters(third, first, second, third)
-        grown_s = time.monotonic()
-        until(lambda: None if traffic.between(grown_s).ok > 20 else "requests", within_s=10)
-        until(
-            lambda: (
-                None
-                if is_answered(lab, web, "lb-1") and is_answered(lab, web, "lb-2")
-                else "a load balancer as a client"
-            ),
-            within_s=10,
-        )
+        wait_for_answers(traffic, 20)
+        until_found(lambda: all(is_answered(lab, web, lb) for lb in ("lb-1", "lb-2")), "local clients", within_s=10)
 
         second.ctl(f"cluster remove {first.ip} --timeout 60")
         await_voters(second, second, third)
         first.kill()
-        removed_s = time.monotonic()
-        until(lambda: None if traffic.between(removed_s).ok > 20 else "requests", within_s=10)
-        traffic.stop()
-        assert traffic.final is not None
-        assert not traffic.final.total.failed, traffic.final.total.failures
+        wait_for_answers(traffic, 20)
+    assert_no_failures(traffic)
     assert is_answered(lab, web)
     assert "its key is revoked" in first.ctl(f"cluster join {second.ip} --token {token}", code=1)
 
@@ -131,9 +113,8 @@ def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, 
     second.ctl("service change web syn_cookies=always --timeout 120")
     with lab.traffic([f"{address}:80"], rate=20) as traffic, clients.flows(lab, f"{address}:80", 5) as kept:
         until(lambda: None if "signing key changed" in third.log.read_text() else "a new key", within_s=150, pause_s=1)
-        clients.wait_for_round(kept, time.monotonic())
-    assert not kept.broken
-    assert not traffic.final.total.failed
+        assert_intact(kept)
+    assert_no_failures(traffic)
     assert "signing key" in second.ctl("events").lower()
 
     secrets = [token.split(".")[1].encode(), third.tls("lb/ca.key").read_bytes().splitlines()[1]]

@@ -15,7 +15,7 @@ from tests.support.commands import run
 from tests.support.connections import connect, node_of, self_signed, service_endpoint, web_page
 from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
-from tests.support.floating import holder, wait_for_holder
+from tests.support.floating import holder, move_address, wait_for_holder
 from tests.support.helpers import others
 from tests.support.labs import lenient_lab
 from tests.support.listed_nodes import edit, mismatch
@@ -102,8 +102,7 @@ def test_the_address_follows_the_proxy_and_an_l4_service_is_not_disturbed(lab: L
         assert set(map(node_of, kept)) == {"node-0"}
         await_status(lab, "none", first)
         await_readiness(lab, *others(lab, first))
-        move = f"address move {service_endpoint(lab)[0]} {lab.topology.instance(first).private}"
-        assert "its local check fails" in Ctl.of(lab).run(move, code=1).stderr
+        assert "its local check fails" in move_address(lab, first, asked="lb-0", code=1)
 
         proxies.kill(*proxies.running)
         assert "Connection refused" in await_status(lab, "in_doubt", *names)["problems"][0]["text"]

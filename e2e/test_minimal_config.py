@@ -2,18 +2,16 @@
 
 import re
 import socket
-import time
-from collections.abc import Iterator, Sequence
-from pathlib import Path
 
 import pytest
 
 from e2e.containers.doc_commands import quick_start
 from gale_lab.cluster import Lab
+from tests.support.clients import assert_no_failures, wait_for_answers
 from tests.support.commands import run
 from tests.support.connections import UNANSWERED, await_served_by, responding_nodes
 from tests.support.labs import BARE
-from tests.support.machines import Machine, empty_machines
+from tests.support.machines import Machine
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 # lb-0 runs but is not used here. Nothing has been started on the other load balancers' machines.
@@ -28,18 +26,6 @@ def minimal_config(lab: Lab) -> str:
     text = re.sub(r"10\.0\.0\.\d", lambda _: next(nodes), text)
     assert next(nodes, None) is None
     return text.replace('"eth0"', '"private"')
-
-
-@pytest.fixture
-def machines(lab: Lab, tmp_path: Path) -> Iterator[list[Machine]]:
-    with empty_machines(lab, tmp_path) as made:
-        yield made
-
-
-def listening(lab: Lab, name: str) -> Sequence[str]:
-    """Return the addresses on which a machine's programs listen for TCP or UDP."""
-    output = lab.run(name, ["ss", "--listening", "--tcp", "--udp", "--numeric", "--no-header"]).stdout
-    return [line.split()[4] for line in output.splitlines()]
 
 
 def unlike_one_healthy_service(machine: Machine) -> str | None:
@@ -60,7 +46,7 @@ def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, machines: l
     machine.await_routing()
     assert responding_nodes(lab, (machine.ip, 80), 40).keys() == {"node-0", "node-1"}
     until(lambda: unlike_one_healthy_service(machine), STARTS_WITHIN_S, pause_s=0.3)
-    endpoints = listening(lab, machine.name)
+    endpoints = [line.split()[4] for line in run(lab, machine.name, "ss -Hltun").splitlines()]
     assert endpoints
     assert all(endpoint.startswith("127.0.0.1:") for endpoint in endpoints), endpoints
 
@@ -85,20 +71,17 @@ def test_two_more_join_without_a_broken_connection(lab: Lab, machines: list[Mach
     first.boot(alone)
     first.await_routing()
     with lab.traffic([f"{first.ip}:80"], rate=100, keep=True) as kept:
-        until(lambda: None if kept.between(0).ok > 100 else "requests", within_s=10)
+        wait_for_answers(kept, 100)
         first.stop()
         first.boot(listed)
         until(lambda: None if first.log.read_text().count("gale-lb is up") == 2 else "the first", STARTS_WITHIN_S)
         for machine in others:
             machine.boot(listed)
         until(missing, within_s=STARTS_WITHIN_S)
-        grown_s = time.monotonic()
-        until(lambda: None if kept.between(grown_s).ok > 100 else "requests", within_s=10)
+        wait_for_answers(kept, 100)
         for machine in others:
             assert UNANSWERED not in responding_nodes(lab, (machine.ip, 80))
-        kept.stop()
-        assert kept.final is not None
-        assert not kept.final.total.failed, kept.final.total.failures
+    assert_no_failures(kept)
 
 
 @pytest.mark.release

@@ -17,9 +17,9 @@ import pytest
 import yaml
 
 from gale_lab.cluster import Lab
-from tests.support.connections import service_addresses, serving, web_page
+from tests.support.connections import serving, web_page
 from tests.support.ctl import Ctl
-from tests.support.floating import wait_for_holder
+from tests.support.floating import move_address, wait_for_holder
 from tests.support.labs import LISTED
 from tests.support.listed_nodes import start_agents
 from tests.support.waiting import until
@@ -33,11 +33,6 @@ FAILURE_FILTER = re.compile(r" (?:==|>) [01]\b")
 OPTIONS = LISTED
 
 Ask = Callable[..., Any]
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _installed() -> None:
-    assert shutil.which("prometheus"), "prometheus is not installed (Debian: prometheus)"
 
 
 def configuration(lab: Lab) -> str:
@@ -61,9 +56,10 @@ def at(addresses: list[str | None], port: int) -> list[str]:
 @pytest.fixture
 def ask(lab: Lab, tmp_path: Path) -> Iterator[Ask]:
     """Start Prometheus on lb-0's machine, and yield a function that calls its API."""
+    assert shutil.which("prometheus"), "prometheus is not installed (Debian: prometheus)"
     start_agents(lab)
     wait_for_holder(lab)
-    Ctl.of(lab)("address move", service_addresses(lab)[0], lab.topology.lbs[0].private)
+    move_address(lab, "lb-0")
     (tmp_path / "prometheus.yml").write_text(configuration(lab))
     command = [
         "prometheus",
@@ -133,12 +129,8 @@ def test_every_variable_and_every_panel_of_the_dashboard_finds_something(lab: La
     ]
     ctl("node drain node-1")
     ctl("service change default max_connections=10000")
-    try:
-        with lab.traffic(rate=50):
-            until(lambda: "; ".join(query for query in queries if not run_query(ask, query)) or None, within_s=20)
-    finally:
-        ctl("config undo")
-        ctl("node undrain node-1")
+    with lab.traffic(rate=50):
+        until(lambda: "; ".join(query for query in queries if not run_query(ask, query)) or None, within_s=20)
 
 
 def expand_variables(expression: str, chosen: dict[str, str]) -> str:

@@ -7,30 +7,19 @@ from subprocess import CompletedProcess
 import pytest
 
 from gale_lab.cluster import Lab
+from tests.support.clients import wait_for_answers
 from tests.support.commands import assert_one_line_error, gale
 from tests.support.ctl import Ctl
 from tests.support.labs import CLUSTER
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S, until, until_found
 
 OPTIONS = CLUSTER
 pytestmark = pytest.mark.thorough("many commands and restarts")
 
 
-@pytest.mark.leaves_healthy
-def test_status_and_node_list_print_readable_tables(lab: Lab) -> None:
-    ctl = Ctl.of(lab)
-    status = ctl("cluster status")
-    nodes = ctl("node list")
-    assert "3 healthy" in status
-    assert all(f" {lb.name} " in status for lb in lab.topology.lbs)
-    assert "interface to nodes" in ctl("cluster status --details")
-    assert all(f"node-{i}" in nodes and f"10.77.2.{100 + i}" in nodes for i in range(3))
-
-
 def test_commands_take_effect_everywhere_and_appear_as_events(lab: Lab) -> None:
     ctl = Ctl.of(lab)
-    until(lambda: None if ctl.json("cluster status")["leader"] else "a leader", within_s=10)
-    leader = ctl.json("cluster status")["leader"]
+    leader = until_found(lambda: ctl.json("cluster status")["leader"], "a leader", within_s=10)
     to = next(str(lb.private) for lb in lab.topology.lbs if str(lb.private) != leader.partition(":")[0])
     assert ctl.json("cluster transfer", to, "--why", "tea")["leader"] == f"{to}:9090"
     assert ctl.json("node weight node-1 9")["weight"] == 9
@@ -56,6 +45,8 @@ def test_commands_take_effect_everywhere_and_appear_as_events(lab: Lab) -> None:
 @pytest.mark.leaves_healthy
 def test_services_nodes_and_configurations_are_shown(lab: Lab) -> None:
     ctl = Ctl.of(lab)
+    assert "interface to nodes" in ctl("cluster status --details")
+    assert all(f"node-{i}" in ctl("node list") and f"10.77.2.{100 + i}" in ctl("node list") for i in range(3))
     service = ctl("service show default")
     assert "3 healthy" in service
     for lb in lab.topology.lbs:
@@ -67,10 +58,8 @@ def test_services_nodes_and_configurations_are_shown(lab: Lab) -> None:
     diff = Ctl.of(lab, "lb-2").run("config diff")
     assert "state.directory" in diff.stdout  # They share one machine, so each has its own directory.
     assert " shared " not in diff.stdout
-    shown = ctl("config show -o json")
-    assert {part["own"]["private_interface.net_interface_private"] for part in json.loads(shown)["load_balancers"]} == {
-        "private"
-    }
+    parts = ctl.json("config show")["load_balancers"]
+    assert {part["own"]["private_interface.net_interface_private"] for part in parts} == {"private"}
 
 
 @pytest.mark.leaves_healthy
@@ -81,7 +70,7 @@ def test_metrics_health_and_the_page(lab: Lab) -> None:
         return lab.run(instance, ["curl", "--silent", "--max-time", "3", "--write-out", "%{http_code}", url])
 
     with lab.traffic(rate=200) as traffic:
-        until(lambda: None if sum(t.ok for t in traffic.totals.values()) >= 200 else "more requests", within_s=10)
+        wait_for_answers(traffic, 200)
     leaders = 0
     for lb in lab.topology.lbs:
         assert read(lb.name, "http://127.0.0.1:5556/readyz").stdout == "ready\n200"

@@ -4,8 +4,6 @@ The Redis services come from the manual and from an imported haproxy.cfg. e2e/se
 """
 
 import re
-import shutil
-import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -14,7 +12,8 @@ import pytest
 
 from gale.config.writing import to_toml
 from gale_lab.cluster import Lab
-from tests.support.connections import self_signed, service_addresses, serving
+from tests.support.commands import needs
+from tests.support.connections import server_files, service_addresses, serving
 from tests.support.ctl import Ctl
 from tests.support.databases import CHECKS_PAGE, imported_service
 from tests.support.labs import BARE
@@ -22,12 +21,7 @@ from tests.support.listed_nodes import edit, mismatch, status_page
 from tests.support.waiting import until
 
 OPTIONS = BARE
-pytestmark = [
-    pytest.mark.release,
-    pytest.mark.skipif(
-        not all(map(shutil.which, ("redis-server", "dnsmasq"))), reason="apt-get install redis-server dnsmasq-base"
-    ),
-]
+pytestmark = [pytest.mark.release, needs("redis-server", "dnsmasq")]
 
 PASSWORD = "correct horse"
 HAPROXY = r"""listen redis
@@ -74,10 +68,7 @@ def redis_server(folder: Path, *options: str) -> list[str]:
 @contextmanager
 def servers(lab: Lab, logs: Path) -> Iterator[None]:
     """Run Redis and dnsmasq on node-0, and a replica of its Redis on node-1."""
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
-        folder.chmod(0o755)
-        self_signed(folder)
+    with server_files({}) as folder, ExitStack() as stack:
         tls = f"--tls-port 6380 --tls-auth-clients no --tls-cert-file {folder}/crt --tls-key-file {folder}/key"
         stack.enter_context(serving(lab, "node-0", redis_server(folder, *tls.split()), logs / "redis"))
         stack.enter_context(serving(lab, "node-0", DNSMASQ, logs / "dnsmasq"))

@@ -1,9 +1,6 @@
 """Tests that real nginx, HAProxy and Postfix learn their clients' addresses from the PROXY header."""
 
-import shutil
 import socket
-import tempfile
-from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -16,22 +13,23 @@ import pytest
 
 from gale_lab.cluster import Lab
 from tests.support import haproxy
-from tests.support.commands import filtered
-from tests.support.connections import connect, self_signed, service_addresses, service_endpoint, serving, start_tls
+from tests.support.commands import filtered, needs
+from tests.support.connections import (
+    connect,
+    server_files,
+    service_addresses,
+    service_endpoint,
+    serving,
+    start_tls,
+)
 from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
-from tests.support.floating import missing_new_holder, wait_for_holder
+from tests.support.floating import move_address, wait_for_holder, wait_for_new_holder
 from tests.support.labs import CLUSTER, COLOCATED, LISTED
-from tests.support.listed_nodes import await_programs, edit, mismatch, phases, status_page
+from tests.support.listed_nodes import await_programs, edit, member_counts, mismatch, phases, rewrite
 from tests.support.waiting import until
 
-pytestmark = [
-    pytest.mark.release,
-    pytest.mark.skipif(
-        not all(map(shutil.which, ("nginx", "haproxy", "postfix", "wireguard-go"))),
-        reason="apt-get install nginx haproxy postfix wireguard-go",
-    ),
-]
+pytestmark = [pytest.mark.release, needs("nginx", "haproxy", "postfix", "wireguard-go")]
 
 NGINX, NGINX_TLS, HAPROXY, POSTFIX, NGINX_TEXT, HAPROXY_TEXT = PORTS = 81, 443, 82, 25, 83, 84
 TEXT_PORTS = NGINX_TEXT, HAPROXY_TEXT  # These services send version 1 of the header.
@@ -110,10 +108,6 @@ def explained(lab: Lab, port: int) -> str:
     return Ctl.of(lab)("explain --timeout 100", *ends, code=None)
 
 
-def routing_nodes(lab: Lab) -> Counter[str]:
-    return Counter({service["name"]: service["nodes"] for service in status_page(lab)["services"]})
-
-
 def unserved(lab: Lab) -> str | None:
     try:
         visit_all(lab)
@@ -125,13 +119,7 @@ def unserved(lab: Lab) -> str | None:
 @contextmanager
 def servers(lab: Lab, logs: Path, node: str = "node-0") -> Iterator[None]:
     """Run the three servers on a node, and add their services. The node gets connections only once CHECKS pass."""
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
-        folder.chmod(0o755)
-        (folder / "queue").mkdir()
-        for name, text in FILES.items():
-            (folder / name).write_text(text.replace("HERE", str(folder)))
-        self_signed(folder)
+    with server_files(FILES) as folder, ExitStack() as stack:
         for command in (
             ["nginx", "-e", "stderr", "-c", f"{folder}/nginx.conf"],
             haproxy.command(folder / "haproxy.cfg", "-n", "500"),
@@ -146,7 +134,7 @@ def servers(lab: Lab, logs: Path, node: str = "node-0") -> Iterator[None]:
             for port, check in CHECKS.items()
         )
         edit(lab, lambda text: text + tables)
-        until(lambda: mismatch({routing_nodes(lab)[f"at-{port}"] for port in PORTS}, {1}), within_s=30, pause_s=0.2)
+        until(lambda: mismatch({member_counts(lab).get(f"at-{port}") for port in PORTS}, {1}), within_s=30, pause_s=0.2)
         await_programs(lab)
         until(partial(unserved, lab), within_s=60)
         yield
@@ -183,7 +171,7 @@ def test_with_loss_cookies_and_the_holders_death(lab: Lab, faults: HostFaults, t
             without_header = [stack.enter_context(connect_to_port(lab, version, HAPROXY)) for version in (4, 6)]
             lab.kill(gone)
             faults.isolate(gone)
-            until(partial(missing_new_holder, lab, gone), within_s=20)
+            wait_for_new_holder(lab, gone)
         # A half-open connection that the new holder has missed needs the node's next SYN/ACK after the client's data.
         # The node sends its last one after 31 seconds, so no connection may wait for another.
         survivors = *with_header, *without_header, *half_open[:4]
@@ -221,11 +209,10 @@ def test_over_wireguard_through_restarts_and_a_switch(lab: Lab, tmp_path: Path) 
 def test_on_the_load_balancer_itself_beside_a_node_that_refuses(lab: Lab, tmp_path: Path) -> None:
     ctl = Ctl.of(lab)
     wait_for_holder(lab)
-    ctl("address move", service_addresses(lab)[0], lab.topology.lbs[0].private)
-    file = lab.store.config("lb-0")
-    file.write_text(file.read_text().replace('services = ["default"]\n', "", 1) + UNCHECKED)
+    move_address(lab, "lb-0")
+    rewrite(lab, lambda text: text.replace('services = ["default"]\n', "", 1) + UNCHECKED)
     with servers(lab, tmp_path, "lb-0"):
-        until(lambda: mismatch(routing_nodes(lab)["unchecked"], 2), within_s=30)
+        until(lambda: mismatch(member_counts(lab).get("unchecked"), 2), within_s=30)
         for client, version in product(("client", "lb-0"), (4, 6)):
             for padding in (0, 4000) * 10:
                 with connect_to_port(lab, version, 91, client) as connection:

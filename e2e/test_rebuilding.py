@@ -8,13 +8,14 @@ import shutil
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from gale.net.certificate_files import read_certificates
-from gale_lab.clients.feed import TrafficFeed
 from gale_lab.cluster import Lab
+from tests.support.clients import wait_for_answers
 from tests.support.disasters import Server, recovery_section
 from tests.support.labs import BARE
 from tests.support.machines import Machine, await_voters, create_token, empty_machines
@@ -69,13 +70,6 @@ def procedure(title: str, replacements: dict[str, str]) -> list[str]:
     ]
 
 
-def await_answers(traffic: TrafficFeed) -> float:
-    """Wait until requests are answered, and return a time after which none may fail."""
-    since_s = time.monotonic()
-    until(lambda: None if traffic.between(since_s).ok > 20 else "answers", STARTS_WITHIN_S)
-    return time.monotonic()
-
-
 def await_agent(asked: Machine, node: Machine, *voters: Machine) -> None:
     """Wait until all of these load balancers get the agent's checks."""
 
@@ -105,14 +99,14 @@ def test_a_mistaken_start_a_wrong_clock_and_a_total_loss(
             print(f"{title}: {counts.ok} answered, {counts.failed} failed: {dict(counts.failures)}")  # noqa: T201
             return dict(counts.failures)
 
-        began_s = await_answers(traffic)
+        began_s = wait_for_answers(traffic, within_s=STARTS_WITHIN_S)
         backup, reset, init, *_ = procedure("Starting over", words)
         init += f" --address {address} --source {network}.51"
         first.type(backup)
         first.type(reset)
         reset_s = time.monotonic()
         first.type(init)
-        await_answers(traffic)
+        wait_for_answers(traffic, within_s=STARTS_WITHIN_S)
         count("Starting over", began_s)
         assert "refused" not in traffic.between(reset_s).failures, "the new cluster answered before it had the service"
         assert first.json("address list")[0]["source"] == [f"{network}.51"]
@@ -141,16 +135,12 @@ def test_a_mistaken_start_a_wrong_clock_and_a_total_loss(
             machine.type(correct)
         await_voters(second, first, second)
         await_agent(second, node, first, second)
-        until(
-            lambda: (
-                printed if "unreachable" in (printed := second.ctl(check.split(maxsplit=2)[2], code=None)) else None
-            ),
-            60,
-        )
+        status = partial(second.ctl, check.split(maxsplit=2)[2], code=None)
+        until(lambda: printed if "unreachable" in (printed := status()) else None, 60)
         second.type(check)
         soon = (datetime.now(UTC) + timedelta(hours=1)).isoformat()
         until(lambda: None if (bans := first.json("client list")["bans"])[0]["until"] < soon else f"{bans}", 30)
-        await_answers(traffic)
+        wait_for_answers(traffic, within_s=STARTS_WITHIN_S)
         assert not count("A clock was wrong", began_s)
 
         first.ctl("tls issue operator anna --directory /etc/gale/tls/lb")
@@ -165,7 +155,7 @@ def test_a_mistaken_start_a_wrong_clock_and_a_total_loss(
         unpack, _, init, join = procedure("All load balancers are lost", words)
         first.type(unpack)
         assert "stay valid" in first.type(init)
-        served_s = await_answers(traffic)
+        served_s = wait_for_answers(traffic, within_s=STARTS_WITHIN_S)
         second.type(join.replace("TOKEN", create_token(first)))
         await_voters(first, first, second)
         await_agent(first, node, first, second)

@@ -19,7 +19,7 @@ from gale_lab.clients.request_stats import sum_of
 from gale_lab.cluster import Lab
 from tests.support.disasters import Server, recovery_section
 from tests.support.labs import BARE
-from tests.support.machines import await_voters, create_token, empty_machines
+from tests.support.machines import await_voters, create_token
 from tests.support.released import unpack
 from tests.support.waiting import STARTS_WITHIN_S, until
 
@@ -31,9 +31,9 @@ TOKEN = re.compile(r"[0-9a-f]{8}\.[0-9a-f]{32}\.[0-9a-f]{32}")
 ANSWER_S = 8.0  # A request fails after this time. On a busy machine, a lease can lapse at any moment.
 HAND_WRITTEN = """
 [private_interface]
-net_interface_private = "{interface}"
+net_interface_private = "private"
 [public_interface]
-net_interface_public = "{interface}"
+net_interface_public = "private"
 clients_port = false
 [load_balancer_quorum]
 addresses = {ips}
@@ -87,12 +87,6 @@ class Operator:
         return printed
 
 
-@pytest.fixture
-def machines(lab: Lab, tmp_path: Path) -> Iterator[list[Server]]:
-    with empty_machines(lab, tmp_path, Server) as made:
-        yield made
-
-
 @contextmanager
 def serving(lab: Lab, first: Server, address: str, folder: Path) -> Iterator[Operator]:
     """Add a service, and send requests to it."""
@@ -119,7 +113,7 @@ def await_members(*members: Server) -> None:
 
 def test_a_cluster_from_init_is_repaired_without_an_outage(lab: Lab, machines: list[Server], tmp_path: Path) -> None:
     first, second, third, node = machines
-    address = f"{first.ip.rpartition('.')[0]}.50"
+    address = first.floating
     first.type(f"gale-ctl cluster init --address {address}")
     token = create_token(first)
     await_voters(first, first)
@@ -201,24 +195,25 @@ def await_refusals(machine: Server) -> None:
     machine.await_text("nothing was changed", "status --strong --timeout 3")
 
 
-def start_pair(lab: Lab, first: Server, second: Server, managed: bool) -> str:
-    """Build a cluster of two, and return its floating address."""
-    address, interface = f"{first.ip.rpartition('.')[0]}.50", lab.topology.instance(first.name).links[0].interface
+def start_cluster(*members: Server, managed: bool) -> str:
+    """Build a cluster with `cluster init` or from a hand-written list, and return its floating address."""
+    first, *others = members
     if managed:
-        first.type(f"gale-ctl cluster init --address {address}")
-        second.start(second.ctl(f"cluster join {first.ip} --token {create_token(first)}"))
-        await_voters(first, first, second)
+        first.type(f"gale-ctl cluster init --address {first.floating}")
+        for machine in others:
+            machine.start(machine.ctl(f"cluster join {first.ip} --token {create_token(first)}"))
+        await_voters(first, *members)
     else:
-        for machine in (first, second):
-            machine.boot(HAND_WRITTEN.format(interface=interface, ips=[first.ip, second.ip], address=address))
-        await_members(first, second)
-    return address
+        for machine in members:
+            machine.boot(HAND_WRITTEN.format(ips=[member.ip for member in members], address=first.floating))
+        await_members(*members)
+    return first.floating
 
 
 @pytest.mark.parametrize("managed", [True, False], ids=["managed", "hand-written"])
 def test_a_pair_reunites_after_working_alone(lab: Lab, machines: list[Server], tmp_path: Path, managed: bool) -> None:
     first, second = machines[:2]
-    address = start_pair(lab, first, second, managed)
+    address = start_cluster(first, second, managed=managed)
     await_both = partial(await_voters, first, first, second) if managed else partial(await_members, first, second)
     server = lab.topology.node_instances[0].private
     service = f'\n[[service]]\nname = "weekend"\nport = 81\ntarget_port = 80\nnodes = ["{server}"]\n'
@@ -274,7 +269,7 @@ def test_a_partner_of_version_0_7_rejoins(lab: Lab, machines: list[Server], tmp_
     first, second = machines[:2]
     unpack(tmp_path, "0.7.0")
     second.release = tmp_path
-    with serving(lab, first, start_pair(lab, first, second, managed), tmp_path) as operator:
+    with serving(lab, first, start_cluster(first, second, managed=managed), tmp_path) as operator:
         second.power_off()
         with operator.repairing("Working alone while an older partner is off"):
             first.await_text('"quorum": false')
@@ -288,10 +283,7 @@ def test_a_partner_of_version_0_7_rejoins(lab: Lab, machines: list[Server], tmp_
 
 def test_a_hand_written_list_is_repaired_without_an_outage(lab: Lab, machines: list[Server], tmp_path: Path) -> None:
     first, second, third = trio = machines[:3]
-    address, interface = f"{first.ip.rpartition('.')[0]}.50", lab.topology.instance(first.name).links[0].interface
-    for machine in trio:
-        machine.boot(HAND_WRITTEN.format(interface=interface, ips=[lb.ip for lb in trio], address=address))
-    await_members(*trio)
+    address = start_cluster(*trio, managed=False)
 
     with serving(lab, first, address, tmp_path) as operator:
         for machine in (second, third):

@@ -83,9 +83,6 @@ def test_edits_of_older_files_add_up_and_a_conflict_is_refused(lab: Lab) -> None
 
     exported = Ctl.of(lab, "lb-2").json("config export")
     assert [service["name"] for service in exported["service"]] == ["default", "shop", "mail"]
-    assert (exported["node_health"]["checks_timeout"], exported["node_health"]["checks_before_routing"]) == (
-        "4000ms",
-        2,
-    )
+    assert [exported["node_health"][key] for key in ("checks_timeout", "checks_before_routing")] == ["4000ms", 2]
     status = Ctl.of(lab).json("cluster status")
     assert [(lb["reason"], lb["problems"].get("configuration")) for lb in status["load_balancers"]] == [("", None)] * 3

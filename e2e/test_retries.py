@@ -1,16 +1,15 @@
 """Tests that dead servers cost no connection, and that least_connections fills a member that returns."""
 
 import json
-import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from itertools import count
+from itertools import count, product
 
 import pytest
 
 from gale_lab.cluster import Lab
-from tests.support.clients import FlowFeed, keep_flows
+from tests.support.clients import FlowFeed, assert_intact, keep_flows
 from tests.support.commands import filtered
 from tests.support.connections import responding_nodes, service_endpoint, web_page
 from tests.support.ctl import Ctl
@@ -18,7 +17,7 @@ from tests.support.faults import HostFaults
 from tests.support.floating import holder, wait_for_standbys
 from tests.support.labs import LISTED, SINGLE
 from tests.support.listed_nodes import await_programs, edit
-from tests.support.waiting import until
+from tests.support.waiting import until, until_equal
 
 OPTIONS = SINGLE
 pytestmark = pytest.mark.release
@@ -39,12 +38,10 @@ def test_members_that_take_no_connections_are_avoided(lab: Lab) -> None:
     ctl = Ctl.of(lab)
 
     def await_ejections(ejections: int) -> None:
-        def mismatch() -> str | None:
-            shown = ctl("node show node-1 -o json")
-            (avoided,) = (at["refusing"] for at in json.loads(shown)["load_balancers"])
-            return None if len(avoided) == ejections else shown
+        def counts() -> list[int]:
+            return [len(part["refusing"]) for part in ctl.json("node show node-1")["load_balancers"]]
 
-        until(mismatch, 10, pause_s=0.1)
+        until_equal(counts, [ejections], 10)
 
     for action in ("reject with tcp reset", "drop", "reject with icmpx host-unreachable"):
         with filtered(lab, "node-1", f"{HTTP} {action}"):
@@ -71,10 +68,7 @@ def test_members_that_take_no_connections_are_avoided(lab: Lab) -> None:
 
 
 def nodes_of(flows: FlowFeed) -> Counter[str]:
-    now_s = time.monotonic()
-    until(lambda: None if flows.has_round_since(now_s) else "a round of requests", within_s=20)
-    assert flows.last
-    assert not flows.broken
+    assert_intact(flows, within_s=20)
     return Counter(flows.last.nodes)
 
 
@@ -117,11 +111,7 @@ def test_a_standby_shows_the_holders_ejection_and_totals(lab: Lab) -> None:
             for key in ("flows", "retries", "errors")
             if totals[key] > before[name][1][key]
         }
-        wanted = {
-            ("node-0", "flows"),
-            ("node-2", "flows"),
-            *(("node-1", key) for key in ("flows", "retries", "errors")),
-        }
+        wanted = {("node-0", "flows"), ("node-2", "flows"), *product(["node-1"], ("flows", "retries", "errors"))}
         return None if states["node-1"] == page["node-1"][0] == state and grown == wanted else f"{states} {page}"
 
     with filtered(lab, "node-1", f"{HTTP} tcp sport >= 1024 reject with tcp reset"):

@@ -6,6 +6,7 @@ import sys
 import tarfile
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ from tests.support.connections import answering
 from tests.support.ctl import Ctl
 from tests.support.labs import LISTED
 from tests.support.listed_nodes import edit, start_agents
-from tests.support.waiting import until
+from tests.support.waiting import until, until_shown
 from tests.unit import replay
 
 pytestmark = [pytest.mark.release, pytest.mark.discards]
@@ -142,10 +143,7 @@ def test_no_output_has_a_secret(lab: Lab, tmp_path: Path) -> None:
     write(tls, "reader", issue(authority, Identity(Role.READER, "reader"), datetime.now(UTC)))
     with answering(lab, "node-0", 8099, lambda connection: connection.sendall(connection.recv(4_096))):
         outputs = {("operator", name): text for name, text in plant(lab, tmp_path)}
-        until(
-            lambda: None if "not an HTTP answer" in ctl("service show echo -o json", code=None) else "a reason",
-            30,
-        )
+        until_shown(partial(ctl, "service show echo -o json", code=None), "not an HTTP answer", 30)
         ctl("support-bundle --file", str(tmp_path / "bundle.tar.gz"), code=None)
         addresses = (str(lab.topology.instance(name).private) for name in ("lb-0", "node-0"))
         names = ("url", "echo", "members", "command", "api", "listed", "node-0", "team", "lb.toml")

@@ -1,13 +1,12 @@
-"""Tests routing by TLS server name with real clients, real TLS servers and a real gale-lb. All tests share one lab."""
+"""Tests routing by TLS server name with real clients, real TLS servers and a real gale-lb.
 
-import shutil
-import socket
+All tests share one lab. tests/packet/test_hellos.py has the hellos of other clients, in every order and size.
+"""
+
 import ssl
-import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,26 +14,20 @@ import pytest
 
 from gale.config.writing import to_toml
 from gale_lab.cluster import Lab
-from tests.support import browser
-from tests.support.connections import answering, connect, self_signed, serving, start_tls
+from tests.support.commands import needs
+from tests.support.connections import connect, self_signed, serving, start_tls
 from tests.support.ctl import Ctl
 from tests.support.labs import COLOCATED, Labs
-from tests.support.listed_nodes import edit, mismatch, status_page
+from tests.support.listed_nodes import edit, member_counts, mismatch
 from tests.support.startup import start
 from tests.support.timeouts import WAIT_S
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S, until, until_equal, until_found
 
-pytestmark = [
-    pytest.mark.release,
-    pytest.mark.timeout(300),
-    pytest.mark.skipif(not all(map(shutil.which, ("nginx", "curl", "openssl"))), reason="apt-get install nginx curl"),
-]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(300), needs("nginx", "curl")]
 
 OPTIONS = replace(COLOCATED, load_balancers=1, colocated=1, floating=False, one_arm=False)
 SHARED, NAMES_ONLY = 443, 444  # Only the first of these ports has a service without names.
-SHOP, PAY, REST, LOCAL, RECORDED = range(8441, 8446)  # These are the servers' ports.
-X25519_MLKEM768 = bytes.fromhex("11ec04c0")  # This begins a key share of that group, which has 1,216 bytes.
-FIRST_SEGMENT = 1_460
+SHOP, PAY, REST, LOCAL = range(8441, 8445)  # These are the servers' ports.
 PATIENT = {"timeout": "30s"}
 
 
@@ -49,7 +42,6 @@ SERVICES = [
     service("pay", PAY, "pay.shop.test", proxy_protocol=True, log=True),
     service("office", REST, "office.test", allow=["192.0.2.0/24"]),
     service("local", LOCAL, "local.test", nodes=["lb-0"]),
-    service("recorded", RECORDED, "*.browser.test"),
     service("rest", REST),
     service("strict", SHOP, "shop.test", port=NAMES_ONLY),
 ]
@@ -105,21 +97,11 @@ class Sites:
         except OSError as error:
             return type(error).__name__
 
-    def wait_for(self, port: int, **servers: str) -> None:
-        """Wait until each name reaches its server. The arguments are names without their ending, shop.test."""
-        wanted = {f"{name}.shop.test": server for name, server in servers.items()}
-        until(lambda: mismatch({name: self.server_of(name, port) for name in wanted}, wanted), STARTS_WITHIN_S, 0.2)
-
 
 def ask(connection: ssl.SSLSocket) -> str:
     """Send a request on a connection that stays open, and return the name of the server."""
     connection.sendall(b"GET / HTTP/1.1\r\nHost: shop.test\r\n\r\n")
     return connection.recv(4_096).decode().partition("\r\n\r\n")[2].partition(" ")[0]
-
-
-def unready(lab: Lab) -> str | None:
-    routing = {row["name"]: row["nodes"] for row in status_page(lab)["services"] if row["name"] != "default"}
-    return mismatch(routing, {table["name"]: len(table["nodes"]) for table in SERVICES})
 
 
 @pytest.fixture(scope="module")
@@ -138,8 +120,8 @@ def sites(labs: Labs, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site
             stack.enter_context(serving(lab, machine, ["nginx", "-e", "stderr", "-c", str(file)], folder / machine))
         addresses = [sites.address(version) for version in (4, 6)]
         edit(lab, lambda text: text + to_toml({"service": [table | {"addresses": addresses} for table in SERVICES]}))
-        until(partial(unready, lab), STARTS_WITHIN_S, 0.2)
-        sites.wait_for(SHARED, www="shop", pay="pay")
+        until_found(lambda: all(member_counts(lab).get(table["name"]) for table in SERVICES), "members", 60, 0.2)
+        until_equal(lambda: [sites.server_of(f"{name}.shop.test") for name in ("www", "pay")], ["shop", "pay"], 60, 0.2)
         yield sites
 
 
@@ -157,67 +139,6 @@ def test_curl_reaches_the_service_of_each_name(sites: Sites, version: int) -> No
     assert {name: sites.curl(name, version=version) for name in expected} == expected
     assert sites.curl("shop.test", version=version, path="/file") == (sites.folder / "file").read_text().strip()
     assert "400 The plain HTTP request" in sites.curl("shop.test", "--url", "http://shop.test:443", version=version)
-
-
-@pytest.mark.parametrize(
-    ("options", "server"),
-    [
-        ("-servername shop.test -tls1_2", "shop"),
-        ("-servername SHOP.TEST -tls1_3", "shop"),
-        (f"-servername pay.shop.test -max_send_frag 512 -alpn {'x' * 250},{'y' * 250},http/1.1", "pay"),
-        (f"-servername shop.test -alpn {','.join(['z' * 250] * 40)},http/1.1", "shop"),
-        ("-noservername", "rest"),
-    ],
-    ids=["TLS 1.2", "TLS 1.3", "small records", "a hello of 10 kB", "no name"],
-)
-def test_openssl_reaches_the_service_of_each_name(sites: Sites, options: str, server: str) -> None:
-    for version in (4, 6):
-        client = ["openssl", "s_client", "-quiet", "-connect", f"{sites.host(version)}:{SHARED}", *options.split()]
-        request = "GET / HTTP/1.0\r\nHost: shop.test\r\n\r\n"
-        result = subprocess.run(
-            sites.lab.command("client", client),
-            input=request,
-            capture_output=True,
-            text=True,
-            timeout=WAIT_S,
-            check=False,
-        )
-        assert f"\n\n{server} " in result.stdout, result
-
-
-@contextmanager
-def recording_server(sites: Sites, page: str) -> Iterator[dict[str, bytes]]:
-    """Serve a page over TLS on node-0, and yield the ClientHello of each name that has completed a request."""
-    hellos: dict[str, bytes] = {}
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(sites.folder / "crt", sites.folder / "key")
-
-    def answer(plain: socket.socket) -> None:
-        with suppress(IndexError):
-            head = plain.recv(5, socket.MSG_PEEK | socket.MSG_WAITALL)
-            hello = plain.recv(5 + int.from_bytes(head[3:]), socket.MSG_PEEK | socket.MSG_WAITALL)
-            with context.wrap_socket(plain, server_side=True) as connection:
-                hellos[connection.recv(4_096).decode().split("\r\nHost: ")[1].partition("\r")[0]] = hello
-                connection.sendall(f"HTTP/1.0 200 OK\r\nContent-Type: text/html\r\n\r\n{page}".encode())
-
-    with answering(sites.lab, "node-0", RECORDED, answer):
-        yield hellos
-
-
-@pytest.mark.skipif(browser.CHROMIUM is None, reason="there is no Chromium (Debian: chromium)")
-def test_chromium_with_post_quantum_keys_reaches_its_service(sites: Sites, tmp_path: Path) -> None:
-    names = [f"{number}.v{version}.browser.test" for number in range(20) for version in (4, 6)]
-    page = "<p>the page</p>" + "".join(f'<img src="https://{name}/">' for name in names)
-    rules = f"MAP *.v4.browser.test {sites.host(4)}, MAP *.v6.browser.test {sites.host(6)}, MAP * ~NOTFOUND"
-    options = [option for option in browser.OPTIONS if "debugging" not in option]
-    options += [f"--user-data-dir={tmp_path}", f"--host-resolver-rules={rules}", "--ignore-certificate-errors"]
-    with recording_server(sites, page) as hellos:
-        result = sites.lab.run("client", [str(browser.CHROMIUM), *options, "--dump-dom", f"https://{names[0]}/"], 120)
-    assert "<p>the page</p>" in result.stdout, result
-    assert sorted(hellos) == sorted(names)
-    assert all(X25519_MLKEM768 in hello and len(hello) > FIRST_SEGMENT for hello in hellos.values())
-    # Chromium shuffles its extensions, so about half of the names do not fit into the first segment.
-    assert any(hello.index(name.encode()) + len(name) > FIRST_SEGMENT for name, hello in hellos.items())
 
 
 @pytest.mark.parametrize("version", [4, 6])

@@ -14,10 +14,10 @@ import pytest
 from gale_lab.cluster import Lab
 from gale_lab.site import switch
 from tests.support import clients, helpers
-from tests.support.clients import MATRIX, MATRIX_IDS, endpoint_of
+from tests.support.clients import MATRIX, MATRIX_IDS, curl_matrix, endpoint_of
 from tests.support.connections import open_socket, service_endpoint
 from tests.support.faults import HostFaults
-from tests.support.floating import wait_for_standbys
+from tests.support.floating import wait_for_holder, wait_for_new_holder, wait_for_standbys
 from tests.support.labs import SITE
 
 OPTIONS = SITE
@@ -61,12 +61,6 @@ def under_downloads(lab: Lab) -> Iterator[Callable[[], None]]:
     assert not [port for port, counted in switch.counters(lab.topology).items() if counted.invalid_source]
 
 
-def assert_all_served(lab: Lab) -> None:
-    for client in CLIENTS:
-        for cell in MATRIX:
-            clients.curl(lab, endpoint_of(lab, *cell), 5, client)
-
-
 @pytest.mark.leaves_healthy
 @pytest.mark.parametrize(("mode", "version"), MATRIX, ids=MATRIX_IDS)
 def test_all_nodes_answer_every_client(lab: Lab, mode: str, version: int) -> None:
@@ -91,7 +85,7 @@ def test_no_download_breaks_when_the_holder_dies(lab: Lab, faults: HostFaults, r
         lab.kill("router-1")
     helpers.wait_until_slots_have_learned(lab)
     with under_downloads(lab) as resume_reading:
-        holder = helpers.holder(lab)
+        holder = wait_for_holder(lab)
         faults.isolate(holder)
         # The switch would flood the clients' last frames to all ports. The new holder must get the nodes' packets
         # first.
@@ -102,8 +96,8 @@ def test_no_download_breaks_when_the_holder_dies(lab: Lab, faults: HostFaults, r
         time.sleep(LAST_ACK_S)
         for client in CLIENTS:
             faults.heal(client, lab.topology.instance(client).links[0].interface)
-    assert helpers.holder(lab, other_than=holder)
-    assert_all_served(lab)
+    wait_for_new_holder(lab, holder)
+    curl_matrix(lab, 5, *CLIENTS)
 
 
 @pytest.mark.thorough("another fault")
@@ -114,6 +108,6 @@ def test_no_download_breaks_when_a_router_fails(lab: Lab, router: str) -> None:
         with under_downloads(lab) as resume_reading:
             lab.kill(router)
             resume_reading()
-        assert_all_served(lab)
+        curl_matrix(lab, 5, *CLIENTS)
     finally:
         lab.start(router)

@@ -1,6 +1,7 @@
 """Tests a cluster with TLS: which clients each port accepts, and a change of the authority while it runs."""
 
 import shutil
+import ssl
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -11,17 +12,35 @@ from gale.net.certificates import Pair, issue, make_ca, write
 from gale.net.identities import Identity, Role
 from gale_lab import certificates
 from gale_lab.cluster import Lab
+from tests.support.clients import assert_no_failures, wait_for_answers
+from tests.support.connections import connect
 from tests.support.ctl import Ctl
-from tests.support.handshakes import handshake
 from tests.support.labs import LISTED
 from tests.support.listed_nodes import start_agents
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S, until, until_shown
 
 pytestmark = pytest.mark.thorough("it needs a lab with TLS")
 
 
 OPTIONS = LISTED
 PORTS = {"checks": 7070, "API": 5555, "Raft": 9090}
+
+
+def handshake(lab: Lab, port: int, stem: str, version: str = "TLSv1_3", directory: Path | None = None) -> str:
+    """Connect from lb-1, whose address Raft accepts, to a port of lb-0. Return the TLS version or the error."""
+    directory = directory or lab.store.tls
+    host = str(lab.topology.instance("lb-0").private)
+    context = ssl.create_default_context(cafile=lab.store.tls / "ca.crt")
+    context.maximum_version = ssl.TLSVersion[version]
+    context.set_alpn_protocols(["h2"])
+    if stem:
+        context.load_cert_chain(directory / f"{stem}.crt", directory / f"{stem}.key")
+    try:
+        with connect(lab, "lb-1", (host, port)) as plain, context.wrap_socket(plain, server_hostname=host) as secure:
+            # The server sends its first byte only after it has accepted the certificate.
+            return str(secure.version()) if secure.recv(1) else "closed"
+    except OSError as error:
+        return f"{type(error).__name__}: {error}"
 
 
 @pytest.mark.leaves_healthy
@@ -51,11 +70,6 @@ def test_each_port_accepts_only_tls_1_3_with_a_certificate_of_the_authority(
     until(lambda: None if log in lab.log("lb-0") else "a line in the log", within_s=8)
 
 
-def unanswered(lab: Lab, name: str) -> str | None:
-    result = Ctl.of(lab, name, process=True).run("cluster status", code=None)
-    return None if "3 healthy" in result.stdout else f"an answer: {result.stderr or result.stdout}"
-
-
 @pytest.mark.release
 @pytest.mark.discards
 def test_replacing_the_authority_fails_no_request_and_no_check(lab: Lab, tmp_path: Path) -> None:
@@ -66,7 +80,7 @@ def test_replacing_the_authority_fails_no_request_and_no_check(lab: Lab, tmp_pat
     old, new = (tls / "ca.crt").read_bytes(), (tmp_path / "ca.crt").read_bytes()
     failures_before = [lab.log(lb.name).count("to=failed") for lb in lab.topology.lbs]
     with lab.traffic(rate=200) as traffic:
-        until(lambda: None if sum(t.ok for t in traffic.totals.values()) >= 100 else "requests", within_s=10)
+        wait_for_answers(traffic, 100)
         (tls / "ca.crt").write_bytes(old + new)
         for pair in sorted(tmp_path.glob("*.key")):
             if pair.stem != "ca":
@@ -75,10 +89,9 @@ def test_replacing_the_authority_fails_no_request_and_no_check(lab: Lab, tmp_pat
                     (tls / f"{file.name}.new").rename(tls / file.name)
         (tls / "ca.crt").write_bytes(new)
         for lb in lab.topology.lbs:  # The files are polled once a second.
-            until(partial(unanswered, lab, lb.name), within_s=5)
-        until(lambda: None if sum(t.ok for t in traffic.totals.values()) >= 400 else "requests", within_s=10)
-    assert traffic.final is not None
-    assert not traffic.final.total.failed
+            until_shown(partial(Ctl.of(lab, lb.name, process=True), "cluster status", code=None), "3 healthy", 5)
+        wait_for_answers(traffic, 300)
+    assert_no_failures(traffic)
     assert [lab.log(lb.name).count("to=failed") for lb in lab.topology.lbs] == failures_before
     for name in ("lb-1", "node-0"):  # A restarted program must be accepted everywhere with its new certificate.
         lab.kill(name)

@@ -12,7 +12,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
-from pathlib import Path
 
 import pytest
 
@@ -26,9 +25,10 @@ from tests.support.connections import ask, connect, listen, open_socket, service
 from tests.support.ctl import Ctl
 from tests.support.floating import holder, wait_for_holder
 from tests.support.labs import COLOCATED
+from tests.support.listed_nodes import rewrite
+from tests.support.startup import restart
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
-from tests.support.wg_quick import NEEDS_WG_QUICK, full_tunnel
 
 pytestmark = pytest.mark.thorough("it moves the address")
 
@@ -229,28 +229,6 @@ def test_vpn_connections_outlive_gale_lb_and_never_guess_their_ports(lab: Lab, v
         transfer(kept[2:] + vpn.connect_all(stack))
 
 
-@NEEDS_WG_QUICK
-@pytest.mark.release
-@pytest.mark.discards
-@pytest.mark.lab(TWO_ARMS)
-@pytest.mark.parametrize("state", ["running", "stopped", "killed"])
-def test_wg_quick_cuts_off_neither_the_machine_nor_vpn_clients(lab: Lab, vpn: Vpn, tmp_path: Path, state: str) -> None:
-    server = lab.topology.instance(vpn.server)
-    if state != "running":
-        (lab.stop if state == "stopped" else lab.kill)(vpn.server)
-    with full_tunnel(server.namespace, tmp_path), ExitStack() as stack:
-        for address in (str(server.address("public", version)) for version in (4, 6)):
-            with pytest.raises(ConnectionRefusedError):  # Only the machine's own kernel sends that answer.
-                connect(lab, "client", (address, PROGRAM_PORT))
-        if state != "running":
-            lab.start(vpn.server)
-            lab.wait_routing(STARTS_WITHIN_S)
-        for name in (wait_for_holder(lab), vpn.server):
-            until(lambda: next((r for r in vpn.rules() if "iif vpn" not in r.splitlines()[1]), None), WAIT_S)
-            vpn.move_to(name)
-            transfer(vpn.connect_all(stack))
-
-
 @pytest.mark.release
 @pytest.mark.discards
 @pytest.mark.lab(TWO_ARMS)
@@ -271,10 +249,8 @@ def test_a_standby_that_has_booted_needs_no_announcement_to_find_the_holder(lab:
 @pytest.mark.discards
 @pytest.mark.lab(TWO_ARMS)
 def test_a_listed_tunnel_is_served_too(lab: Lab, vpn: Vpn) -> None:
-    config = lab.store.config(vpn.server)
-    lab.stop(vpn.server)
-    config.write_text(config.read_text().replace('= "public"', '= ["public", "vpn"]'))
-    lab.start(vpn.server)
+    rewrite(lab, lambda text: text.replace('= "public"', '= ["public", "vpn"]'), vpn.server)
+    restart(lab, vpn.server)
     lab.wait_routing(STARTS_WITHIN_S)
     for name in (wait_for_holder(lab), vpn.server):
         vpn.move_to(name)

@@ -1,6 +1,7 @@
 """Tests that gale-lb reports the cause and stays ready when clients get no response from healthy nodes."""
 
 import re
+from functools import partial
 
 import pytest
 
@@ -9,7 +10,7 @@ from tests.support.commands import filtered
 from tests.support.connections import await_served_by, web_page
 from tests.support.ctl import Ctl
 from tests.support.labs import CLUSTER, SINGLE
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S, until, until_shown
 
 OPTIONS = SINGLE
 pytestmark = pytest.mark.release
@@ -79,9 +80,5 @@ def test_servers_behind_a_second_nic_are_served_or_the_missing_key_is_named(lab:
     key = 'set private_interface.net_interface_private = "private"'
     until(lambda: None if key in web_page(lab, "lb-0", "/readyz") else lab.log("lb-0"), STARTS_WITHIN_S, 0.2)
     lab.run("node-0", ["ip", "route", "replace", str(lb.public), "via", str(lb.private)]).check_returncode()
-    until(
-        lambda: None if "gale_ready 1" in web_page(lab, "lb-0", "/metrics") else web_page(lab, "lb-0", "/readyz"),
-        30,
-        0.2,
-    )
+    until_shown(partial(web_page, lab, "lb-0", "/metrics"), "gale_ready 1", 30, 0.2)
     await_served_by(lab, (str(lb.public), 80), "node-0")

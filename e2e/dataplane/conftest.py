@@ -1,4 +1,4 @@
-"""Provides labs that run an earlier release, for the tests of upgrades."""
+"""Provides labs that run an earlier release, and labs in gale's own WireGuard network."""
 
 import os
 from collections.abc import Iterator
@@ -12,6 +12,7 @@ from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from tests.support import released
 from tests.support.labs import UP_WITHIN_S, Labs, lab_prefix
+from tests.support.wireguard_lab import WireguardLab
 
 
 @pytest.fixture
@@ -36,3 +37,21 @@ def released_lab(
         yield lab
     finally:
         lab.down()
+
+
+@pytest.fixture(scope="module")
+def wireguard_lab(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[WireguardLab]:
+    """Yield a lab in gale's own WireGuard network, with the options in the module's WIREGUARD_LAB."""
+    options = getattr(request.module, "WIREGUARD_LAB", {})
+    lab = WireguardLab(lab_prefix("gale-mesh"), tmp_path_factory.mktemp("mesh"), **options)
+    try:
+        lab.up()
+        yield lab
+    finally:
+        lab.down()
+
+
+@pytest.fixture
+def cluster(wireguard_lab: WireguardLab) -> WireguardLab:
+    wireguard_lab.wait_routing()
+    return wireguard_lab

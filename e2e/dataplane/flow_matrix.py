@@ -14,32 +14,13 @@ FIRST_PORTS = itertools.cycle(range(10_000, 20_000, 100))
 
 
 @contextmanager
-def open_flow_matrix(lab: Lab, lb: str = "lb-0", count: int = 30, protocol: str = "tcp") -> Iterator[FlowMatrix]:
+def open_flow_matrix(lab: Lab, lb: str = "lb-0", count: int = 30) -> Iterator[FlowMatrix]:
     """Open flows in every mode with both IP versions, all at the same time."""
     (link,) = lab.topology.usual_client.links
     cells = FlowMatrix()
     with ExitStack() as stack:
         for mode, version in MATRIX:
             target, sources = endpoint_of(lab, mode, version, lb), [link.address(version)]
-            flows = clients.flows(lab, target, count, protocol, sources=sources, first_port=next(FIRST_PORTS))
+            flows = clients.flows(lab, target, count, sources=sources, first_port=next(FIRST_PORTS))
             cells[mode, version] = stack.enter_context(flows)
         yield cells
-
-
-def wait_for_round(cells: FlowMatrix, since_s: float) -> None:
-    for kept in cells.values():
-        clients.wait_for_round(kept, since_s)
-
-
-def assert_no_misrouting(cells: FlowMatrix) -> None:
-    """Check that no flow got another flow's response or moved to another node."""
-    for cell, kept in cells.items():
-        assert kept.last is not None
-        assert (kept.last.crossed, kept.last.moved) == (0, 0), cell
-
-
-def assert_flows_intact(*groups: FlowMatrix) -> None:
-    for cells in groups:
-        assert_no_misrouting(cells)
-        for cell, kept in cells.items():
-            assert not kept.broken, (cell, kept.broken)

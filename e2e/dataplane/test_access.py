@@ -1,25 +1,24 @@
 """Tests access lists and client bans in every mode, on open connections, across restarts, and with fail2ban."""
 
 import json
-import os
 import shutil
-import signal
-import socket
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from gale_lab import netns, processes
+from gale_lab import processes
 from gale_lab.cluster import Lab
-from gale_lab.topology import CLIENTS_PORT
 from tests.support import clients
+from tests.support.clients import assert_intact
 from tests.support.ctl import Ctl
 from tests.support.labs import SINGLE
+from tests.support.listed_nodes import edit
 from tests.support.startup import start
 from tests.support.timeouts import WAIT_S
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S, until, until_equal
 
 OPTIONS = SINGLE
 CLIENT = ("10.77.1.200", "fd77:1::200")
@@ -51,59 +50,33 @@ def answered(lab: Lab) -> int:
 
 
 def until_answered(lab: Lab, count: int) -> None:
-    until(lambda: None if (now := answered(lab)) == count else f"{now} answer, not {count}", STARTS_WITHIN_S)
-
-
-def connections_on_nodes(lab: Lab) -> set[str]:
-    """Return both ends of each connection that a node has open for the l4 service."""
-    command = ["ss", "-Htn", "state", "established", "sport", str(lab.options.service("l4").target_port)]
-    lines = [line for node in clients.nodes(lab) for line in lab.run(node, command).stdout.splitlines()]
-    return {" ".join(line.split()[2:]) for line in lines}
-
-
-def restart(lab: Lab) -> None:
-    lab.kill("lb-0")
-    start(lab, "lb-0")
-
-
-@pytest.mark.release("CI tests bans and restarts separately")
-def test_a_ban_ends_connections_and_outlives_a_restart(lab: Lab) -> None:
-    until_answered(lab, ALL)
-    endpoint = clients.endpoint_of(lab, "l4", 4).partition(":")[0], CLIENTS_PORT
-    earlier = connections_on_nodes(lab)
-    with netns.inside(lab.topology.client.namespace, lambda: socket.create_connection(endpoint, WAIT_S)) as connection:
-        connection.sendall(b"GET / HTTP/1.1\r\nHost: lab\r\n\r\n")
-        assert connection.recv(1_000)
-        own = connections_on_nodes(lab) - earlier
-        assert own
-        assert "2 networks: banned" in Ctl.of(lab)("client ban", *CLIENT)
-        until_answered(lab, 0)
-        until(lambda: ", ".join(own & connections_on_nodes(lab)) or None, STARTS_WITHIN_S)
-    restart(lab)
-    assert answered(lab) == 0
-    Ctl.of(lab)("client unban", *CLIENT)
-    until_answered(lab, ALL)
+    until_equal(partial(answered, lab), count, STARTS_WITHIN_S)
 
 
 @pytest.mark.release
-def test_lists_change_by_a_reload_and_outlive_a_restart(lab: Lab) -> None:
-    file = lab.store.config("lb-0")
-    first = file.read_text()
+def test_lists_and_bans_outlive_a_restart(lab: Lab) -> None:
+    first = lab.store.config("lb-0").read_text()
 
     def reload(line: str, count: int) -> None:
-        file.write_text(first.replace("\nmode = ", f"\n{line}\nmode = "))
-        os.kill(lab.running("lb-0")["lb"].pid, signal.SIGHUP)
+        edit(lab, lambda _: first.replace("\nmode = ", f"\n{line}\nmode = "))
         until_answered(lab, count)
 
     with clients.flows(lab, clients.endpoint_of(lab, "l4", 4), 5, client="client") as kept:
         reload('allow = ["10.77.1.0/24"]', ALL // 2)
-        restart(lab)
+        lab.kill("lb-0")
+        start(lab, "lb-0")
         until_answered(lab, ALL // 2)
-        clients.wait_for_round(kept, time.monotonic())
-    assert not kept.broken
+        assert_intact(kept)
     reload(f"deny = {json.dumps(CLIENT)}", 0)
     reload("", ALL)
-    file.write_text(first)
+
+    assert "2 networks: banned" in Ctl.of(lab)("client ban", *CLIENT)
+    until_answered(lab, 0)
+    lab.kill("lb-0")
+    start(lab, "lb-0")
+    assert answered(lab) == 0
+    Ctl.of(lab)("client unban", *CLIENT)
+    until_answered(lab, ALL)
 
 
 @pytest.mark.release

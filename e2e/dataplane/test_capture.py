@@ -7,6 +7,7 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,19 +15,19 @@ import pytest
 from gale.dataplane.programs.pins import Pins
 from gale_lab import netns
 from gale_lab.cluster import Lab
-from tests.support import clients
+from tests.support import clients, helpers
 from tests.support.ctl import PROGRAM, Ctl
+from tests.support.floating import wait_for_holder
 from tests.support.labs import SITE
 from tests.support.timeouts import WAIT_S
-from tests.support.waiting import until
+from tests.support.waiting import until, until_equal
 
 OPTIONS = SITE
 
 
 def holder_and_standby(lab: Lab) -> tuple[str, str]:
-    holder = Ctl.of(lab).json("address list")[0]["holder"].partition(":")[0]
-    names = sorted(("lb-0", "lb-1", "lb-2"), key=lambda name: str(lab.topology.instance(name).private) != holder)
-    return names[0], names[1]
+    holder = wait_for_holder(lab)
+    return holder, helpers.others(lab, holder)[0]
 
 
 @contextmanager
@@ -45,15 +46,6 @@ def is_tapped(lab: Lab, name: str) -> bool:
     programs = netns.inside(lab.topology.instance(name).namespace, lambda: Pins("public").find())
     assert programs
     return any(programs.maps["globals"].field("tap_until"))
-
-
-def await_end(lab: Lab, name: str, endpoint: str = "") -> None:
-    def missing() -> str | None:
-        if endpoint:  # The kernel notices a deadline with the next packet.
-            clients.missing_answer(lab, endpoint, client=lab.topology.usual_client.name)
-        return "the tap to be off" if is_tapped(lab, name) else None
-
-    until(missing, 10, 0.2)
 
 
 @pytest.mark.parametrize(
@@ -94,14 +86,19 @@ def test_a_pipe_gets_packets_at_once_and_its_end_ends_the_capture(lab: Lab) -> N
 @pytest.mark.discards
 def test_without_a_quorum_and_without_gale_lb(lab: Lab) -> None:
     holder, _ = holder_and_standby(lab)
-    endpoint = clients.endpoint_of(lab, "l4", 4)
+    request = partial(clients.missing_answer, lab, lab.topology.endpoints[0], client=lab.topology.usual_client.name)
     for name in {"lb-0", "lb-1", "lb-2"} - {holder}:
         lab.kill(name)
     with capturing(lab, holder, "--verdict", "opened") as process:
-        until(lambda: clients.missing_answer(lab, endpoint, client=lab.topology.usual_client.name), WAIT_S)
+        until(request, WAIT_S)
         assert b" opened " in process.stdout.readline()
         lab.kill(holder)
         assert is_tapped(lab, holder)
         assert process.wait(WAIT_S) == 3
         assert process.stderr.read().count(b"not capturing: ") == 2
-    await_end(lab, holder, endpoint)
+
+    def is_still_tapped() -> bool:
+        request()  # The kernel notices a deadline with the next packet.
+        return is_tapped(lab, holder)
+
+    until_equal(is_still_tapped, False, 10, 0.2)

@@ -4,22 +4,24 @@ The lab's slots learn for three seconds, so the connections here stay silent for
 """
 
 import signal
+import socket
 import subprocess
-import sys
 import time
-from collections import Counter
 from contextlib import ExitStack
-from http.client import HTTPConnection
+from itertools import product
 from subprocess import PIPE
 
 import pytest
 
 from e2e.dataplane import connection_pairs
 from gale.core.text.host_port import split_host_port
-from gale_lab import netns, processes, view
+from gale_lab import processes
 from gale_lab.cluster import Lab
+from gale_lab.faults import Faults
 from tests.support import helpers
+from tests.support.both_ends import route_through
 from tests.support.clients import endpoint_of, script
+from tests.support.connections import connect, node_of, service_endpoint
 from tests.support.ctl import Ctl
 from tests.support.labs import lenient_lab
 from tests.support.startup import start
@@ -37,37 +39,21 @@ class IdleClients:
 
     def __init__(self, lab: Lab, stack: ExitStack) -> None:
         self._lab, self._stack = lab, stack
-        self.nodes: dict[HTTPConnection, str] = {}
+        self.nodes: dict[socket.socket, str] = {}
 
     def open(self) -> None:
-        namespace = self._lab.topology.instance("client").namespace
-        for cell in [(mode, version) for mode in ("l2", "l3") for version in (4, 6)] * PER_CELL:
-            connection = HTTPConnection(endpoint_of(self._lab, *cell), timeout=10)
-            netns.inside(namespace, connection.connect)
-            connection.auto_open = False
-            self._stack.callback(connection.close)
-            self.nodes[connection] = _ask(connection)
+        for mode, version in [*product(("l2", "l3"), (4, 6))] * PER_CELL:
+            to = service_endpoint(self._lab, OPTIONS.service(mode).port, version)
+            connection = self._stack.enter_context(connect(self._lab, "client", to, timeout_s=10))
+            self.nodes[connection] = node_of(connection)
 
     def assert_all_work(self) -> None:
-        answers = Counter((node, _ask(connection)) for connection, node in self.nodes.items())
-        assert all(node == answer for node, answer in answers), answers
+        assert list(map(node_of, self.nodes)) == list(self.nodes.values())
 
-    def of(self, node: str) -> list[HTTPConnection]:
-        return [connection for connection, owner in self.nodes.items() if owner == node]
-
-    def close(self, connections: list[HTTPConnection]) -> None:
-        for connection in connections:
+    def close(self, node: str) -> None:
+        for connection in [connection for connection, owner in self.nodes.items() if owner == node]:
             connection.close()
             del self.nodes[connection]
-
-
-def _ask(connection: HTTPConnection) -> str:
-    """Return the node that answers, or the error."""
-    try:
-        connection.request("GET", "/")
-        return connection.getresponse().read().decode().split()[0]
-    except OSError as error:
-        return type(error).__name__
 
 
 @pytest.fixture
@@ -76,21 +62,14 @@ def idle(lab: Lab):
         yield IdleClients(lab, stack)
 
 
-def route_through(lab: Lab, name: str) -> None:
-    for version in (4, 6):
-        route = lab.topology.virtual_route(lab.topology.lbs[0], lab.topology.instance(name), version)
-        assert not lab.run("client", ["ip", "route", "replace", route.network, "via", route.gateway]).returncode
-
-
 def test_idle_connections_survive_changes_of_servers_a_rehash_and_a_reboot(lab: Lab, idle: IdleClients) -> None:
     ctl = Ctl.of(lab)
     route_through(lab, "lb-0")
-    with lab.watch(0.05) as watch:
-        lab.stop("node-1")
-        until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), STARTS_WITHIN_S)
-        idle.open()
-        lab.start("node-1")
-        until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
+    lab.stop("node-1")
+    helpers.wait_removed(lab, "node-1", within_s=STARTS_WITHIN_S)
+    idle.open()
+    lab.start("node-1")
+    lab.wait_routing(STARTS_WITHIN_S)
     idle.open()
     ctl("node weight node-1 5")
     idle.open()
@@ -102,12 +81,8 @@ def test_idle_connections_survive_changes_of_servers_a_rehash_and_a_reboot(lab: 
 
     # This load balancer comes back without its maps, and never sees a packet of these connections before.
     lab.stop("lb-2")
-    assert not lab.run(
-        "lb-2", [sys.executable, "-m", "gale.cli.lb", "--config", lab.store.config("lb-2"), "--detach"]
-    ).returncode
-    starts = helpers.logged(lab, "lb-2", "forwarding ")
+    Faults(lab).detach("lb-2")
     start(lab, "lb-2")
-    until(lambda: None if helpers.logged(lab, "lb-2", "forwarding ") > starts else "lb-2 forwards", STARTS_WITHIN_S)
     route_through(lab, "lb-2")
     idle.assert_all_work()
     ctl("node undrain node-2")
@@ -119,16 +94,16 @@ def test_a_drain_lasts_as_long_as_the_connections(lab: Lab, idle: IdleClients) -
     idle.open()
     time.sleep(IDLE_S)
     result = ctl.json(f"node drain node-1 --wait --within {IDLE_S}s", code=1)
-    assert sum(part["flows"] for part in result["load_balancers"]) == len(idle.of("node-1")) > 0
+    assert sum(part["flows"] for part in result["load_balancers"]) == list(idle.nodes.values()).count("node-1") > 0
     idle.assert_all_work()
-    idle.close(idle.of("node-1"))
+    idle.close("node-1")
     ctl("node drain node-1 --wait --within 5s")
 
     agent = lab.running("node-2")["agent"]
     processes.send(agent, signal.SIGTERM)
     assert processes.wait_gone([agent], IDLE_S), "it has stopped while its connections were open"
     idle.assert_all_work()
-    idle.close(idle.of("node-2"))
+    idle.close("node-2")
     assert not processes.wait_gone([agent], 10)
     assert "have not ended" not in lab.log("node-2")
 
@@ -166,4 +141,4 @@ def test_a_drained_server_keeps_a_hundred_thousand_idle_connections(lab: Lab) ->
             print(file=holder.stdin, flush=True)
             assert int(holder.stdout.readline()) == each
     ctl("node drain node-0 --wait --within 60s")
-    assert not helpers.logged(lab, "lb-1", "does not pass its check")
+    assert not lab.log("lb-1").count("does not pass its check")

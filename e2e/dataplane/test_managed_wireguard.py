@@ -1,11 +1,7 @@
 """Tests the WireGuard network that gale manages. Nodes behind a NAT are invited, change keys, and are expelled."""
 
-import json
 import re
-import shutil
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from itertools import cycle
 
 import pytest
@@ -13,8 +9,8 @@ import pytest
 from e2e.faults.results import Results
 from gale.core.wireguard.peers import PREFIX6, address6
 from gale.net.wireguard_keys import public_key
-from tests.support.labs import lab_prefix
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.commands import needs
+from tests.support.waiting import until_equal, until_found
 from tests.support.wireguard_lab import WireguardLab
 from tests.support.wiretap import wiretap
 
@@ -24,56 +20,28 @@ TUNNEL_PREFIXES = bytes((10, 99)), PREFIX6.packed[:12]
 """Addresses inside the tunnels start with these bytes."""
 LBS, NODES = ("lb-0", "lb-1", "lb-2"), {"node-0", "node-1"}
 
-pytestmark = [
-    pytest.mark.release,
-    pytest.mark.skipif(shutil.which("wireguard-go") is None, reason="needs wireguard-go: apt-get install wireguard-go"),
-    pytest.mark.skipif(shutil.which("nft") is None, reason="needs nft: apt-get install nftables"),
-]
+pytestmark = [pytest.mark.release, needs("wireguard-go", "nft")]
 
 
-@pytest.fixture(scope="module")
-def wireguard_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WireguardLab]:
-    lab = WireguardLab(lab_prefix("gale-mesh"), tmp_path_factory.mktemp("mesh"))
-    try:
-        lab.up()
-        yield lab
-    finally:
-        lab.down()
-
-
-@pytest.fixture
-def cluster(wireguard_lab: WireguardLab) -> WireguardLab:
-    until(lambda: wireguard_lab.missing(*NODES), STARTS_WITHIN_S, pause_s=0.2)
-    return wireguard_lab
-
-
-def invited_key(wireguard_lab: WireguardLab, node: str) -> str:
+def invited_key(cluster: WireguardLab, node: str) -> str:
     """Return the public key that belongs to a node's invitation."""
-    match = re.search(r'^key = "(.*)"$', wireguard_lab.config(node), re.MULTILINE)
+    match = re.search(r'^key = "(.*)"$', cluster.config(node), re.MULTILINE)
     assert match
     return public_key(match[1])
 
 
-def restart_nodes(wireguard_lab: WireguardLab) -> None:
+def restart_nodes(cluster: WireguardLab) -> None:
     """Restart the nodes, and wait in between until they have been marked as failed.
 
     Otherwise the phase "routing" could be left over from before, and a slow start would fail them during the next
     transfer.
     """
     for node in NODES:
-        wireguard_lab.kill(node)
-    until(
-        lambda: None if all(wireguard_lab.missing(node, at=["lb-1"]) for node in NODES) else "a killed node routes", 10
-    )
+        cluster.kill(node)
+    until_found(lambda: all(cluster.missing(node, at=["lb-1"]) for node in NODES), "a killed node routes", 10)
     for node in NODES:
-        wireguard_lab.start(node)
-    until(lambda: wireguard_lab.missing(*NODES), STARTS_WITHIN_S, pause_s=0.2)
-
-
-def missing_peer_count(wireguard_lab: WireguardLab, lb: str, peers: int) -> str | None:
-    """Return None once a load balancer has this many peers."""
-    count = len(wireguard_lab.peers(lb))
-    return None if count == peers else f"{lb} has {count} peers, and not {peers}"
+        cluster.start(node)
+    cluster.wait_routing()
 
 
 @pytest.mark.parametrize("version", [4, 6])
@@ -85,26 +53,26 @@ def test_invited_nodes_behind_a_nat_serve_clients_of_all_load_balancers(cluster:
 def test_no_packet_leaves_unencrypted(cluster: WireguardLab) -> None:
     """This must hold even while the tunnel is briefly missing and the machine has a default route."""
     for family, gateway in (("-4", "10.77.2.254"), ("-6", "fd77:2::254")):
-        assert cluster.run("lb-0", ["ip", family, "route", "replace", "default", "via", gateway])[0] == 0
+        cluster.run("lb-0", ["ip", family, "route", "replace", "default", "via", gateway]).check_returncode()
     with wiretap(cluster.topology, {*LBS, *NODES}, TUNNEL_PREFIXES) as tap:
         for version in (4, 6):
             assert cluster.transfers("lb-0", LARGE, version) == (LARGE, LARGE)
         with cluster.download("lb-0", version=6) as download:
             download.wait_for_progress()
-            assert cluster.run("lb-0", ["ip", "link", "del", "gale0"])[0] == 0
+            cluster.run("lb-0", ["ip", "link", "del", "gale0"]).check_returncode()
             download.wait_for_progress()
         assert tap.seen > 100
         assert not tap.clear
         for address in ("10.99.9.9", address6("10.99.9.9")):  # These addresses are outside the network.
             command = ["bash", "-c", f"echo > /dev/udp/{address}/9"]
-            tap.assert_detects_leaks(lambda command=command: not cluster.run("lb-0", command)[0])
+            tap.assert_detects_leaks(lambda command=command: not cluster.run("lb-0", command).returncode)
     for family in ("-4", "-6"):
-        assert cluster.run("lb-0", ["ip", family, "route", "del", "default"])[0] == 0
+        cluster.run("lb-0", ["ip", family, "route", "del", "default"]).check_returncode()
 
 
 def test_an_invitation_is_worthless_once_the_node_has_joined(cluster: WireguardLab) -> None:
     for lb in LBS:
-        until(partial(missing_peer_count, cluster, lb, peers=4), within_s=10)
+        until_equal(lambda lb=lb: len(cluster.peers(lb)), 4, within_s=10)
         assert not {invited_key(cluster, node) for node in NODES} & cluster.peers(lb).keys()
 
 
@@ -128,10 +96,7 @@ def test_keys_change_during_transfers_in_both_directions(cluster: WireguardLab, 
                 break
             changes += 1
         assert upload.result() == LONG
-        until(
-            lambda: None if download.progress()[0] == LONG else f"all of the download: {download.progress()}",
-            within_s=30,
-        )
+        until_equal(lambda: download.progress()[0], LONG, within_s=30)
     assert results.in_time(changes >= len(NODES))
     assert results.in_time(download.progress()[1] <= MAX_PAUSE_S)
 
@@ -142,7 +107,7 @@ def test_load_balancers_and_nodes_restart(cluster: WireguardLab) -> None:
         cluster.kill("lb-0")
         download.wait_for_progress()
         cluster.start("lb-0")
-        until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S, pause_s=0.2)
+        cluster.wait_routing()
         download.wait_for_progress()
         restart_nodes(cluster)
     assert cluster.answered_by("lb-0") == NODES
@@ -159,36 +124,32 @@ def test_transfers_fit_the_links_of_the_nodes(cluster: WireguardLab, mtu: int) -
         set_mtu(cluster, 1500)
 
 
-def set_mtu(wireguard_lab: WireguardLab, mtu: int) -> None:
-    assert wireguard_lab.run("router", ["ip", "link", "set", "nodes", "mtu", str(mtu)])[0] == 0
+def set_mtu(cluster: WireguardLab, mtu: int) -> None:
+    cluster.run("router", ["ip", "link", "set", "nodes", "mtu", str(mtu)]).check_returncode()
     for node in sorted(NODES):
-        assert wireguard_lab.run(node, ["ip", "link", "set", "private", "mtu", str(mtu)])[0] == 0
-    restart_nodes(wireguard_lab)
-    shown = [wireguard_lab.run("node-0", ["ip", kind, "show", "dev", "gale0"])[1] for kind in ("link", "route")]
+        cluster.run(node, ["ip", "link", "set", "private", "mtu", str(mtu)]).check_returncode()
+    restart_nodes(cluster)
+    shown = [cluster.run("node-0", ["ip", kind, "show", "dev", "gale0"]).stdout for kind in ("link", "route")]
     assert f"mtu {mtu - 80} " in "".join(shown)
 
 
 def test_a_path_that_drops_large_packets_is_reported(cluster: WireguardLab) -> None:
     """The router drops the packets silently, without an ICMP error."""
+
+    def has_found_it() -> bool:
+        parts = cluster.ctl("lb-0").json("node show node-0", code=None).get("load_balancers", [])
+        return any(path["small_only"] for part in parts if "10.99.0.1:" in part["address"] for path in part["reached"])
+
     rules = "add table ip holes\nadd chain ip holes large { type filter hook forward priority 0; }\n"
     rules += "add rule ip holes large ip length > 1300 drop"
-    assert cluster.run("router", ["nft", rules])[0] == 0
+    cluster.run("router", ["nft", rules]).check_returncode()
     try:
         cluster.kill("lb-0")
         cluster.start("lb-0")  # It probes the paths when it starts.
-        until(lambda: missing_mtu_warning(cluster), within_s=30, pause_s=0.2)
+        until_found(has_found_it, "lb-0 reports no small path", within_s=30, pause_s=0.2)
     finally:
-        assert cluster.run("router", ["nft", "delete table ip holes"])[0] == 0
+        cluster.run("router", ["nft", "delete table ip holes"]).check_returncode()
     assert "only small packets arrive" in cluster.ctl("lb-0")("node show", "node-0")
-
-
-def missing_mtu_warning(wireguard_lab: WireguardLab) -> str | None:
-    """Return None once lb-0 reports that only small packets reach node-0."""
-    shown = wireguard_lab.ctl("lb-0").run("node show node-0 -o json", code=None)
-    if shown.returncode:
-        return shown.stderr
-    parts = {part["address"]: part for part in json.loads(shown.stdout)["load_balancers"]}
-    return None if any(path["small_only"] for path in parts["10.99.0.1:9090"]["reached"]) else "node show names nothing"
 
 
 def test_nodes_may_not_give_commands(cluster: WireguardLab) -> None:
@@ -202,7 +163,7 @@ def test_an_expelled_node_is_cut_off_with_its_connections_and_may_be_invited_aga
         download.wait_for_progress()
         for node in sorted(NODES):
             cluster.ctl("lb-1")("node expel", node)
-        until(partial(missing_peer_count, cluster, "lb-0", peers=2), within_s=10)
+        until_equal(lambda: len(cluster.peers("lb-0")), 2, within_s=10)
         # Data that had passed the tunnel already may still be on its way to the client.
         assert any(download.is_stalled(for_s=2) for _ in range(2))
     for node in sorted(NODES):
@@ -210,5 +171,5 @@ def test_an_expelled_node_is_cut_off_with_its_connections_and_may_be_invited_aga
         cluster.kill(node)
         cluster.invite(node)
         cluster.start(node)
-    until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S, pause_s=0.2)
+    cluster.wait_routing()
     assert cluster.answered_by("lb-2") == NODES

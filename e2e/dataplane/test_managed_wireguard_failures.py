@@ -1,62 +1,33 @@
 """Tests gale's WireGuard network when nodes change addresses, the quorum is lost, or a load balancer loses state."""
 
 import shutil
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
 
 from e2e.faults.results import Results
-from tests.support.labs import lab_prefix
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.commands import gale, needs
+from tests.support.connections import web_page
+from tests.support.waiting import STARTS_WITHIN_S, until_equal, until_shown
 from tests.support.wireguard_lab import WireguardLab
 
 LBS, NODES = ("lb-0", "lb-1", "lb-2"), {"node-0", "node-1"}
 GATEWAY = "10.77.3.254"
 LONG = 60_000_000
 
-pytestmark = [
-    pytest.mark.release,
-    pytest.mark.skipif(shutil.which("wireguard-go") is None, reason="needs wireguard-go: apt-get install wireguard-go"),
-]
+pytestmark = [pytest.mark.release, needs("wireguard-go", "nft")]
+WIREGUARD_LAB = {"nat": False, "checks_timeout": "5s"}
 
 
-@pytest.fixture(scope="module")
-def wireguard_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WireguardLab]:
-    lab = WireguardLab(lab_prefix("gale-fail"), tmp_path_factory.mktemp("mesh"), nat=False, checks_timeout="5s")
-    try:
-        lab.up()
-        yield lab
-    finally:
-        lab.down()
-
-
-@pytest.fixture
-def cluster(wireguard_lab: WireguardLab) -> WireguardLab:
-    until(lambda: wireguard_lab.missing(*NODES), STARTS_WITHIN_S, pause_s=0.2)
-    return wireguard_lab
-
-
-def hosts(wireguard_lab: WireguardLab, lb: str) -> set[str]:
+def hosts(cluster: WireguardLab, lb: str) -> set[str]:
     """Return the outer addresses to which a load balancer sends its peers' packets."""
-    return {endpoint.rpartition(":")[0] for endpoint in wireguard_lab.peers(lb).values()}
+    return {endpoint.rpartition(":")[0] for endpoint in cluster.peers(lb).values()}
 
 
-def missing_endpoint(wireguard_lab: WireguardLab, lb: str, host: str) -> str | None:
-    """Return None once a load balancer has a peer at this outer address."""
-    return None if host in hosts(wireguard_lab, lb) else f"{lb} sends nothing to {host}"
-
-
-def remaining_quorum(wireguard_lab: WireguardLab, lb: str) -> str | None:
-    """Return None once a load balancer knows that it has no quorum."""
-    status = wireguard_lab.ctl(lb).json("cluster status", code=None)
-    return None if status.get("quorum") is False else f"{lb} reports {status}"
-
-
-def count_failures(wireguard_lab: WireguardLab) -> int:
+def count_failures(cluster: WireguardLab) -> int:
     """Count how often the cluster's events mention a failed node."""
-    return wireguard_lab.ctl("lb-0")("events --last 0 -o json").count('"failed"')
+    return cluster.ctl("lb-0")("events --last 0 -o json").count('"failed"')
 
 
 def test_nodes_move_to_other_addresses(cluster: WireguardLab, results: Results) -> None:
@@ -72,9 +43,9 @@ def test_nodes_move_to_other_addresses(cluster: WireguardLab, results: Results) 
             )
             for lb in LBS:
                 assert old in hosts(cluster, lb)
-            assert cluster.run(node, ["ip", "-batch", str(file)])[0] == 0
+            cluster.run(node, ["ip", "-batch", str(file)]).check_returncode()
             for lb in LBS:
-                until(partial(missing_endpoint, cluster, lb, new), within_s=5)
+                until_shown(partial(hosts, cluster, lb), new, within_s=5)
                 assert cluster.answered_by(lb) == NODES
             download.wait_for_progress()
         assert results.in_time(not upload.done())
@@ -90,7 +61,7 @@ def test_without_a_quorum_tunnels_stay_and_nobody_is_invited_or_expelled(cluster
         for lb in LBS[1:]:
             cluster.kill(lb)
         # A leader that has not noticed the loss yet accepts an entry, and commits it when the others are back.
-        until(lambda: remaining_quorum(cluster, "lb-0"), within_s=5)
+        until_equal(lambda: cluster.ctl("lb-0").json("cluster status", code=None).get("quorum"), False, within_s=5)
         for words in (["invite", "node-9"], ["expel", "node-0"], ["rekey", "node-0"]):
             refused = cluster.ctl("lb-0").run("node", *words, "--timeout", 4, code=1)
             assert not refused.stdout
@@ -100,7 +71,7 @@ def test_without_a_quorum_tunnels_stay_and_nobody_is_invited_or_expelled(cluster
         download.wait_for_progress()
         for lb in LBS[1:]:
             cluster.start(lb)
-        until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S, pause_s=0.2)
+        cluster.wait_routing()
         assert cluster.peers("lb-0") == before, "what was refused is not done later"
         download.wait_for_progress()
 
@@ -110,11 +81,11 @@ def test_a_load_balancer_has_lost_its_disk(cluster: WireguardLab) -> None:
     lost, others = "lb-2", LBS[:2]
     old = cluster.key(lost)
     cluster.kill(lost)
-    assert cluster.run(lost, ["ip", "link", "del", "gale0"])[0] == 0
+    cluster.run(lost, ["ip", "link", "del", "gale0"]).check_returncode()
     shutil.rmtree(cluster.directory / lost)
-    code, _, errors = cluster.run(lost, cluster.program("lb", "--config", str(cluster.directory / f"{lost}.toml")))
-    assert code == 2
-    assert "gale-ctl wireguard key" in errors
+    refused = gale(cluster, lost, "lb", "--config", str(cluster.directory / f"{lost}.toml"))
+    assert refused.returncode == 2
+    assert "gale-ctl wireguard key" in refused.stderr
 
     new = cluster.key(lost)
     assert new != old
@@ -124,11 +95,11 @@ def test_a_load_balancer_has_lost_its_disk(cluster: WireguardLab) -> None:
         cluster.kill(name)
         assert cluster.answered_by("lb-0") == NODES
         cluster.start(name)
-        until(lambda: cluster.missing(*NODES, at=others), STARTS_WITHIN_S, pause_s=0.2)
+        cluster.wait_routing(at=others)
     cluster.start(lost)
-    until(lambda: cluster.missing(*NODES), STARTS_WITHIN_S, pause_s=0.2)
+    cluster.wait_routing()
     # The log lists the nodes a moment before they are peers of the interface. Only readiness promises tunnels.
-    until(lambda: unready(cluster, lost), STARTS_WITHIN_S, pause_s=0.2)
+    await_readiness(cluster, lost)
     assert cluster.peers(lost).keys() | {new} == cluster.peers("lb-0").keys() | {cluster.key("lb-0")}
     assert cluster.answered_by(lost) == NODES
 
@@ -136,15 +107,13 @@ def test_a_load_balancer_has_lost_its_disk(cluster: WireguardLab) -> None:
 def test_a_load_balancer_is_rebooted(cluster: WireguardLab) -> None:
     """After a reboot, the interface has lost its sessions with the nodes."""
     cluster.kill("lb-2")
-    assert cluster.run("lb-2", ["ip", "link", "del", "gale0"])[0] == 0
+    cluster.run("lb-2", ["ip", "link", "del", "gale0"]).check_returncode()
     cluster.start("lb-2")
-    until(lambda: unready(cluster, "lb-2"), STARTS_WITHIN_S, pause_s=0.2)
+    await_readiness(cluster, "lb-2")
     tunnels = cluster.ctl("lb-2")("wireguard status -o json")
     assert '"handshake_age_s": null' not in tunnels
     assert cluster.answered_by("lb-2") == NODES
 
 
-def unready(wireguard_lab: WireguardLab, lb: str) -> str | None:
-    """Return None once the load balancer is ready for clients."""
-    code, output, errors = wireguard_lab.run(lb, ["curl", "-sS", "--fail-with-body", "http://127.0.0.1:5556/readyz"])
-    return None if code == 0 else output + errors
+def await_readiness(cluster: WireguardLab, lb: str) -> None:
+    until_equal(partial(web_page, cluster, lb, "/readyz"), "ready\n", STARTS_WITHIN_S, pause_s=0.2)

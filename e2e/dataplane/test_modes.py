@@ -5,7 +5,7 @@ import pytest
 from e2e.faults.results import Results
 from gale_lab.cluster import Lab
 from tests.support import clients
-from tests.support.clients import MATRIX, MATRIX_IDS, endpoint_of
+from tests.support.clients import MATRIX, MATRIX_IDS, assert_intact, endpoint_of
 from tests.support.labs import SINGLE
 
 FAR_MTU = SINGLE.far_mtu
@@ -35,10 +35,7 @@ def test_ten_streams_in_both_directions(lab: Lab, results: Results, long: bool, 
 @cells
 def test_datagrams_come_back(lab: Lab, mode: str, version: int) -> None:
     with clients.flows(lab, endpoint_of(lab, mode, version), 50, "udp") as kept:
-        began_s = kept.rounds[-1].ended_s
-        clients.wait_for_round(kept, began_s)
-    assert kept.last is not None
-    assert (kept.last.alive, kept.last.crossed, kept.last.moved) == (50, 0, 0), kept.broken
+        assert_intact(kept)
     assert set(kept.last.nodes) == clients.nodes(lab)
 
 

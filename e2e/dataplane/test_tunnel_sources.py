@@ -2,7 +2,6 @@
 
 import re
 import socket
-import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -13,10 +12,13 @@ from pathlib import Path
 import pytest
 
 from e2e.dataplane.topologies import SUBNETS
-from gale_lab import netns, processes
+from gale_lab import netns
 from gale_lab.cluster import Lab
 from tests.support import clients, released
+from tests.support.commands import run
 from tests.support.labs import UP_WITHIN_S
+from tests.support.listed_nodes import rewrite
+from tests.support.startup import restart, run_code_from
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.release, pytest.mark.discards]
@@ -33,11 +35,9 @@ Sources = dict[bytes, set[str]]
 
 def restart_with(lab: Lab, prefix: str) -> None:
     lab.configure(LB)
-    file = lab.store.config(LB)
     line = f'tunnel_source = "{prefix}"\n' if prefix else ""
-    file.write_text(file.read_text().replace("[forwarding]\n", f"[forwarding]\n{line}"))
-    lab.stop(LB)
-    lab.start(LB)
+    rewrite(lab, lambda text: text.replace("[forwarding]\n", f"[forwarding]\n{line}"))
+    restart(lab, LB)
     lab.wait_routing(UP_WITHIN_S)
 
 
@@ -67,7 +67,7 @@ def sources_at(lab: Lab, node: str, flows: clients.FlowFeed) -> set[str]:
     """Return the sources of some rounds of requests, or nothing if any flow has had several."""
     with captured(lab, node) as by_flow:
         for _ in range(2):
-            clients.wait_for_round(flows, time.monotonic())
+            clients.wait_for_round(flows)
     return set().union(*by_flow.values()) if all(len(sources) == 1 for sources in by_flow.values()) else set()
 
 
@@ -85,10 +85,8 @@ def wait_for_prefix(lab: Lab, flows: clients.FlowFeed, prefix: str) -> None:
 )
 def test_tunnels_spread_to_the_agents_that_accept_the_prefix(lab: Lab, version: int, tmp_path: Path) -> None:
     released.unpack(tmp_path, "0.8.0")
-    lab.stop(OLD)
-    with lab.edit_record() as record:
-        record.environments[OLD] = {"PYTHONPATH": str(tmp_path)}
-    lab.start(OLD)
+    run_code_from(lab, OLD, tmp_path)
+    restart(lab, OLD)
     lab.wait_routing(UP_WITHIN_S)
     own = {lab.topology.instance(LB).address("private", version)}
     with clients.flows(lab, clients.endpoint_of(lab, "l3", 4), FLOWS) as flows:
@@ -114,14 +112,9 @@ def test_errors_to_the_prefix_lower_the_path_mtu_if_it_is_routed_as_the_manual_s
     target = clients.endpoint_of(lab, "l3", 4)
     with clients.flows(lab, target, FLOWS) as flows:
         wait_for_prefix(lab, flows, prefix)
-    for name, command in (
-        (
-            LB,
-            "nft add table ip t { chain out { type filter hook output priority 0; icmp type echo-request drop; }; }",
-        ),
-        (LB, f"ip route add local {prefix} dev lo"),
-        ("router", f"ip route add {prefix} via {lab.topology.instance(LB).private}"),
-        ("router", "ip link set nodes mtu 1400"),
-    ):
-        processes.run_command(lab.command(name, command.split()))
+    no_pings = "chain out { type filter hook output priority 0; icmp type echo-request drop; }"
+    run(lab, LB, "nft", f"table ip t {{ {no_pings}; }}")
+    run(lab, LB, f"ip route add local {prefix} dev lo")
+    run(lab, "router", f"ip route add {prefix} via {lab.topology.instance(LB).private}")
+    run(lab, "router", "ip link set nodes mtu 1400")
     assert clients.upload(lab, target, size, "east") == size

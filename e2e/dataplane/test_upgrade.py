@@ -3,28 +3,20 @@
 import pytest
 
 import gale
-from e2e.dataplane.flow_matrix import (
-    assert_flows_intact,
-    open_flow_matrix,
-    wait_for_round,
-)
-from gale_lab.clients.feed import StatusFeed, python
+from e2e.dataplane.flow_matrix import open_flow_matrix
+from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
+from gale_lab.faults import Faults
 from tests.support import clients, helpers, released
-from tests.support.clients import endpoint_of, flows
+from tests.support.clients import assert_intact, endpoint_of, flows
 from tests.support.ctl import Ctl
 from tests.support.labs import VIRTUAL
-from tests.support.startup import start
+from tests.support.startup import run_code_from, start
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 OPTIONS = VIRTUAL
 FLOWS = 20  # This many flows are opened in each mode and IP version.
 RELEASED = "0.2.0"
-
-
-def followers_first(lab: Lab, watch: StatusFeed) -> list[str]:
-    leader = helpers.leader(lab, watch)
-    return [*helpers.others(lab, leader), leader]
 
 
 def until_versions(lab: Lab, watch: StatusFeed, *wanted: str) -> None:
@@ -36,9 +28,10 @@ def until_versions(lab: Lab, watch: StatusFeed, *wanted: str) -> None:
             versions = [lb["version"] for lb in status["load_balancers"]] if status else []
             if versions != list(wanted):
                 return f"{server} knows of versions {versions}"
-        return helpers.missing_routing(lab, watch)
+        return None
 
     until(missing, STARTS_WITHIN_S)
+    helpers.wait_routing(lab, watch)
 
 
 @pytest.mark.thorough("runs a release")
@@ -55,11 +48,12 @@ def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab,
         until_versions(lab, watch, *[version] * 3)
         until(lambda: clients.missing_answer(lab, target), STARTS_WITHIN_S)
         with flows(lab, target, FLOWS) as translated, flows(lab, endpoint_of(lab, "l2", 4), FLOWS) as bridged:
-            for name in followers_first(lab, watch):
+            leader = helpers.leader(lab, watch)
+            for name in (*helpers.others(lab, leader), leader):
                 lab.stop(name)
                 lab.configure(name, hook="xdp")
                 start(lab, name)
-                until(lambda: helpers.missing_routing(lab, watch), STARTS_WITHIN_S)
+                helpers.wait_routing(lab, watch)
                 assert "xdp" in lab.run(name, ["ip", "link", "show", "public"]).stdout.split()
             until_versions(lab, watch, *[gale.__version__] * 3)
             # The status shows a new version a moment before the Raft log has it.
@@ -67,9 +61,7 @@ def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab,
             until(lambda: None if announced in lab.log("lb-0") else "the last announcement", STARTS_WITHIN_S)
             Ctl.of(lab)("service set new --port 7000 --target-port 80 --timeout", STARTS_WITHIN_S)
             until(lambda: clients.missing_answer(lab, f"{target.partition(':')[0]}:7000"), STARTS_WITHIN_S)
-            cells = {("l4", 4): translated, ("l2", 4): bridged}
-            wait_for_round(cells, watch.reports[-1].at_s)
-    assert_flows_intact(cells)
+            assert_intact(translated, bridged)
 
 
 @pytest.mark.discards
@@ -82,18 +74,14 @@ def test_a_load_balancer_goes_back_to_the_first_release(lab: Lab, release: str) 
     Clients of the other load balancers must notice nothing.
     """
     name = "lb-0"
-    config = str(lab.store.config(name))
     with lab.watch(interval_s=0.05) as watch, open_flow_matrix(lab, "lb-1", FLOWS) as cells:
         until_versions(lab, watch, *[gale.__version__] * 3)
         lab.stop(name)
-        result = lab.run(name, python("gale.cli.lb", "--config", config, "--detach"))
-        assert result.returncode == 0, result.stderr
+        Faults(lab).detach(name)
         lab.configure(name, hook="")
-        with lab.edit_record() as notes:
-            notes.environments[name] = {"PYTHONPATH": release}
+        run_code_from(lab, name, release)
         start(lab, name)
         until_versions(lab, watch, RELEASED, *[gale.__version__] * 2)
         Ctl.of(lab, "lb-1")("cluster transfer", lab.topology.instance(name).private)
         assert helpers.leader(lab, watch) == name
-        wait_for_round(cells, watch.reports[-1].at_s)
-    assert_flows_intact(cells)
+        assert_intact(*cells.values())

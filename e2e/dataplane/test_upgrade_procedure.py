@@ -1,6 +1,5 @@
 """Follows docs/UPGRADING.md under traffic, from every release and with every kind of cluster."""
 
-import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -10,19 +9,22 @@ from pathlib import Path
 import pytest
 
 from e2e.chaos.bgp import start_bgp
-from e2e.dataplane.flow_matrix import assert_flows_intact
 from gale_lab.clients.feed import TrafficFeed
 from gale_lab.clients.traffic import TrafficPlan
 from gale_lab.cluster import Lab
 from gale_lab.topology import endpoint
 from tests.support import clients
+from tests.support.clients import assert_intact, assert_no_failures
+from tests.support.commands import needs
 from tests.support.ctl import Ctl
 from tests.support.floating import wait_for_standbys
 from tests.support.labs import BARE, lab_prefix
-from tests.support.machines import Machine, await_voters, create_token, empty_machines
+from tests.support.listed_nodes import rewrite
+from tests.support.machines import Machine, await_voters, create_token
 from tests.support.released import COMMITS, FLOATING, PREVIOUS
+from tests.support.startup import restart
 from tests.support.upgrade import Upgrade
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S, until, until_shown
 from tests.support.wireguard_lab import PORT, WireguardLab
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1_200)]
@@ -30,16 +32,6 @@ pytestmark = [pytest.mark.release, pytest.mark.timeout(1_200)]
 FLOWS = 20
 SERVERS = {"node-0", "node-1"}
 from_previous = pytest.mark.parametrize("version", [PREVIOUS])
-
-
-def needs(program: str) -> pytest.MarkDecorator:
-    return pytest.mark.skipif(shutil.which(program) is None, reason=f"{program} is not installed")
-
-
-@pytest.fixture
-def machines(lab: Lab, tmp_path: Path) -> Iterator[list[Machine]]:
-    with empty_machines(lab, tmp_path) as made:
-        yield made
 
 
 @contextmanager
@@ -53,11 +45,9 @@ def intact_flows(lab: Lab, targets: Sequence[str]) -> Iterator[Callable[[], None
     for target in targets:
         until(partial(clients.missing_answer, lab, target), STARTS_WITHIN_S)
     with ExitStack() as stack:
-        kept = {target: stack.enter_context(clients.flows(lab, target, FLOWS)) for target in targets}
+        kept = [stack.enter_context(clients.flows(lab, target, FLOWS)) for target in targets]
         yield assert_serving
-        for feed in kept.values():
-            clients.wait_for_round(feed, feed.rounds[-1].ended_s)
-    assert_flows_intact(kept)
+        assert_intact(*kept)
 
 
 @pytest.mark.parametrize(
@@ -75,20 +65,11 @@ def test_a_cluster_with_configuration_files(released_lab: Lab, release: str, ver
     addresses = {lb.name: str(lb.private) for lb in lab.topology.lbs}
     targets = sorted({clients.endpoint_of(lab, mode, 4, lb) for mode in lab.options.modes for lb in addresses})
     with intact_flows(lab, targets) as assert_serving:
-        upgrade = Upgrade(
-            version,
-            release,
-            addresses,
-            partial(Ctl.of, lab, process=True),
-            lab.start,
-            lab.stop,
-            lab.kill,
-            assert_serving,
-        )
+        ctl_of = partial(Ctl.of, lab, process=True)
+        upgrade = Upgrade(version, release, addresses, ctl_of, lab.start, lab.stop, lab.kill, assert_serving)
         upgrade.carry_out(tmp_path / "backup")
     for node in sorted(SERVERS):
-        lab.stop(node)
-        lab.start(node)
+        restart(lab, node)
         upgrade.await_healthy()
     assert_serving()
 
@@ -97,16 +78,12 @@ def test_a_cluster_with_configuration_files(released_lab: Lab, release: str, ver
 @pytest.mark.discards
 @pytest.mark.lab(BARE)
 def test_a_cluster_from_cluster_init(
-    lab: Lab,
-    machines: list[Machine],
-    release: str,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+    lab: Lab, machines: list[Machine], release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a cluster uses TLS. Afterwards, a machine joins with a token that the release has made."""
     *lbs, newcomer = machines
     first = lbs[0]
-    address = f"{first.ip.rpartition('.')[0]}.50"
+    address = first.floating
     servers = " ".join(f"--node {server.private}" for server in lab.topology.node_instances)
     with monkeypatch.context() as patched:
         patched.setenv("PYTHONSAFEPATH", "1")  # Python would find the present code in the working directory.
@@ -136,8 +113,7 @@ def test_a_cluster_from_cluster_init(
 
 
 @from_previous
-@needs("wireguard-go")
-@needs("nft")
+@needs("wireguard-go", "nft")
 def test_a_cluster_in_gales_wireguard_network(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The nodes are behind a NAT. Nothing floats, so no request may fail, not even on a new connection."""
     lab = WireguardLab(lab_prefix("gale-up-wg"), tmp_path, checks_timeout="3s")
@@ -159,12 +135,10 @@ def test_a_cluster_in_gales_wireguard_network(release: str, tmp_path: Path, monk
         client, log = lab.topology.client.namespace, tmp_path / "traffic.log"
         with TrafficFeed(client, plan(False), log) as single, TrafficFeed(client, plan(True), log) as kept:
             upgrade.carry_out(tmp_path / "backup")
-        for traffic in (single, kept):
-            assert traffic.final.total.ok
-            assert not traffic.final.total.failed, traffic.final.total.failures
+        assert min(single.final.total.ok, kept.final.total.ok)
+        assert_no_failures(single, kept)
         for node in sorted(SERVERS):
-            lab.stop(node)
-            lab.start(node)
+            restart(lab, node)
             upgrade.await_healthy()
         assert "has the new key" in upgrade.ctl("lb-0", "node", "rekey", "node-0")
         assert_serving()
@@ -175,19 +149,13 @@ def test_a_table_with_several_addresses_waits_for_the_upgrade(released_lab: Lab,
     lab, ctl = released_lab, Ctl.of(released_lab)
     table = '\n[[floating_address]]\npublic = ["10.77.1.60", "10.77.2.60"]\nsource = ["10.77.2.61"]\n'
 
-    def await_output(command: str, text: str) -> None:
-        until(lambda: None if text in (seen := str(ctl.json(command, code=None))) else seen, 90, 0.5)
-
     with intact_flows(lab, [clients.endpoint_of(lab, "l4", 4, "lb-0")]) as assert_serving:
-        lab.stop("lb-0")
-        with lab.store.config("lb-0").open("a") as file:
-            file.write(table)
-        lab.start("lb-0")
-        await_output("status", "does not know several addresses of one IP version")
+        rewrite(lab, lambda text: text + table)
+        restart(lab, "lb-0")
+        until_shown(partial(ctl.json, "status", code=None), "does not know several addresses of one IP version", 90)
         assert "10.77.1.60" not in ctl("address list")
         assert_serving()
         wait_for_standbys(lab)
-        lab.stop("lb-1")
-        lab.start("lb-1")
-        await_output("address list", "10.77.1.60")
+        restart(lab, "lb-1")
+        until_shown(partial(ctl.json, "address list", code=None), "10.77.1.60", 90)
         assert_serving()

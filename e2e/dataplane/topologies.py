@@ -2,6 +2,9 @@
 
 from dataclasses import replace
 
+from gale_lab.cluster import Lab
+from tests.support import clients
+from tests.support.clients import assert_intact
 from tests.support.labs import VIRTUAL
 
 ONE_ARM = replace(VIRTUAL, load_balancers=1, nodes=2, one_arm=True)
@@ -13,3 +16,12 @@ SMALL_LINKS = replace(SUBNETS, tunnel="ipv6", nodes_mtu=1300)
 follows a change only after seconds, and gale-lb remembers a path MTU for ten minutes."""
 WIREGUARD = replace(VIRTUAL, modes=("l4", "l3"), virtual=False, site=False, wireguard=True)
 """The private network consists of WireGuard tunnels that gale does not manage."""
+
+
+def assert_forwards(lab: Lab, target: str, client: str, size: int = 100_000) -> None:
+    """Check requests, datagrams, and a transfer of this size in each direction."""
+    assert set(clients.curl(lab, target, 60)) == clients.nodes(lab)
+    with clients.flows(lab, target, 50, "udp") as kept:
+        assert_intact(kept)
+    assert clients.download(lab, target, size, client) == size
+    assert clients.upload(lab, target, size, client) == size

@@ -1,4 +1,4 @@
-"""Sends numbered datagrams to an echo server at a steady rate until SIGTERM, then prints "SENT LOST LONGEST"."""
+"""Sends numbered datagrams to an echo server at a steady rate until SIGTERM, then prints "SENT LOST"."""
 
 import select
 import signal
@@ -16,7 +16,7 @@ _SO_RCVBUFFORCE = 33
 
 
 def main(address: str, port: int, rate: float) -> None:
-    """Run the probe. LONGEST is the longest run of lost datagrams. The last ones get three seconds to return."""
+    """Run the probe. The last datagrams get three seconds to return."""
     stop: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: stop.append(number))
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
@@ -37,8 +37,7 @@ def main(address: str, port: int, rate: float) -> None:
         end = time.monotonic() + _LAST_WAIT_S
         while not all(received) and time.monotonic() < end:
             receive(probe, received)
-    runs = bytes(received).split(b"\1")
-    sys.stdout.write(f"{len(received)} {received.count(0)} {max(map(len, runs))}\n")
+    sys.stdout.write(f"{len(received)} {received.count(0)}\n")
 
 
 def receive(probe: socket.socket, received: bytearray) -> None:

@@ -11,7 +11,7 @@ from gale_lab.cluster import Lab
 from tests.support import helpers
 from tests.support.faults import HostFaults
 from tests.support.reconfigure import reconfigure
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.release
 
@@ -31,7 +31,7 @@ def test_clock_jumps_ban_no_node_and_do_not_move_the_end_of_a_ban(
         lab.start(lb.name)
     strobes = 100 if long else 10
     with lab.watch(0.05) as watch:
-        until(lambda: helpers.missing_routing(lab, watch), within_s=STARTS_WITHIN_S)
+        helpers.wait_routing(lab, watch)
         began_s = time.monotonic()
         lab.kill("node-2")
         until(lambda: None if phases_of(watch, "node-2") == {"banned"} else "a ban everywhere", within_s=10)

@@ -9,10 +9,11 @@ from e2e.faults.results import Results
 from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
 from tests.support import helpers
-from tests.support.clients import run_operators
+from tests.support.clients import run_commands
 from tests.support.ctl import Ctl
 from tests.support.reconfigure import reconfigure
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.startup import restart
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.release
 
@@ -20,22 +21,11 @@ pytestmark = pytest.mark.release
 IGNORED_WITHIN_S = 2.0
 
 
-def status(lab: Lab, name: str) -> dict[str, Any]:
-    """Return the cluster's status as a load balancer sees it. The result is empty if there is no reply."""
-    return Ctl.of(lab, name).json("cluster status", code=None) or {}
-
-
 def entry(lab: Lab, asked: str, about: str) -> dict[str, Any]:
     """Return the entry for one load balancer in the status of another."""
     private = lab.topology.instance(about).private
-    entries = status(lab, asked).get("load_balancers", [])
+    entries = (Ctl.of(lab, asked).json("cluster status", code=None) or {}).get("load_balancers", [])
     return next((entry for entry in entries if entry["address"].startswith(f"{private}:")), {})
-
-
-def restart(lab: Lab, name: str, **changed: Any) -> None:
-    lab.configure(name, **changed)
-    lab.stop(name)
-    lab.start(name)
 
 
 def missing_ignored(lab: Lab, asked: str, about: str) -> str | None:
@@ -49,29 +39,12 @@ def restart_with_change(lab: Lab, name: str) -> int:
     """Restart one load balancer with the new configuration, and return how many requests failed through the others."""
     others = [e for lb, e in zip(lab.topology.lbs, lab.topology.endpoints, strict=True) if lb.name != name]
     with lab.traffic(others, rate=100) as traffic:
-        restart(lab, name, checks_timeout="2s")
+        lab.configure(name, checks_timeout="2s")
+        restart(lab, name)
         with lab.watch(0.05, inside=name, local=True) as alone:
-            until(lambda: None if alone.last_reply else f"{name}'s own word", within_s=STARTS_WITHIN_S)
+            helpers.own_status(alone)
         time.sleep(0.5)
-    assert traffic.final is not None
     return traffic.final.total.failed
-
-
-def roll_out(lab: Lab, results: Results, names: list[str], failed: int) -> None:
-    """Change the remaining load balancers one at a time, and check the result of the whole change."""
-    failed += sum(restart_with_change(lab, name) for name in names)
-    with lab.watch(0.1) as watch:
-        until(lambda: helpers.missing_routing(lab, watch, ["node-0"]), within_s=STARTS_WITHIN_S)
-        until(lambda: missing_common_hash(watch), within_s=10)
-        with run_operators(lab, ["node-1"], clients=3, count=5) as calls:
-            until(lambda: None if len(calls.all) == 15 else "15 orders", within_s=15)
-    results.check(
-        "rolling change",
-        "all three, one after the other, equal ones enforced",
-        "0 failed requests through the others; one configuration at the end",
-        f"{failed} failed requests; one configuration, {len(calls.done())} of 15 commands committed",
-        not failed and len(calls.done()) == 15,
-    )
 
 
 @pytest.mark.fresh_lab
@@ -84,16 +57,14 @@ def test_a_load_balancer_that_differs_is_ignored_until_the_others_have_changed_t
     changed, other = helpers.others(lab, first)
     failed = restart_with_change(lab, changed)
     with lab.watch(0.05, inside=changed, local=True) as alone:
-        until(lambda: None if alone.last_reply else "its own word", within_s=STARTS_WITHIN_S)
+        helpers.own_status(alone)
         up_s = time.monotonic() - 0.5  # It has been up at least since its first reply.
         until(lambda: missing_ignored(lab, other, changed), within_s=10)
         took_s = time.monotonic() - up_s
         until(lambda: missing_ignored(lab, changed, other), within_s=10)
         before = helpers.own_status(alone)["applied_index"]
-        with run_operators(lab, ["node-1"], names=[first, other], count=20) as calls:
-            until(lambda: None if len(calls.all) == 20 else "20 orders", within_s=10)
-        with run_operators(lab, ["node-1"], inside=changed, count=1) as refused:
-            until(lambda: None if refused.all else "an answer", within_s=10)
+        calls = run_commands(lab, ["node-1"], 20, names=[first, other])
+        refused = run_commands(lab, ["node-1"], 1, inside=changed)
         applied = helpers.own_status(alone)["applied_index"] - before
     is_logged = all("checks_timeout" in lab.log(name) for name in (changed, other, first))
     results.check(
@@ -107,7 +78,19 @@ def test_a_load_balancer_that_differs_is_ignored_until_the_others_have_changed_t
         and is_logged
         and (len(calls.done()), applied, refused.done()) == (20, 0, []),
     )
-    roll_out(lab, results, [other, first], failed)
+
+    failed += sum(restart_with_change(lab, name) for name in (other, first))
+    with lab.watch(0.1) as watch:
+        helpers.wait_routing(lab, watch, ["node-0"])
+        until(lambda: missing_common_hash(watch), within_s=10)
+    calls = run_commands(lab, ["node-1"], 5, clients=3)
+    results.check(
+        "rolling change",
+        "all three, one after the other, equal ones enforced",
+        "0 failed requests through the others; one configuration at the end",
+        f"{failed} failed requests; one configuration, {len(calls.done())} of 15 commands committed",
+        not failed and len(calls.done()) == 15,
+    )
 
 
 def missing_common_hash(watch: StatusFeed) -> str | None:

@@ -2,7 +2,6 @@
 
 import random
 import shutil
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -14,10 +13,11 @@ from e2e.faults.results import Results
 from gale_lab import view
 from gale_lab.cluster import Lab
 from tests.support import disks, helpers
-from tests.support.clients import run_operators
+from tests.support.clients import run_commands, run_operators
+from tests.support.commands import gale
 from tests.support.faults import HostFaults
 from tests.support.operators import OperatorCall
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.release
 
@@ -32,6 +32,15 @@ def can_mount() -> None:
         pytest.skip(f"this machine mounts no disks: {reason}")
 
 
+def restart_on(lab: Lab, attach_disk: Callable[[str], None]) -> None:
+    """Restart every load balancer on a different disk."""
+    for name in NAMES:
+        lab.stop(name)
+        attach_disk(name)
+        lab.start(name)
+    helpers.settle(lab)
+
+
 def cut_power_of_all(lab: Lab, faults: HostFaults, after_s: float, seed: int) -> tuple[list[OperatorCall], int]:
     """Cut the power of all three load balancers while operators send commands.
 
@@ -43,11 +52,8 @@ def cut_power_of_all(lab: Lab, faults: HostFaults, after_s: float, seed: int) ->
         faults.cut_power(*NAMES)
         for name in NAMES:
             lab.start(name)
-    with lab.watch(0.1, local=True) as watch:
-        helpers.wait_caught_up(watch, lab.servers, within_s=STARTS_WITHIN_S)
-        term = max(term for term, _ in helpers.leaderships(watch, 0))
-    with run_operators(lab, ["node-1", "node-2"], clients=2, count=4, reads=1.0) as reads:
-        until(lambda: None if len(reads.all) == 8 else "eight answers", within_s=15)
+    _, term = helpers.settle(lab)
+    reads = run_commands(lab, ["node-1", "node-2"], 4, clients=2, reads=1.0)
     assert len(reads.done()) == 8, reads.all
     return [*calls.all, *reads.all], term
 
@@ -59,7 +65,7 @@ def test_acknowledged_commands_survive_a_power_cut_of_all_load_balancers(
 ) -> None:
     """All commands of all rounds form one history, which must explain what is read after the last cut."""
     rounds, rng = 12 if long else 1, random.Random(4)
-    helpers.restart_on(lab, faults.use_own_disk)
+    restart_on(lab, faults.use_own_disk)
     for name in ("node-1", "node-2"):
         lab.stop(name)  # Commands about a stopped node move no slots, so they finish quickly.
     history: list[OperatorCall] = []
@@ -84,20 +90,20 @@ def test_acknowledged_commands_survive_a_power_cut_of_all_load_balancers(
 def test_a_full_disk_stops_acknowledgements_and_nothing_else(
     lab: Lab, faults: HostFaults, results: Results, long: bool
 ) -> None:
-    helpers.restart_on(lab, lambda name: faults.use_small_disk(name, kilobytes=8_192))
+    restart_on(lab, lambda name: faults.use_small_disk(name, kilobytes=8_192))
     with lab.watch(0.05, local=True) as watch:
         first = helpers.leader(lab, watch)
         with (
             helpers.under_load(lab, first, long) as load,
             run_operators(lab, ["node-1"], names=helpers.others(lab, first), clients=2, interval_s=0.05) as calls,
         ):
-            until(lambda: None if calls.done() else "an order", within_s=10)
+            calls.wait_for_commit(within_s=10)
             ballast = [faults.fill_disk(first)]
             full_s = time.monotonic()
             rest, private = helpers.servers(lab, helpers.others(lab, first)), lab.topology.instance(first).private
             until(lambda: view.missing_for_leader(watch.latest, rest, private), within_s=10)
             led_s = time.monotonic() - full_s
-            until(lambda: helpers.missing_commit(calls, full_s + led_s), within_s=10)
+            calls.wait_for_commit(full_s + led_s, within_s=10)
             ballast += [faults.fill_disk(name) for name in NAMES if name != first]
             time.sleep(1)
             all_full_s = time.monotonic()
@@ -106,9 +112,7 @@ def test_a_full_disk_stops_acknowledgements_and_nothing_else(
             lab.check_running(*NAMES)
             for file in ballast:
                 file.unlink()
-            freed_s = time.monotonic()
-            until(lambda: None if calls.done(freed_s) else "an order after there is room", within_s=30)
-            took_s = min(call.ended_s for call in calls.done(freed_s)) - freed_s
+            took_s = calls.wait_for_commit(time.monotonic(), within_s=30)
         helpers.wait_caught_up(watch, lab.servers, within_s=20)
     results.check(
         "disk full, then freed",
@@ -148,10 +152,10 @@ DAMAGES = [
 def check_start_with_damage(lab: Lab, name: str, file: str, damage: Callable[[Path], None], expected: str) -> str:
     """Start a load balancer with a damaged file, and return what it did wrong, or "" if it behaved as expected."""
     lab.stop(name)
-    before = len(lab.log(name))
+    before, wrong = len(lab.log(name)), ""
     damage(lab.store.state(name) / file)
     if expected == REFUSED:
-        result = lab.run(name, [sys.executable, "-m", "gale.cli.lb", "--config", str(lab.store.config(name))])
+        result = gale(lab, name, "lb", "--config", str(lab.store.config(name)))
         lines = result.stderr.strip().splitlines() or [""]
         is_explained = lines[-1].startswith("gale-lb: ") and file in lines[-1] and "aside" in lines[-1]
         wrong = "" if result.returncode == 1 and is_explained and "Traceback" not in result.stderr else result.stderr
@@ -159,11 +163,8 @@ def check_start_with_damage(lab: Lab, name: str, file: str, damage: Callable[[Pa
         aside.mkdir()
         for leftover in lab.store.state(name).iterdir():  # Follow the advice of the error message.
             shutil.move(leftover, aside)
-    else:
-        wrong = ""
     lab.start(name)
-    with lab.watch(0.1, local=True) as watch:
-        helpers.wait_caught_up(watch, lab.servers, within_s=STARTS_WITHIN_S)
+    helpers.settle(lab)
     log = lab.log(name)[before:]
     if "Traceback" in log or (expected == REPAIRED and "removed an incomplete write" not in log):
         wrong = log
@@ -178,7 +179,6 @@ def test_a_damaged_file_is_reported_and_forwarding_continues(lab: Lab, results: 
         for file, damage, expected in DAMAGES:
             if words := check_start_with_damage(lab, name, file, damage, expected):
                 wrong[f"{file} {damage.__name__}"] = words
-    assert traffic.final is not None
     results.check(
         "damage on the disk",
         ", ".join(f"{file} {damage.__name__}" for file, damage, _ in DAMAGES),

@@ -1,8 +1,7 @@
 """Tests that open connections survive any fault of a floating address's holder, and that there are never two."""
 
-import json
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
@@ -11,6 +10,8 @@ import pytest
 from e2e.faults.results import Results
 from gale_lab.cluster import Lab
 from tests.support import helpers
+from tests.support.commands import run
+from tests.support.connections import service_addresses, web_page
 from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
 from tests.support.floating import (
@@ -18,14 +19,15 @@ from tests.support.floating import (
     FailoverLoad,
     holder,
     is_leader,
-    missing_new_holder,
+    move_address,
     under_flows,
     wait_for_holder,
+    wait_for_new_holder,
 )
 from tests.support.labs import SITE
 from tests.support.reconfigure import reconfigured
 from tests.support.startup import start
-from tests.support.waiting import until
+from tests.support.waiting import until, until_equal
 
 OPTIONS = SITE
 FLOWS, FLOWS_SHORT = 1_000, 200
@@ -55,14 +57,20 @@ def check(results: Results, loads: Sequence[FailoverLoad], what: str, how: str, 
 @contextmanager
 def router_sending_to(lab: Lab, name: str) -> Iterator[None]:
     """Make the router send the floating address's packets to this load balancer, whatever is announced."""
-    (at,) = lab.topology.endpoints
-    link = json.loads(lab.run(name, ["ip", "-json", "link", "show", "public"]).stdout)[0]
-    neighbour = ["ip", "neighbour", "replace", at.partition(":")[0], "dev", "public"]
-    lab.run("router-0", [*neighbour, "lladdr", link["address"], "nud", "permanent"])
-    try:
-        yield
-    finally:
-        lab.run("router-0", [*neighbour, "nud", "stale"])
+    mac = run(lab, name, "ip -brief link show public").split()[2]
+    neighbour = f"ip neighbour replace {service_addresses(lab)[0]} dev public"
+    run(lab, "router-0", f"{neighbour} lladdr {mac} nud permanent")
+    yield
+    lab.run("router-0", f"{neighbour} nud stale".split())
+
+
+def fail_over(lab: Lab, count: int, holder: str, fault: Callable[[str], None]) -> FailoverLoad:
+    """Inject a fault into the holder under load, and let the clients watch until the move has settled."""
+    with under_flows(lab, count) as load:
+        fault(holder)
+        wait_for_new_holder(lab, holder)
+        time.sleep(SETTLES_S)
+    return load
 
 
 @pytest.fixture
@@ -77,12 +85,7 @@ def test_the_machine_of_the_holder_dies(lab: Lab, faults: HostFaults, results: R
     for _ in range(6 if long else 2):
         victim = wait_for_holder(lab)
         role_group = leading if is_leader(lab, victim) else following
-        with under_flows(lab, count) as load:
-            faults.isolate(victim)
-            lab.kill(victim)
-            until(partial(missing_new_holder, lab, victim), within_s=20, pause_s=POLL_S)
-            time.sleep(SETTLES_S)
-        role_group.append(load)
+        role_group.append(fail_over(lab, count, victim, faults.power_off))
         faults.repair()
         lab.start(victim)
         lab.wait_routing(30)
@@ -100,13 +103,14 @@ def test_connections_continue_that_only_the_kernel_has_replicated(
     survivors = helpers.others(lab, victim)
 
     def mirrored() -> float:
-        return sum(helpers.metric(lab, name, MIRRORED) for name in survivors)
+        pages = "".join(web_page(lab, name, "/metrics") for name in survivors)
+        return sum(float(line.split()[1]) for line in pages.splitlines() if line.startswith(MIRRORED))
 
     before = mirrored()
     faults.block_replication(victim)
     with under_flows(lab, count) as load:
         faults.isolate(victim)
-        until(partial(missing_new_holder, lab, victim), within_s=20, pause_s=POLL_S)
+        wait_for_new_holder(lab, victim)
     assert mirrored() - before >= count
     crossed = load.flows.rounds[-1].crossed
     results.check(
@@ -123,14 +127,12 @@ def test_the_stream_replicates_flows_if_the_kernels_messages_are_blocked(
     lab: Lab, faults: HostFaults, count: int
 ) -> None:
     victim = wait_for_holder(lab)
-    asked = helpers.others(lab, victim)[0]
+    ctl = Ctl.of(lab, helpers.others(lab, victim)[0])
 
     def missing(mirrored: bool) -> str | None:
         """Return None once both standbys are current, and report the kernel's messages as they should."""
-        copies = Ctl.of(lab, asked).json("address list", code=(0, 1))[0]["replication"].values()
-        is_warned = "would break the youngest connections" in json.dumps(
-            Ctl.of(lab, asked).json("cluster status", code=(0, 1))
-        )
+        copies = ctl.json("address list", code=(0, 1))[0]["replication"].values()
+        is_warned = "would break the youngest connections" in str(ctl.json("cluster status", code=(0, 1)))
         reported = [(each["mirrored"], each["delay_ms"] < 1_000) for each in copies]
         return None if reported == [(mirrored, True)] * 2 and is_warned != mirrored else f"{copies}, {is_warned}"
 
@@ -140,7 +142,7 @@ def test_the_stream_replicates_flows_if_the_kernels_messages_are_blocked(
         time.sleep(SETTLES_S)  # An earlier report may describe the stream as it was before the flows opened.
         until(partial(missing, False), within_s=30, pause_s=POLL_S)
         faults.isolate(victim)
-        until(partial(missing_new_holder, lab, victim), within_s=20, pause_s=POLL_S)
+        wait_for_new_holder(lab, victim)
     assert not load.broken
 
 
@@ -160,12 +162,8 @@ def test_an_address_does_not_move_to_a_load_balancer_that_lacks_its_flows(lab: L
     assert holder(lab, name) == name
     assert "has not received the flows" in refused.stderr
     faults.repair()
-
-    def refusal() -> str | None:
-        moved = Ctl.of(lab, name).run("address move", address, to, code=(0, 1))
-        return moved.stderr if moved.returncode else None
-
-    until(refusal, within_s=30, pause_s=POLL_S)
+    move = partial(Ctl.of(lab, name).run, "address move", address, to, code=(0, 1))
+    until(lambda: moved.stderr if (moved := move()).returncode else None, within_s=30, pause_s=POLL_S)
     assert holder(lab, name) == target
 
 
@@ -174,36 +172,30 @@ def test_the_holders_program_is_killed_or_paused(lab: Lab, faults: HostFaults, r
     name = wait_for_holder(lab)
     with under_flows(lab, count) as load:
         lab.kill(name)
-        until(partial(missing_new_holder, lab, name), within_s=20, pause_s=POLL_S)
+        wait_for_new_holder(lab, name)
         start(lab, name)
         wait_for_holder(lab)
     check(results, [load], "gale-lb of the active load balancer is killed", f"{count} connections", 0.3)
     name = wait_for_holder(lab)
     with under_flows(lab, count) as load:
         faults.pause(name)
-        until(partial(missing_new_holder, lab, name), within_s=20, pause_s=POLL_S)
+        wait_for_new_holder(lab, name)
         faults.resume(name)
         time.sleep(SETTLES_S)
     check(results, [load], "gale-lb of the active load balancer is paused", f"{count} connections", 0.3)
 
 
-@pytest.fixture
-def preference(lab: Lab) -> Iterator[None]:
-    with reconfigured(lab, prefer="lb-0"):
-        yield
-
-
 @pytest.mark.release
 @pytest.mark.fresh_lab  # The preference does not undo an operator's move, which another test may have made.
-@pytest.mark.usefixtures("preference")
 def test_the_address_returns_to_the_load_balancer_that_it_prefers(lab: Lab, results: Results, count: int) -> None:
-    until(lambda: None if holder(lab) == "lb-0" else "lb-0 to hold the address", within_s=100, pause_s=POLL_S)
-    lab.stop("lb-0")
-    until(partial(missing_new_holder, lab, "lb-0"), within_s=20, pause_s=POLL_S)
-    lab.start("lb-0")
-    with under_flows(lab, count) as load:
-        until(lambda: None if holder(lab) == "lb-0" else "lb-0 to hold the address", within_s=100, pause_s=POLL_S)
-        time.sleep(SETTLES_S)
+    with reconfigured(lab, prefer="lb-0"):
+        until_equal(partial(holder, lab), "lb-0", within_s=100)
+        lab.stop("lb-0")
+        wait_for_new_holder(lab, "lb-0")
+        lab.start("lb-0")
+        with under_flows(lab, count) as load:
+            until_equal(partial(holder, lab), "lb-0", within_s=100)
+            time.sleep(SETTLES_S)
     check(results, [load], "the address returns to the load balancer that it prefers", f"{count} connections", 0.3)
 
 
@@ -216,10 +208,7 @@ def test_a_link_of_the_holder_is_unplugged(
     """Unplugging the private link also cuts off a leader, so the others must elect a new one first."""
     name = wait_for_holder(lab)
     elects = interface == "private" and is_leader(lab, name)
-    with under_flows(lab, count) as load:
-        faults.unplug(name, interface)
-        until(partial(missing_new_holder, lab, name), within_s=20, pause_s=POLL_S)
-        time.sleep(SETTLES_S)
+    load = fail_over(lab, count, name, partial(faults.unplug, interface=interface))
     how = f"{count} connections{', it was the leader' if elects else ''}"
     check(results, [load], f"the active load balancer's {interface} cable is pulled", how, 2.0 if elects else 1.0)
 
@@ -227,24 +216,18 @@ def test_a_link_of_the_holder_is_unplugged(
 @pytest.mark.release
 @at_usual_wait
 def test_the_holder_is_cut_off_from_the_others(lab: Lab, faults: HostFaults, results: Results, count: int) -> None:
-    name = wait_for_holder(lab)
-    with under_flows(lab, count) as load:
-        faults.partition([name], helpers.others(lab, name))
-        until(partial(missing_new_holder, lab, name), within_s=20, pause_s=POLL_S)
-        time.sleep(SETTLES_S)
-    check(
-        results, [load], "the active load balancer is cut off from the others", f"{count} connections, cables up", 1.0
-    )
+    load = fail_over(lab, count, wait_for_holder(lab), lambda name: faults.partition([name], helpers.others(lab, name)))
+    how = f"{count} connections, cables up"
+    check(results, [load], "the active load balancer is cut off from the others", how, 1.0)
 
 
 @pytest.mark.thorough("moves a floating address")
 def test_a_router_ignores_the_announcement_of_a_move(lab: Lab, results: Results, count: int) -> None:
     """The new holder's copies have outdated sequence numbers, so it has to see the clients' segments."""
-    name, (at,) = wait_for_holder(lab), lab.topology.endpoints
-    address, target = at.partition(":")[0], lab.topology.instance(helpers.others(lab, name)[0])
+    name = wait_for_holder(lab)
     with router_sending_to(lab, name), under_flows(lab, count) as load:
         time.sleep(1.0)  # Each connection goes on after it has been replicated.
-        Ctl.of(lab, name).run("address move", address, str(target.private))
+        move_address(lab, helpers.others(lab, name)[0], asked=name)
         time.sleep(SETTLES_S)
     check(results, [load], "a router ignores the announcement of a move", f"{count} connections", 0.3)
 
@@ -256,8 +239,7 @@ def test_two_of_three_die(lab: Lab, faults: HostFaults, results: Results, count:
     victims = [name, helpers.others(lab, name)[0]]
     with under_flows(lab, count, answer_within_s=30) as load:
         for victim_name in victims:
-            faults.isolate(victim_name)
-            lab.kill(victim_name)
+            faults.power_off(victim_name)
         time.sleep(6.0 + SETTLES_S)
     check(results, [load], "two of three die, the active load balancer among them", f"{count} connections", 6.0)
     (survivor,) = helpers.others(lab)

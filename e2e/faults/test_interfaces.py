@@ -3,31 +3,23 @@
 Clients must be served again afterwards, and /readyz must report the current state.
 """
 
+from functools import partial
+
 import pytest
 
 from gale_lab import netns
 from gale_lab.cluster import Lab
 from gale_lab.topology import endpoint
 from tests.support import clients
-from tests.support.waiting import until
+from tests.support.commands import run
+from tests.support.connections import web_page
+from tests.support.waiting import until, until_equal
 
 LB = "lb-0"
 RECOVERS_WITHIN_S = 15.0
 """This allows for a busy machine, on which the kernel takes seconds to verify programs."""
 
 pytestmark = [pytest.mark.release, pytest.mark.discards]
-
-
-def readyz(lab: Lab) -> str:
-    return lab.run(LB, ["curl", "-s", "-m", "2", "http://127.0.0.1:5556/readyz"]).stdout.strip()
-
-
-def until_answered(lab: Lab, target: str) -> None:
-    def missing() -> str | None:
-        failure = clients.missing_answer(lab, target)
-        return failure and f"{failure}; /readyz: {readyz(lab)}"
-
-    until(missing, RECOVERS_WITHIN_S)
 
 
 def recreate_interface(lab: Lab, interface: str) -> None:
@@ -45,15 +37,13 @@ def recreate_interface(lab: Lab, interface: str) -> None:
             ethtool -K {port} gro on'
         ip address add {own}/24 dev {interface}
         ip link set {interface} address $mac up"""
-    result = lab.run(LB, ["sh", "-ec", shell])
-    assert result.returncode == 0, result.stderr
-    assert f"there is no interface '{interface}'" in result.stdout
+    assert f"there is no interface '{interface}'" in run(lab, LB, "sh -ec", shell)
 
 
 @pytest.mark.parametrize("interface", ["public", "private"])
 def test_forwarding_resumes_after_an_interface_is_recreated(lab: Lab, interface: str) -> None:
     target = endpoint(lab.topology.instance(LB))
-    until_answered(lab, target)
+    until(partial(clients.missing_answer, lab, target), RECOVERS_WITHIN_S)
     recreate_interface(lab, interface)
-    until_answered(lab, target)
-    until(lambda: None if (now := readyz(lab)) == "ready" else now, RECOVERS_WITHIN_S)
+    until(partial(clients.missing_answer, lab, target), RECOVERS_WITHIN_S)
+    until_equal(partial(web_page, lab, LB, "/readyz"), "ready\n", RECOVERS_WITHIN_S)

@@ -9,7 +9,7 @@ from e2e.faults.results import Results
 from gale_lab.cluster import Lab
 from tests.support import helpers
 from tests.support.clients import run_operators
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S
 
 MEDIAN_S, WORST_S = 0.6, 1.2
 
@@ -26,11 +26,10 @@ def kill_the_leader(lab: Lab, long: bool) -> tuple[float, helpers.LoadResult]:
             helpers.under_load(lab, first, long) as load,
             run_operators(lab, ["node-2"], names=rest, clients=2, interval_s=0.02) as calls,
         ):
-            until(lambda: None if calls.done() else "an order", within_s=STARTS_WITHIN_S)
+            calls.wait_for_commit()
             killed_s = time.monotonic()
             lab.kill(first)
-            until(lambda: None if calls.done(killed_s) else "an order after the kill", within_s=10)
-            took_s = min(call.ended_s for call in calls.done(killed_s)) - killed_s
+            took_s = calls.wait_for_commit(killed_s, within_s=10)
             time.sleep(0.5)
         lab.start(first)
         helpers.wait_caught_up(watch, lab.servers, within_s=STARTS_WITHIN_S)

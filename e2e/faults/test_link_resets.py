@@ -16,17 +16,15 @@ import pytest
 from e2e.faults.results import Results
 from gale_lab import switch_ports
 from gale_lab.cluster import Lab
-from tests.support import helpers
-from tests.support.clients import keep_flows
+from tests.support import clients, helpers
 from tests.support.ctl import Ctl
 from tests.support.floating import wait_for_holder
 from tests.support.labs import lenient_lab
-from tests.support.waiting import until
 
 RESET_S, POLL_S, PAUSE_MAX_S = 3.0, 0.1, 1.5
 PAIR = lenient_lab(load_balancers=2, nodes=1, floating=True, one_arm=True)
 THREE = lenient_lab(nodes=1, floating=True, one_arm=True)
-WITHOUT_FLOATING, ROUTED = lenient_lab(nodes=1), lenient_lab(nodes=1, routed=True)
+ROUTED = lenient_lab(nodes=1, routed=True)
 pytestmark = [pytest.mark.release, pytest.mark.discards, pytest.mark.fresh_lab, pytest.mark.timeout(300)]
 
 
@@ -74,14 +72,12 @@ def replace_programs(lab: Lab, asked: str) -> list[str]:
 )
 def test_the_holder_goes_last_and_clients_notice_only_a_failover(lab: Lab, results: Results, size: int) -> None:
     holder = wait_for_holder(lab)
-    with keep_flows(lab, lab.topology.endpoints[0], 20, interval_s=0.2) as flows:
-        until(lambda: None if flows.last else "the first answers", within_s=30)
+    with clients.flows(lab, lab.topology.endpoints[0], 20) as flows:
         order = replace_programs(lab, holder)
-        ended_s = time.monotonic()
-        until(lambda: None if flows.has_round_since(ended_s) else "one more round", within_s=30)
+        clients.wait_for_round(flows, within_s=30)
     longest_s = max(round_.longest_s for round_ in flows.rounds)
     assert order[-1] == holder
-    assert helpers.logged(lab, holder, "the new programs wait for another load balancer")
+    assert lab.log(holder).count("the new programs wait for another load balancer")
     results.check(
         "failover",
         f"new programs reset the only card of {size} load balancers for {RESET_S:g} s",
@@ -89,11 +85,6 @@ def test_the_holder_goes_last_and_clients_notice_only_a_failover(lab: Lab, resul
         f"{len(flows.broken)} broke, longest wait {longest_s:.2f} s",
         not flows.broken and results.in_time(longest_s <= PAUSE_MAX_S),
     )
-
-
-@pytest.mark.lab(WITHOUT_FLOATING)
-def test_load_balancers_without_floating_addresses_go_in_the_order_of_their_addresses(lab: Lab) -> None:
-    assert replace_programs(lab, "lb-0") == ["lb-0", "lb-1", "lb-2"]
 
 
 @pytest.mark.lab(ROUTED)

@@ -10,8 +10,9 @@ from gale_lab.clients.feed import TrafficFeed
 from gale_lab.cluster import Lab
 from gale_lab.topology import endpoint
 from tests.support import helpers
+from tests.support.clients import wait_for_answers
 from tests.support.faults import HostFaults
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S, until, until_found
 
 pytestmark = pytest.mark.release
 
@@ -24,28 +25,24 @@ def test_the_last_of_three_forwards_and_routes_around_a_node_that_dies(
 ) -> None:
     through = endpoint(lab.topology.instance("lb-2"))
     with lab.watch(0.05) as watch:
-        until(lambda: helpers.missing_routing(lab, watch), within_s=10)
+        helpers.wait_routing(lab, watch, within_s=10)
         with lab.traffic([through], rate=300) as traffic:
-            until(
-                lambda: None if traffic.totals and traffic.totals[through].ok > 100 else "requests",
-                within_s=STARTS_WITHIN_S,
-            )
+            wait_for_answers(traffic, 100, STARTS_WITHIN_S)
             began_s = time.monotonic()
             for name in ("lb-0", "lb-1"):
                 lab.kill(name)
             time.sleep(1.5)
-            until(lambda: missing_answers(traffic, began_s), within_s=10)
-            killed_s = time.monotonic()
+            killed_s = wait_for_answers(traffic, 100)
             alone = traffic.between(began_s, killed_s)
             lab.kill("node-1")
             time.sleep(CHECKS_TIMEOUT_S + 2)
-            until(lambda: missing_answers(traffic, last_failure(traffic, killed_s)), within_s=10)
+            until_found(lambda: traffic.between(last_failure(traffic, killed_s)).ok > 100, "a hundred answers", 10)
             around_s = last_failure(traffic, killed_s) - killed_s
         for name in ("lb-0", "lb-1"):
             lab.start(name)
         until(lambda: view.missing_for_removal(watch.latest, lab.servers, "node-1"), within_s=STARTS_WITHIN_S)
         lab.start("node-1")
-        until(lambda: helpers.missing_routing(lab, watch), within_s=STARTS_WITHIN_S)
+        helpers.wait_routing(lab, watch)
     within_s = CHECKS_TIMEOUT_S + 0.5
     results.check(
         "degraded mode",
@@ -54,10 +51,6 @@ def test_the_last_of_three_forwards_and_routes_around_a_node_that_dies(
         f"{alone.failed} of {alone.ok} requests failed; the last request to the dead node began after {around_s:.2f} s",
         not alone.failed and results.in_time(around_s <= within_s),
     )
-
-
-def missing_answers(traffic: TrafficFeed, begin_s: float) -> str | None:
-    return None if traffic.between(begin_s).ok > 100 else "a hundred requests that are answered"
 
 
 def last_failure(traffic: TrafficFeed, begin_s: float) -> float:

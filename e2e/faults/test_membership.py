@@ -3,18 +3,16 @@
 import re
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 
 import pytest
 
 from e2e.faults.results import Results
-from gale_lab import view
-from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
-from gale_lab.topology import api_server, endpoint
+from gale_lab.topology import endpoint
 from tests.support import helpers
-from tests.support.clients import run_operators
+from tests.support.clients import run_commands, run_operators
 from tests.support.labs import BARE, CLUSTER
+from tests.support.startup import restart
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.release
@@ -34,10 +32,8 @@ def rolling_restart(lab: Lab, running: Sequence[str], members: Sequence[str]) ->
         others = [other for other in running if other != name]
         with lab.traffic(endpoints(lab, others), rate=100) as traffic:
             lab.configure(name, members)
-            lab.stop(name)
-            lab.start(name)
-            settle(lab, running)
-        assert traffic.final is not None
+            restart(lab, name)
+            helpers.settle(lab, running)
         failed += traffic.final.total.failed
     wait_for_list(lab, members)
     return failed
@@ -54,34 +50,20 @@ def wait_for_list(lab: Lab, members: Sequence[str]) -> None:
     until(missing, STARTS_WITHIN_S, pause_s=0.1)
 
 
-def settle(lab: Lab, names: Sequence[str]) -> None:
-    """Wait until these load balancers see a quorum and have caught up."""
-    servers = [api_server(lab.topology.instance(name)) for name in names]
-    with lab.watch(0.1, local=True) as watch:
-        helpers.wait_caught_up(watch, servers, within_s=STARTS_WITHIN_S)
-
-
 def reconfigure_nodes(lab: Lab, members: Sequence[str]) -> None:
     """Restart the nodes one by one, so that they send their checks to the new list of load balancers."""
     for node in lab.topology.node_instances:
         lab.configure(node.name, members)
-        lab.stop(node.name)
-        lab.start(node.name)
-        servers = [api_server(lab.topology.instance(name)) for name in members if lab.running(name)]
+        restart(lab, node.name)
         with lab.watch(0.1) as watch:
-            until(partial(missing_route, watch, servers, node.name), STARTS_WITHIN_S)
-
-
-def missing_route(watch: StatusFeed, servers: Sequence[str], node: str) -> str | None:
-    return view.missing_for_routing({s: watch.latest[s] for s in servers if s in watch.latest}, servers, [node])
+            helpers.wait_routing(lab, watch, [node.name])
 
 
 def count_commits(lab: Lab, names: Sequence[str]) -> int:
     """Send five commands for each of these load balancers, and return how many succeeded."""
-    with run_operators(lab, ["node-1"], names=names, clients=5, count=len(names)) as calls:
-        until(lambda: None if len(calls.all) == 5 * len(names) else "every order", STARTS_WITHIN_S)
+    calls = run_commands(lab, ["node-1"], len(names), names=names, clients=5)
     with run_operators(lab, ["node-1"], names=names, kinds=["undrain"], interval_s=0.1) as undrain:
-        until(lambda: helpers.missing_commit(undrain), within_s=10)
+        undrain.wait_for_commit(within_s=10)
     return len(calls.done())
 
 
@@ -94,7 +76,7 @@ def test_a_fourth_and_a_fifth_load_balancer_join_under_load(lab: Lab, results: R
         lab.configure(new, grown)
         lab.start(new)
         failed += rolling_restart(lab, members, grown)
-        settle(lab, grown)
+        helpers.settle(lab, grown)
         reconfigure_nodes(lab, grown)
         members = grown
         committed, sent = committed + count_commits(lab, members), sent + 5 * len(members)
@@ -102,7 +84,7 @@ def test_a_fourth_and_a_fifth_load_balancer_join_under_load(lab: Lab, results: R
     for name in killed:
         lab.kill(name)
     rest = [name for name in members if name not in killed]
-    settle(lab, rest)
+    helpers.settle(lab, rest)
     alone = count_commits(lab, rest)
     results.check(
         "membership",
@@ -121,23 +103,19 @@ def test_a_cluster_grows_from_one_to_three_and_shrinks_again_under_load(lab: Lab
     with lab.traffic(endpoints(lab, names[:1]), rate=100) as traffic:
         for name in ("lb-1", "lb-0", "lb-2"):
             lab.configure(name, names)
-            if lab.running(name):
-                lab.stop(name)
-            lab.start(name)
-            settle(lab, ["lb-0"])
-        settle(lab, names)
+            restart(lab, name)
+            helpers.settle(lab, ["lb-0"])
+        helpers.settle(lab, names)
         wait_for_list(lab, names)
         grown = count_commits(lab, names)
         for stays in (names[:2], names[:1]):
             lab.stop(names[len(stays)])
             for name in stays:
                 lab.configure(name, stays)
-                lab.stop(name)
-                lab.start(name)
-            settle(lab, stays)
+                restart(lab, name)
+            helpers.settle(lab, stays)
             wait_for_list(lab, stays)
         alone = count_commits(lab, names[:1])
-    assert traffic.final is not None
     failed = traffic.final.total.failed
     results.check(
         "membership",
@@ -149,7 +127,7 @@ def test_a_cluster_grows_from_one_to_three_and_shrinks_again_under_load(lab: Lab
 
 
 def test_a_list_that_differs_by_more_than_one_is_explained(lab: Lab, results: Results) -> None:
-    settle(lab, ["lb-0", "lb-1", "lb-2"])
+    helpers.settle(lab, ["lb-0", "lb-1", "lb-2"])
     lab.configure("lb-2", ["lb-2", "lb-3", "lb-4"])
     lab.stop("lb-2")
     before = len(lab.log("lb-2"))

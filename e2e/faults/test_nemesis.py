@@ -34,33 +34,23 @@ def inject_fault(lab: Lab, faults: HostFaults, rng: random.Random) -> str:
     name, other = rng.sample(names, 2)
     kind = rng.choice(["kill", "kill two", "pause", "cut", "one way", "loss"])
     for_s = rng.uniform(0.3, 2.0)
+    down = {"kill": [name], "kill two": [name, other]}.get(kind, [])
+    for victim in down:
+        lab.kill(victim)
     match kind:
-        case "kill" | "kill two":
-            down = [name, other] if kind == "kill two" else [name]
-            for victim in down:
-                lab.kill(victim)
-            time.sleep(for_s)
-            for victim in down:
-                lab.start(victim)
-            time.sleep(1.0)  # A start takes about this long.
         case "pause":
             faults.pause(name)
-            time.sleep(for_s)
-            faults.resume(name)
         case "cut":
             faults.cut(name)
-            time.sleep(for_s)
-            faults.heal(name)
         case "one way":
             faults.drop_packets(name, other)
-            time.sleep(for_s)
-            faults.end_packet_loss()
         case "loss":
-            for source in names:
-                for target in set(names) - {source}:
-                    faults.drop_packets(source, target, 30)
-            time.sleep(for_s)
-            faults.end_packet_loss()
+            faults.drop_packets_among(names, 30)
+    time.sleep(for_s)
+    faults.repair()
+    for victim in down:
+        lab.start(victim)
+    time.sleep(1.0 if down else 0)  # A start takes about this long.
     time.sleep(rng.uniform(0, 1.0))
     return kind
 
@@ -94,15 +84,13 @@ def run_nemesis(lab: Lab, faults: HostFaults, seed: int, for_s: float) -> tuple[
     """Inject random faults for a while. Return the operators' calls, the faults, and the seconds until all agreed."""
     rng, injected = random.Random(seed), Counter[str]()
     with lab.watch(0.1) as watch:
-        until(lambda: helpers.missing_routing(lab, watch, ["node-0"]), within_s=STARTS_WITHIN_S)
+        helpers.wait_routing(lab, watch, ["node-0"])
         with run_operators(lab, NODES, clients=CLIENTS, interval_s=0.1, reads=0.4, seed=seed) as calls:
             end_s = time.monotonic() + for_s
             while time.monotonic() < end_s:
                 injected[inject_fault(lab, faults, rng)] += 1
-            faults.repair()
             until(lambda: missing_replies(lab, watch), within_s=STARTS_WITHIN_S)
-            healed_s = time.monotonic()
-            until(lambda: helpers.missing_commit(calls, healed_s), within_s=15)
+            calls.wait_for_commit(time.monotonic(), within_s=15)
         caught_up_s = until(lambda: missing_agreement(lab, watch), within_s=15)
     return calls, dict(injected), caught_up_s
 

@@ -6,29 +6,20 @@ Links are cut at the switch, so no machine sees a link go down. An isolated load
 import itertools
 import time
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 
 from e2e.faults.results import Results
 from gale_lab import view
-from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
 from tests.support import helpers
-from tests.support.clients import OperatorFeed, run_operators
+from tests.support.clients import OperatorFeed, run_commands, run_operators
 from tests.support.faults import HostFaults
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import until
 
 REJOINS_WITHIN_S = 1.0
 COMPACTED_AFTER = 5_500  # The log is compacted at 5,000 entries, so this many commands force a snapshot.
-
-
-def missing_leader(lab: Lab, watch: StatusFeed, names: list[str]) -> str | None:
-    """Return None once these load balancers agree on a leader among themselves."""
-    queried = helpers.servers(lab, names)
-    if missing := view.missing_for_leader(watch.latest, queried, None):
-        return missing
-    named = view.leader(watch.latest[server] for server in queried)
-    return None if helpers.name_of(lab, named) in names else f"{named} is still named"
 
 
 def isolate_follower(lab: Lab, faults: HostFaults, isolated_s: float) -> tuple[float, bool]:
@@ -38,9 +29,8 @@ def isolate_follower(lab: Lab, faults: HostFaults, isolated_s: float) -> tuple[f
         (leader_server,) = helpers.servers(lab, [first])
         follower, other = helpers.others(lab, first)
         before = watch.last_reply[leader_server].status
-        assert before is not None
         with lab.watch(0.02, inside=follower, local=True) as alone:
-            until(lambda: None if alone.last_reply else "its own word", within_s=STARTS_WITHIN_S)
+            helpers.own_status(alone)
             faults.cut(follower)
             with run_operators(lab, ["node-1"], names=[first, other], interval_s=0.5) as calls:
                 time.sleep(isolated_s)
@@ -58,7 +48,6 @@ def isolate_follower(lab: Lab, faults: HostFaults, isolated_s: float) -> tuple[f
             took_s = until(behind, within_s=40)
         time.sleep(0.5)
         after = watch.last_reply[leader_server].status
-        assert after is not None
         return took_s, (after["leader"], after["term"]) == (before["leader"], before["term"])
 
 
@@ -90,23 +79,21 @@ def isolate_leader_with_pending_commands(lab: Lab, faults: HostFaults, isolated_
     """Send commands about node-2 to an isolated leader, while the majority commits `count` commands about node-1."""
     with lab.watch(0.05, local=True) as watch:
         first = helpers.leader(lab, watch)
-        rest = helpers.others(lab, first)
-        with run_operators(lab, ["node-2"], inside=first, count=3, interval_s=0) as calls:
-            until(lambda: None if len(calls.done()) == 3 else "three orders", within_s=STARTS_WITHIN_S)
+        rest, private = helpers.others(lab, first), lab.topology.instance(first).private
+        calls = run_commands(lab, ["node-2"], 3, inside=first, interval_s=0)
         drained = calls.all[-1].kind == "drain"
         faults.cut(first)
         cut_s = time.monotonic()
         with run_operators(lab, ["node-2"], inside=first, clients=3, count=2, interval_s=0, seed=int(cut_s)) as pending:
-            until(lambda: missing_leader(lab, watch, rest), within_s=5)
+            until(partial(view.missing_for_leader, watch.latest, helpers.servers(lab, rest), private), within_s=5)
             snapshots = submit_commands(lab, rest, count)
             time.sleep(max(0.0, cut_s + isolated_s - time.monotonic()))
             faults.heal(first)
             helpers.wait_caught_up(watch, lab.servers, within_s=10)
             until(lambda: None if len(pending.all) == 6 else "an answer to all", within_s=15)
-        with run_operators(lab, ["node-2"], count=3, interval_s=0, reads=1.0) as reads:
-            until(lambda: None if len(reads.done()) == 3 else "three reads", within_s=STARTS_WITHIN_S)
+        reads = run_commands(lab, ["node-2"], 3, interval_s=0, reads=1.0)
     final = {read.drained for read in reads.all}
-    assert len(final) == 1, reads.all
+    assert (len(calls.done()), len(reads.done()), len(final)) == (3, 3, 1), (calls.all, reads.all)
     acknowledged = [call for call in pending.all if call.error is None]
     undecided = {call.kind == "drain" for call in pending.all if call.error}
     possible = {call.kind == "drain" for call in acknowledged} or {drained}
@@ -168,13 +155,11 @@ def test_partial_packet_loss_does_not_stop_commits(
             case "one way is cut":
                 faults.drop_packets(follower, first)
             case "30 % are lost":
-                for source in (first, follower, other):
-                    for target in {first, follower, other} - {source}:
-                        faults.drop_packets(source, target, 30)
+                faults.drop_packets_among((first, follower, other), 30)
             case _:
                 faults.partition([follower], [other])
         with run_operators(lab, ["node-1"], interval_s=0.1, clients=3) as calls:
-            until(lambda: helpers.missing_commit(calls), within_s=STARTS_WITHIN_S)
+            calls.wait_for_commit()
             first_s = time.monotonic()
             time.sleep(for_s)
         faults.end_packet_loss()

@@ -9,11 +9,21 @@ import pytest
 
 from gale_lab.cluster import Lab
 from tests.support import helpers, released
+from tests.support.connections import web_page
 from tests.support.ctl import Ctl
 from tests.support.faults import HostFaults
-from tests.support.floating import POLL_S, holder, is_leader, missing_new_holder, under_flows, wait_for_holder
+from tests.support.floating import (
+    POLL_S,
+    holder,
+    is_leader,
+    move_address,
+    under_flows,
+    wait_for_holder,
+    wait_for_new_holder,
+)
 from tests.support.labs import SITE, lenient_lab
-from tests.support.waiting import until
+from tests.support.startup import run_code_from
+from tests.support.waiting import until, until_equal
 
 OPTIONS = SITE
 PAIR = lenient_lab(load_balancers=2, nodes=2, floating=True, site=True)
@@ -37,28 +47,20 @@ def wait_until_apart(lab: Lab) -> str:
     return name
 
 
-def is_ready(lab: Lab, name: str) -> bool:
-    return not lab.run(name, ["curl", "--fail", "--silent", "http://127.0.0.1:5556/readyz"]).returncode
-
-
-def run_release(lab: Lab, names: list[str], tree: Path) -> None:
-    """Restart these load balancers with 0.6.0, the last release with long leases and without frequent beacons."""
+def run_release(lab: Lab, name: str, tree: Path) -> None:
+    """Restart a load balancer with 0.6.0, the last release with long leases and without frequent beacons."""
     released.unpack(tree, "0.6.0")
-    for name in names:
-        lab.stop(name)
-        HostFaults(lab).detach(name)
-        with lab.edit_record() as record:
-            record.environments[name] = {"PYTHONPATH": str(tree)}
-        lab.start(name)
-        until(lambda name=name: None if is_ready(lab, name) else f"{name} to be ready", within_s=180, pause_s=POLL_S)
+    lab.stop(name)
+    HostFaults(lab).detach(name)
+    run_code_from(lab, name, tree)
+    lab.start(name)
+    until_equal(partial(web_page, lab, name, "/readyz"), "ready\n", within_s=180)
     time.sleep(SETTLES_S)  # It loads its programs once more, with the cluster's secret.
 
 
 def move(lab: Lab, to: str) -> None:
-    address = lab.topology.endpoints[0].partition(":")[0]
-
     def missing() -> str | None:
-        Ctl.of(lab, to).run("address move", address, private(lab, to), code=(0, 1, 3))
+        move_address(lab, to, code=(0, 1, 3))
         return None if holder(lab, to) == to else f"{to} to hold the address"
 
     until(missing, within_s=30, pause_s=POLL_S)
@@ -113,7 +115,7 @@ def test_the_stand_in_of_a_pair_keeps_the_connections_that_it_has_opened(lab: La
 def test_two_never_answer_in_a_cluster_of_mixed_versions(lab: Lab, faults: HostFaults, tmp_path: Path) -> None:
     """An old holder gets the short leases of a new leader, and a new holder the long ones of an old leader."""
     old, new, _ = helpers.others(lab)
-    run_release(lab, [old], tmp_path)
+    run_release(lab, old, tmp_path)
     for leader, victim in ((new, old), (old, new), (old, old)):
         for cause in (faults.pause, lambda name: faults.partition([name], helpers.others(lab, name))):
             move(lab, victim)
@@ -121,7 +123,7 @@ def test_two_never_answer_in_a_cluster_of_mixed_versions(lab: Lab, faults: HostF
             time.sleep(SETTLES_S)
             with under_flows(lab, FLOWS) as load:
                 cause(victim)
-                until(partial(missing_new_holder, lab, victim), within_s=20, pause_s=POLL_S)
+                wait_for_new_holder(lab, victim)
                 faults.repair()
                 time.sleep(SETTLES_S)
             assert len(set().union(*load.answers.by_request)) > 1
@@ -134,7 +136,7 @@ def test_two_never_answer_in_a_cluster_of_mixed_versions(lab: Lab, faults: HostF
 def test_a_partner_of_version_0_6_is_not_taken_for_dead(lab: Lab, faults: HostFaults, tmp_path: Path) -> None:
     """It sends no frequent beacons, so its silence on the public link says nothing for the first second."""
     old, new = helpers.others(lab)
-    run_release(lab, [old], tmp_path)
+    run_release(lab, old, tmp_path)
     move(lab, old)
     with under_flows(lab, FLOWS) as load:
         time.sleep(SETTLES_S)

@@ -20,7 +20,7 @@ from gale_lab.cluster import Lab
 from gale_lab.options import IPERF, IPERF_NODE
 from gale_lab.topology import endpoint
 from tests.support import clients, helpers
-from tests.support.clients import keep_flows
+from tests.support.clients import keep_flows, wait_for_round
 from tests.support.labs import SINGLE
 from tests.support.reconfigure import reconfigure, without_firewalls
 from tests.support.startup import start
@@ -36,14 +36,13 @@ PROBES_PER_S = {False: 1_000, True: 5_000}
 
 @dataclass(slots=True)
 class Probe:
-    """A Probe counts the datagrams that were sent and lost, and the longest run of losses. It is filled in at the end.
+    """A Probe counts the datagrams that were sent and lost. It is filled in at the end.
 
     `overflowed` helps to explain losses. It counts the datagrams that found a full socket at the client or a node.
     """
 
     sent: int = 0
     lost: int = 0
-    longest: int = 0
     overflowed: int = 0
 
 
@@ -65,7 +64,7 @@ def probing(lab: Lab, target: str, rate: int) -> Iterator[Probe]:
         finally:
             process.send_signal(signal.SIGTERM)
             output, _ = process.communicate(timeout=WAIT_S)
-        probe.sent, probe.lost, probe.longest = map(int, output.split())
+        probe.sent, probe.lost = map(int, output.split())
         probe.overflowed = socket_overflows(lab) - overflows
 
 
@@ -86,10 +85,8 @@ def check_under_load(
         time.sleep(1)
         inject_fault()
         time.sleep(1)
-        since_s = time.monotonic()
-        until(lambda: None if kept.has_round_since(since_s) else "an answer on every flow", within_s=20)
-        broken = kept.broken
-        alive = kept.last.alive if kept.last else 0
+        wait_for_round(kept, within_s=20)
+        broken, alive = kept.broken, kept.last.alive
     results.check(
         "takeover",
         f"{fault}, {PROBES_PER_S[long]} datagrams/s",

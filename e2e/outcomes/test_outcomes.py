@@ -1,7 +1,6 @@
 """Tests that a pair's status follows what clients get: it names members that fail them, and is silent otherwise."""
 
 import logging
-import shutil
 import sys
 import time
 from contextlib import ExitStack
@@ -11,7 +10,7 @@ import pytest
 from e2e.outcomes import programs
 from e2e.outcomes.programs import BOTH, CASES, HOLD_S
 from tests.support import haproxy
-from tests.support.commands import filtered
+from tests.support.commands import filtered, needs
 from tests.support.connections import service_endpoint, serving, web_page
 from tests.support.ctl import Ctl
 from tests.support.labs import lenient_lab
@@ -19,13 +18,7 @@ from tests.support.listed_nodes import await_programs, edit, mismatch, status_pa
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 OPTIONS = lenient_lab(load_balancers=2, nodes=2, agentless=True, floating=True)
-pytestmark = [
-    pytest.mark.release,
-    pytest.mark.discards,
-    pytest.mark.skipif(
-        not all(map(shutil.which, ("rsyslogd", "haproxy", "nmap"))), reason="apt-get install rsyslog haproxy nmap"
-    ),
-]
+pytestmark = [pytest.mark.release, pytest.mark.discards, needs("rsyslogd", "haproxy", "nmap")]
 log = logging.getLogger(__name__)
 
 NAMED_WITHIN_S = 15

@@ -3,13 +3,16 @@
 import json
 import subprocess
 import sys
-from dataclasses import dataclass, field
+from collections import Counter
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from gale.codec import raft_messages
 from gale_lab.cluster import Lab
 from gale_lab.processes import namespace_command
-from tests.support import helpers
+from tests.support.connections import connect
 
+ATTACKS = Path(__file__).with_name("attacks.py")
 PORTS = {"raft": 9090, "checks": 7070, "api": 5555}
 
 
@@ -21,6 +24,17 @@ def nice(is_timed: bool) -> list[str]:
     """
     in_low_session = 'echo 19 2>/dev/null >/proc/self/autogroup; exec nice -n 19 "$@"'
     return ["setsid", "sh", "-c", in_low_session, "sh"] if is_timed else ["nice", "-n", "5"]
+
+
+def hello_frame(lab: Lab, name: str, listener: str) -> bytes:
+    """Return the first Raft frame that `name` would send to `listener`.
+
+    It is the frame that the listener itself sends, with the address replaced.
+    """
+    to = str(lab.topology.instance(listener).private), PORTS["raft"]
+    with connect(lab, name, to) as connection, connection.makefile("rb") as reader:
+        hello = raft_messages.decode_hello(reader.read(int.from_bytes(reader.read(4))))
+    return raft_messages.encode_hello(replace(hello, address=f"{lab.topology.instance(name).private}:{to[1]}"))
 
 
 @dataclass(slots=True)
@@ -41,9 +55,7 @@ class Attacker:
         at = f"{self.lab.topology.instance(self.target).private}:{port}"
         options = {"kind": kind, "at": at, "canary": self.canary, **settings}
         arguments = [f"--{key}={value}" for key, value in options.items()]
-        command = namespace_command(
-            namespace, [*nice(self.is_timed), sys.executable, "-P", str(helpers.ATTACKS), *arguments]
-        )
+        command = namespace_command(namespace, [*nice(self.is_timed), sys.executable, "-P", str(ATTACKS), *arguments])
         self.running.append(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
 
     def send_random_bytes(self, count: int) -> None:
@@ -55,7 +67,7 @@ class Attacker:
     def send_garbage_as(self, follower: str, count: int) -> None:
         """Flood the Raft port from a follower's address. Posing as the leader could cause an election."""
         namespace = self.lab.topology.instance(follower).namespace
-        hello = helpers.hello_frame(self.lab, follower, self.target).hex()
+        hello = hello_frame(self.lab, follower, self.target).hex()
         self.start(namespace, PORTS["raft"], "bytes", count=count)
         self.start(namespace, PORTS["raft"], "gadgets")
         self.start(namespace, PORTS["raft"], "gadgets", hello=hello)
@@ -68,17 +80,17 @@ class Attacker:
             self.start(self.lab.topology.switch_namespace, port, "oversize", count=2)
             self.start(self.lab.topology.switch_namespace, port, "slow", count=100, seconds=seconds)
 
-    def finish(self, within_s: float) -> int:
-        """Wait for all attack processes, and return how many connections they made."""
-        connected = 0
+    def finish(self, within_s: float) -> Counter[str]:
+        """Wait for all attack processes, and return the sums of their counts, such as "connected" and "sent"."""
+        counts = Counter[str]()
         try:
             for process in self.running:
                 output, _ = process.communicate(timeout=within_s)
                 assert process.returncode == 0
-                connected += json.loads(output)["connected"]
+                counts.update(json.loads(output))
         finally:
             for process in self.running:
                 process.kill()
                 process.wait()
             self.running.clear()
-        return connected
+        return counts

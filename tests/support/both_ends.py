@@ -10,6 +10,7 @@ import pytest
 
 from gale.net import source_ports
 from gale_lab.cluster import Lab
+from tests.support.commands import run
 from tests.support.connections import listen, open_socket, service_addresses
 from tests.support.ctl import Ctl
 from tests.support.floating import wait_for_holder
@@ -107,8 +108,9 @@ def assert_ended(lab: Lab, connections: Sequence[Connection], reason: str) -> No
 
 
 def route_through(lab: Lab, name: str) -> None:
-    route = lab.topology.virtual_route(lab.topology.lbs[0], lab.topology.instance(name), 4)
-    assert not lab.run("client", ["ip", "route", "replace", route.network, "via", route.gateway]).returncode
+    for version in lab.topology.layout.versions:
+        route = lab.topology.virtual_route(lab.topology.lbs[0], lab.topology.instance(name), version)
+        run(lab, "client", f"ip route replace {route.network} via {route.gateway}")
 
 
 def established(lab: Lab) -> set[int]:

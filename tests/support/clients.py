@@ -7,21 +7,23 @@ import json
 import re
 import sys
 import tempfile
+import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from itertools import product
 from pathlib import Path
 from typing import Any
 
-from gale_lab.clients.feed import Feed
+from gale_lab.clients.feed import Feed, TrafficFeed
 from gale_lab.cluster import Lab
 from gale_lab.options import IPERF
 from gale_lab.topology import API_PORT, InstanceRole, api_server, endpoint
 from tests.support import flows as flow_client
 from tests.support import operators
-from tests.support.waiting import until
-from tests.support.wrk import CONNECTIONS, Wrk
+from tests.support.timeouts import WAIT_S
+from tests.support.waiting import STARTS_WITHIN_S, until, until_equal
 
 STREAMS = 10
 MODES = ("l2", "l3", "l4")
@@ -33,9 +35,10 @@ MATRIX_IDS = [f"{mode} IPv{version}" for mode, version in MATRIX]
 class OperatorFeed(Feed):
     """An OperatorFeed runs `operators.py`, and collects its calls in the order in which they ended."""
 
-    def __init__(self, namespace: str, arguments: Sequence[str], log: Path, environment: Mapping[str, str]) -> None:
+    def __init__(self, namespace: str, plan: operators.Plan, log: Path, environment: Mapping[str, str]) -> None:
         self.all: list[operators.OperatorCall] = []
-        super().__init__(namespace, script(operators.__file__, *arguments), log, self._receive, environment)
+        command = script(operators.__file__, json.dumps(asdict(plan)))
+        super().__init__(namespace, command, log, self._receive, environment)
 
     def _receive(self, record: Any) -> None:
         self.all.append(operators.OperatorCall(**record))
@@ -43,6 +46,11 @@ class OperatorFeed(Feed):
     def done(self, began_s: float = 0.0) -> list[operators.OperatorCall]:
         """Return the successful calls that started after a given monotonic time."""
         return [call for call in self.all.copy() if call.error is None and call.began_s >= began_s]
+
+    def wait_for_commit(self, began_s: float = 0.0, within_s: float = STARTS_WITHIN_S) -> float:
+        """Wait for a successful call that started after a given monotonic time. Return the seconds from then on."""
+        until(lambda: None if self.done(began_s) else f"a command that succeeds: {self.all[-3:]}", within_s)
+        return min(call.ended_s for call in self.done(began_s)) - began_s
 
 
 class FlowFeed(Feed):
@@ -74,44 +82,26 @@ def script(file: str, *arguments: str) -> list[str]:
 
 
 def run_operators(
-    lab: Lab,
-    nodes: Sequence[str],
-    *,
-    names: Sequence[str] = (),
-    inside: str | None = None,
-    clients: int = 1,
-    interval_s: float = 0.02,
-    count: int = 0,
-    kinds: Sequence[str] = ("drain", "undrain"),
-    reads: float = 0.0,
-    keep: bool = False,
-    seed: int = 1,
+    lab: Lab, nodes: Sequence[str], *, names: Sequence[str] = (), inside: str | None = None, **plan: Any
 ) -> OperatorFeed:
-    """Start operators who drain and undrain these nodes again and again.
+    """Start operators who drain and undrain these nodes again and again. `plan` has fields of `operators.Plan`.
 
-    - `names` are the load balancers to call, by default all that were started.
-    - `inside` calls only that load balancer, from its own machine.
-    - `count` is the number of calls of each client, or 0 for no limit.
-    - `reads` is the share of calls that only read the node's state.
-    - `keep` reuses connections.
+    `names` are the load balancers to call, by default all that were started. `inside` calls only that load balancer,
+    from its own machine.
     """
     namespace, servers = lab.topology.switch_namespace, lab.servers
     if names:
         servers = tuple(api_server(lab.topology.instance(name)) for name in names)
     if inside is not None:
         namespace, servers = lab.topology.instance(inside).namespace, (f"127.0.0.1:{API_PORT}",)
-    settings = {
-        "servers": ",".join(servers),
-        "nodes": ",".join(nodes),
-        "clients": clients,
-        "interval": interval_s,
-        "count": count,
-        "kinds": ",".join(kinds),
-        "reads": reads,
-        "seed": seed,
-    }
-    arguments = [f"--{key}={value}" for key, value in settings.items()] + (["--keep"] if keep else [])
-    return OperatorFeed(namespace, arguments, lab.store.log("operators"), lab.environment)
+    return OperatorFeed(namespace, operators.Plan(servers, nodes, **plan), lab.store.log("operators"), lab.environment)
+
+
+def run_commands(lab: Lab, nodes: Sequence[str], count: int, **options: Any) -> OperatorFeed:
+    """Let each operator make this many calls, and wait for their end. `options` are those of `run_operators`."""
+    with run_operators(lab, nodes, count=count, **options) as calls:
+        until_equal(lambda: len(calls.all), count * options.get("clients", 1), STARTS_WITHIN_S)
+    return calls
 
 
 def keep_flows(
@@ -139,11 +129,6 @@ def keep_flows(
     return FlowFeed(sender.namespace, arguments, lab.store.log("flows"))
 
 
-def run_wrk(lab: Lab, endpoint: str, connections: int = CONNECTIONS, lua: Path | None = None) -> Wrk:
-    """Run wrk from the client against one load balancer, at full speed or at the pace that a Lua script sets."""
-    return Wrk(lab.command(lab.topology.usual_client.name, []), endpoint, connections, lua)
-
-
 def endpoint_of(lab: Lab, mode: str, version: int, lb: str = "lb-0") -> str:
     """Return the address and port at which one load balancer serves the service of a mode."""
     return endpoint(lab.topology.instance(lb), lab.options.service(mode).port, version)
@@ -163,6 +148,12 @@ def curl(lab: Lab, target: str, count: int = 100, client: str = "") -> Counter[s
     return Counter(node for node, _ in responses)
 
 
+def curl_matrix(lab: Lab, count: int, *clients: str) -> None:
+    """Send requests from each of these clients in every mode and IP version. Every request must succeed."""
+    for client, cell in product(clients, MATRIX):
+        curl(lab, endpoint_of(lab, *cell), count, client)
+
+
 def missing_answer(lab: Lab, target: str, count: int = 1, client: str = "client") -> str | None:
     """Return None if this many requests on new connections are each answered within a second. This suits `until`."""
     words = ["curl", "--silent", "--show-error", "--fail-early", "--max-time", "1", "--header", "Connection: close"]
@@ -177,13 +168,13 @@ def download(lab: Lab, target: str, size: int, client: str) -> int:
     return int(result.stdout)
 
 
-def upload(lab: Lab, target: str, size: int, client: str) -> int:
-    """Upload `size` bytes, and return how many the node says it received."""
+def upload(lab: Lab, target: str, size: int, client: str, *options: str) -> int:
+    """Upload `size` bytes with these further options of curl, and return how many the node says it received."""
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory) / "upload"
         file.write_bytes(bytes(size))
         words = ["curl", "--silent", "--max-time", "25", "--header", "Expect:", "--upload-file", str(file)]
-        result = lab.run(client, [*words, f"http://{target}/up"])
+        result = lab.run(client, [*words, *options, f"http://{target}/up"], timeout_s=WAIT_S)
     response = result.stdout.split()
     return int(response[1]) if len(response) == 2 else 0
 
@@ -243,6 +234,28 @@ def flows(
         yield kept
 
 
-def wait_for_round(kept: FlowFeed, since_s: float, within_s: float = 10) -> None:
-    """Wait for a round of requests on all live flows that started after `since_s`."""
-    until(lambda: None if kept.has_round_since(since_s) else "a round of questions", within_s)
+def wait_for_round(kept: FlowFeed, since_s: float | None = None, within_s: float = 10) -> None:
+    """Wait for a round of requests on all live flows that started after `since_s`, or else after now."""
+    since_s = time.monotonic() if since_s is None else since_s
+    until(lambda: None if kept.has_round_since(since_s) else "a round of requests", within_s)
+
+
+def assert_intact(*feeds: FlowFeed, within_s: float = 10) -> None:
+    """Wait for another round, and check that no flow broke, got another flow's response or moved to another node."""
+    since_s = time.monotonic()
+    for kept in feeds:
+        wait_for_round(kept, since_s, within_s)
+        assert (kept.broken, kept.last.crossed, kept.last.moved) == ([], 0, 0)
+
+
+def wait_for_answers(traffic: TrafficFeed, count: int = 20, within_s: float = 10) -> float:
+    """Wait for more than `count` further answers, and return the time."""
+    since_s = time.monotonic()
+    until(lambda: None if traffic.between(since_s).ok > count else f"{count} answers", within_s)
+    return time.monotonic()
+
+
+def assert_no_failures(*feeds: TrafficFeed) -> None:
+    """Check that these clients, which have ended, had no failed request."""
+    for traffic in feeds:
+        assert not traffic.final.total.failed, {at: counts.failures for at, counts in traffic.final.endpoints.items()}

@@ -1,12 +1,20 @@
 """Runs commands on the machines of a lab, and checks gale's error messages. For gale-ctl, see ctl.py."""
 
+import shutil
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from subprocess import CompletedProcess
 
+import pytest
+
 from gale_lab.cluster import Lab
 from tests.support.timeouts import WAIT_S
+
+
+def needs(*programs: str) -> pytest.MarkDecorator:
+    """Return a mark that skips a test unless these programs are installed."""
+    return pytest.mark.skipif(not all(map(shutil.which, programs)), reason=f"needs {', '.join(programs)}")
 
 
 def gale(lab: Lab, instance: str, program: str, *arguments: str) -> CompletedProcess[str]:

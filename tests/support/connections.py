@@ -8,11 +8,12 @@ import ssl
 import subprocess
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from gale_lab import netns
 from gale_lab.clients.feed import python
@@ -183,6 +184,20 @@ def further_server(lab: Lab, name: str, at: Endpoint, answers_as: str) -> Iterat
     with serving(lab, name, command, lab.store.log(f"{answers_as}-server")):
         until(lambda: None if answers_as in responding_nodes(lab, at, 1, name) else answers_as, STARTS_WITHIN_S, 0.1)
         yield
+
+
+@contextmanager
+def server_files(files: Mapping[str, str]) -> Iterator[Path]:
+    """Yield a folder that every user can read, with these files and a certificate. HERE in a text is the folder."""
+    with TemporaryDirectory(ignore_cleanup_errors=True) as name:
+        folder = Path(name)
+        folder.chmod(0o755)
+        (folder / "queue").mkdir()  # Postfix does not make this itself.
+        self_signed(folder)
+        for file, text in files.items():
+            (folder / file).parent.mkdir(exist_ok=True)
+            (folder / file).write_text(text.replace("HERE", name) + "\n")
+        yield folder
 
 
 def self_signed(folder: Path, common_name: str = "gale") -> ssl.SSLContext:

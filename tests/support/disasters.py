@@ -7,12 +7,13 @@ import shlex
 import shutil
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 from gale_lab.cluster import Lab
 from gale_lab.faults import Faults
 from tests.support.machines import Machine
-from tests.support.waiting import until
+from tests.support.waiting import until, until_shown
 
 DOCS = Path(__file__).parents[2] / "docs"
 PLACES = ("etc/gale", "var/lib/gale")
@@ -87,9 +88,7 @@ class Server(Machine):
                 shutil.copytree(copy / place, self.root / place)
 
     def await_text(self, text: str, command: str = "status") -> None:
-        until(
-            lambda: None if text in (printed := self.ctl(f"{command} -o json", code=None)) else printed, 60, pause_s=0.3
-        )
+        until_shown(partial(self.ctl, f"{command} -o json", code=None), text, 60, pause_s=0.3)
 
 
 def _read(terminal: int) -> bytes:

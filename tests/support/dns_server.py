@@ -4,7 +4,6 @@ import os
 import shutil
 import signal
 import subprocess
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -14,7 +13,7 @@ import pytest
 
 from gale_lab.processes import namespace_command
 from gale_lab.topology import Instance
-from tests.support.timeouts import WAIT_S
+from tests.support.waiting import until
 
 DNSMASQ = shutil.which("dnsmasq") or shutil.which("/usr/sbin/dnsmasq")
 needs_dnsmasq = pytest.mark.skipif(not DNSMASQ, reason="apt-get install dnsmasq-base")
@@ -56,11 +55,7 @@ class DnsServer:
         else:
             with self._log.open("a") as log:
                 self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
-        end_s = time.monotonic() + WAIT_S
-        while self._log.read_text().count(loaded) == before:
-            assert self._process.poll() is None, self._log.read_text()
-            assert time.monotonic() < end_s, self._log.read_text()
-            time.sleep(0.01)
+        until(lambda: text if (text := self._log.read_text()).count(loaded) == before else None, within_s=10)
 
     def stop(self) -> None:
         if self._process:

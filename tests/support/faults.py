@@ -1,6 +1,9 @@
 """Injects the faults that only tests and benchmarks use: packet loss, full disks, power cuts and wrong clocks."""
 
 from collections.abc import Iterable
+from contextlib import ExitStack
+from functools import partial
+from itertools import permutations
 from pathlib import Path
 
 from gale.errors import LabError
@@ -10,6 +13,7 @@ from gale_lab.faults import Faults
 from gale_lab.processes import namespace_command, run_command
 from gale_lab.topology import API_PORT
 from tests.support import disks, losses
+from tests.support.commands import run
 
 
 class HostFaults(Faults):
@@ -17,17 +21,17 @@ class HostFaults(Faults):
 
     def __init__(self, lab: Lab) -> None:
         super().__init__(lab)
-        self._unplugged: list[tuple[str, str]] = []
-        self._silenced: list[str] = []
-        self._blocks_mirror = False
+        self._undo = ExitStack()
 
     def drop_packets(self, source: str, target: str, percent: int = 100) -> None:
         """Drop this percentage of the frames from `source` to `target`. The other direction is not affected."""
-        for name in (source, target):
-            self._lab.topology.instance(name)
         with self._lab.edit_record() as notes:
             notes.losses[source, target] = percent
             losses.set_losses(self._lab.topology, notes.losses)
+
+    def drop_packets_among(self, names: Iterable[str], percent: int) -> None:
+        for source, target in permutations(names, 2):
+            self.drop_packets(source, target, percent)
 
     def partition(self, some: Iterable[str], others: Iterable[str]) -> None:
         """Drop all frames between two groups, in both directions."""
@@ -40,38 +44,29 @@ class HostFaults(Faults):
 
     def unplug(self, name: str, interface: str) -> None:
         """Unplug the link of an interface, so that it loses its carrier."""
-        self._unplugged.append((name, interface))
-        switch_ports.plug(self._lab.topology, self._lab.topology.instance(name), interface, plugged=False)
+        plug = partial(switch_ports.plug, self._lab.topology, self._lab.topology.instance(name), interface)
+        self._undo.callback(plug, plugged=True)
+        plug(plugged=False)
 
     def block_replication(self, name: str) -> None:
         """Drop what a load balancer's API sends to other machines. It keeps its leases, but cannot stream its flows."""
-        self._silenced.append(name)
-        self._block_api(name, "add")
+        rule = f"ipproto tcp sport {API_PORT} blackhole"
+        run(self._lab, name, f"ip rule add {rule}")
+        self._undo.callback(run, self._lab, name, f"ip rule delete {rule}")
 
     def block_mirror(self, name: str) -> None:
         """Drop the datagrams in which a load balancer's kernel sends its new flows, as a network's firewall might."""
-        rule = f"ip saddr {self._lab.topology.instance(name).private} udp sport 9091 drop"
-        chain = f"chain forward {{ type filter hook forward priority 0; {rule}; }}"
-        self._on_switch(f"table bridge gale_mirror {{\n{chain}\n}}\n")
-        self._blocks_mirror = True
+        self.drop_frames(f"ip saddr {self._lab.topology.instance(name).private} udp sport 9091")
 
-    def _on_switch(self, rules: str) -> None:
-        run_command(namespace_command(self._lab.topology.switch_namespace, ["nft", "-f", "-"]), rules)
-
-    def _block_api(self, name: str, action: str) -> None:
-        result = self._lab.run(name, ["ip", "rule", action, "ipproto", "tcp", "sport", str(API_PORT), "blackhole"])
-        if result.returncode:
-            raise LabError(f"{name}: ip rule {action}: {result.stderr.strip()}")
+    def drop_frames(self, *matches: str) -> None:
+        """Let the switch drop the frames that match one of these nftables expressions."""
+        nft = partial(run_command, namespace_command(self._lab.topology.switch_namespace, ["nft", "-f", "-"]))
+        rules = "".join(f"{match} drop\n" for match in matches)
+        nft(f"table bridge fault {{ chain drops {{ type filter hook forward priority 0;\n{rules} }}\n}}\n")
+        self._undo.callback(nft, "flush table bridge fault\n")
 
     def repair(self) -> None:
-        if self._blocks_mirror:
-            self._on_switch("delete table bridge gale_mirror\n")
-            self._blocks_mirror = False
-        while self._silenced:
-            self._block_api(self._silenced.pop(), "delete")
-        while self._unplugged:
-            name, interface = self._unplugged.pop()
-            switch_ports.plug(self._lab.topology, self._lab.topology.instance(name), interface, plugged=True)
+        self._undo.close()
         super().repair()
         self.end_packet_loss()
 

@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -12,10 +13,11 @@ from gale_lab.clients.feed import TrafficFeed
 from gale_lab.cluster import Lab
 from tests.support import helpers
 from tests.support.arp import ArpReplies, sending_arp_requests
-from tests.support.clients import FlowFeed, keep_flows
+from tests.support.clients import FlowFeed, keep_flows, wait_for_round
+from tests.support.connections import service_addresses
 from tests.support.ctl import Ctl
 from tests.support.flows import ANSWER_TIMEOUT_S
-from tests.support.waiting import until
+from tests.support.waiting import until, until_found
 
 POLL_S = 0.1
 RATE = 50  # This many new connections are opened per second.
@@ -70,8 +72,7 @@ def under_flows(lab: Lab, count: int, answer_within_s: float = ANSWER_TIMEOUT_S)
         until(lambda: None if flows.last else "the first answers", within_s=30)
         assert flows.rounds[0].alive == count, f"these flows broke before the fault: {flows.broken}"
         yield FailoverLoad(flows, traffic, answers, time.monotonic())
-        went_on_s = time.monotonic()
-        until(lambda: None if flows.has_round_since(went_on_s) else "a round more", within_s=30)
+        wait_for_round(flows, within_s=30)
 
 
 def wait_for_standbys(lab: Lab) -> None:
@@ -98,21 +99,25 @@ def missing_new_holder(lab: Lab, name: str) -> str | None:
     return None if holder(lab, helpers.others(lab, name)[0]) not in ("", name) else "a new holder"
 
 
+def wait_for_new_holder(lab: Lab, name: str) -> None:
+    until(partial(missing_new_holder, lab, name), within_s=20, pause_s=POLL_S)
+
+
 def wait_for_holder(lab: Lab) -> str:
     """Return the holder, once the other load balancers stand by for it."""
-    until(lambda: None if holder(lab) else "a holder", within_s=20, pause_s=POLL_S)
+    until_found(partial(holder, lab), "a holder", within_s=20)
     wait_for_standbys(lab)
     return holder(lab)
 
 
+def move_address(lab: Lab, to: str, asked: str = "", **options: Any) -> str:
+    """Ask a load balancer, by default the target, to move the floating address. Return what gale-ctl prints."""
+    target = lab.topology.instance(to).private
+    return Ctl.of(lab, asked or to)("address move", service_addresses(lab)[0], target, **options)
+
+
 def is_leader(lab: Lab, name: str) -> bool:
     """Return whether a load balancer leads. During an election or a hand-over, wait for the result."""
-    leader = ""
-
-    def missing() -> str | None:
-        nonlocal leader
-        leader = Ctl.of(lab, name).json("cluster status", code=(0, 1))["leader"]
-        return None if leader else f"a leader at {name}"
-
-    until(missing, within_s=5)
+    ctl = Ctl.of(lab, name)
+    leader = until_found(lambda: ctl.json("cluster status", code=(0, 1))["leader"], f"a leader at {name}", 5, 0.01)
     return bool(helpers.name_of(lab, leader.rpartition(":")[0]) == name)

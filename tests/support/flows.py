@@ -3,7 +3,6 @@
 import argparse
 import asyncio
 import json
-import os
 import resource
 import signal
 import socket
@@ -11,13 +10,15 @@ import struct
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, cast
 
 import uvloop
+
+from gale_lab.clients.traffic import end_at_eof
 
 OPEN_TIMEOUT_S = 3.0
 ANSWER_TIMEOUT_S = 15.0
@@ -260,17 +261,11 @@ async def keep(options: argparse.Namespace) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, flows.end)
-    loop.add_reader(sys.stdin.fileno(), _end_at_eof, flows)
+    loop.add_reader(sys.stdin.fileno(), end_at_eof, loop, flows)
     await flows.run()
 
 
-def _end_at_eof(flows: KeptFlows) -> None:
-    if not os.read(sys.stdin.fileno(), 4096):
-        asyncio.get_running_loop().remove_reader(sys.stdin.fileno())
-        flows.end()
-
-
-def parse(arguments: Iterable[str] | None = None) -> argparse.Namespace:
+def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="keep flows and ask on each, again and again")
     parser.add_argument("--at", required=True, help="IP:PORT or [IPV6]:PORT")
     parser.add_argument("--flows", type=int, default=100)
@@ -280,7 +275,7 @@ def parse(arguments: Iterable[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--source", action="append", help="an address of ours; flows take turns among several")
     parser.add_argument("--first-port", type=int, default=0, help="our ports, counted up from here for each source")
     parser.add_argument("--seed", default="0", help="what every word begins with")
-    return parser.parse_args(None if arguments is None else list(arguments))
+    return parser.parse_args()
 
 
 if __name__ == "__main__":

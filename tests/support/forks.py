@@ -50,11 +50,6 @@ def one_secret() -> Iterator[None]:
         yield
 
 
-def is_program(command: Sequence[str]) -> bool:
-    """Return whether a command line was built by `gale_lab.clients.feed.python`."""
-    return list(command[:3]) == [sys.executable, "-P", "-m"]
-
-
 def spawn(namespace: str, command: Sequence[str], log: Path) -> Process:
     with log.open("ab") as output:
         pid = _fork(namespace, command, output.fileno(), output.fileno(), {})

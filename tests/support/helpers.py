@@ -5,29 +5,23 @@ otherwise a description of what is still missing.
 """
 
 import os
-import re
-import socket
 import statistics
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from gale.codec import raft_messages
 from gale.core.config.keys import duration
-from gale_lab import netns, view
-from gale_lab.clients.feed import StatusFeed, TrafficFeed
+from gale_lab import view
+from gale_lab.clients.feed import StatusFeed
 from gale_lab.cluster import Lab
-from gale_lab.topology import api_server
-from tests.support.clients import OperatorFeed, run_wrk
-from tests.support.ctl import Ctl
-from tests.support.timeouts import WAIT_S
-from tests.support.waiting import STARTS_WITHIN_S, until
+from gale_lab.topology import api_server, endpoint
+from tests.support import wrk
+from tests.support.waiting import STARTS_WITHIN_S, until, until_found
 
-RAFT_PORT = 9090
-ATTACKS = Path(__file__).with_name("attacks.py")
 PACED = Path(__file__).with_name("paced.lua")
 MIN_RATE = 1_000  # A run with fewer requests per second before the fault proves nothing.
 TRAFFIC_RATE = 100  # These are requests per second and load balancer, each on a new connection.
@@ -42,11 +36,9 @@ class LoadResult:
     `rate` is the number of requests per second before the fault. The other counts are filled in when the load ends.
     """
 
-    traffic: TrafficFeed
     rate: float
     failed: int = 0
     answered: int = 0
-    failures: dict[str, int] = field(default_factory=dict)
 
     @property
     def summary(self) -> str:
@@ -60,27 +52,20 @@ def under_load(lab: Lab, name: str, long: bool) -> Iterator[LoadResult]:
     The long form sends as many as it can. The short form sends a few thousand per second, because other tests need the
     processors too.
     """
-    endpoints = dict(zip((lb.name for lb in lab.topology.lbs), lab.topology.endpoints, strict=True))
-    script = None if long else PACED
+    client = lab.command(lab.topology.usual_client.name, [])
+    run_wrk = partial(wrk.running, client, endpoint(lab.topology.instance(name)), None if long else PACED)
     with lab.traffic(rate=TRAFFIC_RATE) as traffic:
-        with run_wrk(lab, endpoints[name], lua=script) as load:  # This resolves neighbours and warms up caches.
+        with run_wrk() as before:  # This resolves neighbours and warms up caches.
             until(lambda: None if traffic.between(0).ok else "the first answers", within_s=10)
             time.sleep(0.5)
-        rate = load.end().rate
-        assert not long or rate >= MIN_RATE, f"{rate:.0f} requests/s before the fault"
-        begin_s = time.monotonic()
-        load = run_wrk(lab, endpoints[name], lua=script)
-        result = LoadResult(traffic, rate)
-        try:
+        result, begin_s = LoadResult(before[0].rate), time.monotonic()
+        assert not long or result.rate >= MIN_RATE, f"{result.rate:.0f} requests/s before the fault"
+        with run_wrk() as during:
             yield result
-        finally:
-            ended = load.end()
-    assert traffic.final is not None
-    total = traffic.between(begin_s)
+    total, (ended,) = traffic.between(begin_s), during
     assert min(total.ok, ended.requests), "there was no load"
     result.failed = total.failed + ended.errors
     result.answered = total.ok + ended.requests
-    result.failures = dict(total.failures)
 
 
 def leader(lab: Lab, watch: StatusFeed, among: Sequence[str] = (), within_s: float = 10) -> str:
@@ -98,28 +83,6 @@ def leader(lab: Lab, watch: StatusFeed, among: Sequence[str] = (), within_s: flo
     return name_of(lab, view.leader(reports[server] for server in queried))
 
 
-def holder(lab: Lab, other_than: str = "") -> str:
-    """Wait until a load balancer holds the floating address, and return its name."""
-    names = {lb.private: lb.name for lb in lab.topology.lbs if lb.name != other_than}
-    seen = []
-
-    def missing() -> str | None:
-        replies = [Ctl.of(lab, name).json("cluster status --timeout 3", code=None) for name in others(lab, other_than)]
-        statuses = [reply for reply in replies if reply and "applied_index" in reply]
-        newest = max(statuses, key=lambda status: status["applied_index"], default={"load_balancers": []})
-        seen[:] = [view.host(lb["address"]) for lb in newest["load_balancers"] if lb["addresses"]]
-        return None if seen and seen[0] in names else "a holder"
-
-    until(missing, within_s=20, pause_s=0.1)
-    return names[seen[0]]
-
-
-def metric(lab: Lab, name: str, series: str) -> float:
-    """Return the value of one series in a load balancer's metrics."""
-    page = lab.run(name, ["curl", "-s", f"http://{lab.topology.instance(name).private}:5556/metrics"]).stdout
-    return float(re.findall(rf"(?m)^{re.escape(series)} (.*)", page)[0])
-
-
 def name_of(lab: Lab, private: str | None) -> str:
     return next(lb.name for lb in lab.topology.lbs if lb.private == private)
 
@@ -133,10 +96,29 @@ def servers(lab: Lab, names: Sequence[str]) -> list[str]:
     return [api_server(lab.topology.instance(name)) for name in names]
 
 
-def missing_routing(lab: Lab, watch: StatusFeed, nodes: Sequence[str] = ()) -> str | None:
-    """Return None once these nodes, or else all nodes, receive traffic from every load balancer."""
+def wait_routing(lab: Lab, watch: StatusFeed, nodes: Sequence[str] = (), within_s: float = STARTS_WITHIN_S) -> None:
+    """Wait until these nodes, or else all nodes, receive traffic from every load balancer."""
     named = nodes or [node.name for node in lab.topology.node_instances]
-    return view.missing_for_routing(watch.latest, lab.servers, named)
+    until(lambda: view.missing_for_routing(watch.latest, lab.servers, named), within_s)
+
+
+def wait_removed(lab: Lab, node: str, among: Sequence[str] = (), within_s: float = 10) -> None:
+    """Wait until the load balancers in `among`, or else all, send no traffic to a node."""
+    with lab.watch(0.05) as watch:
+        until(lambda: view.missing_for_removal(watch.latest, servers(lab, among) or lab.servers, node), within_s)
+
+
+def settle(lab: Lab, among: Sequence[str] = (), within_s: float = STARTS_WITHIN_S) -> tuple[float, int]:
+    """Wait until the load balancers in `among`, or else all, have caught up. Return the seconds and the Raft term."""
+    with lab.watch(0.1, local=True) as watch:
+        took_s = wait_caught_up(watch, servers(lab, among) or lab.servers, within_s)
+        return took_s, max(report.status["term"] for report in watch.last_reply.values())
+
+
+def own_status(watch: StatusFeed) -> Mapping[str, Any]:
+    """Wait for a feed that watches a single load balancer on its own machine, and return the latest status."""
+    (report,) = until_found(lambda: watch.last_reply, "its own status", STARTS_WITHIN_S, 0.01).values()
+    return report.status
 
 
 def wait_caught_up(watch: StatusFeed, asked: Sequence[str], within_s: float) -> float:
@@ -176,13 +158,6 @@ def missing_quorum(watch: StatusFeed, asked: Sequence[str], since_s: float) -> s
     return None
 
 
-def own_status(watch: StatusFeed) -> Mapping[str, Any]:
-    """Return the latest status from a feed that watches a single load balancer on its own machine."""
-    (report,) = watch.last_reply.values()
-    assert report.status is not None
-    return report.status
-
-
 def leaderships(watch: StatusFeed, begin_s: float) -> list[tuple[int, str]]:
     """Return every (term, leader) that a server with a quorum has reported since `begin_s`, sorted by term."""
     named = {
@@ -201,47 +176,6 @@ def removed_nodes(watch: StatusFeed, since_s: float, nodes: set[str]) -> set[str
         for node, phase in view.phases(report).items()
         if node in nodes and phase != "routing"
     }
-
-
-def missing_commit(calls: OperatorFeed, began_s: float = 0.0) -> str | None:
-    """Return None once a command that started after a given monotonic time has succeeded."""
-    return None if calls.done(began_s) else f"an order that is done: {calls.all[-3:]}"
-
-
-def hello_frame(lab: Lab, name: str, listener: str) -> bytes:
-    """Return the first Raft frame that `name` would send to `listener`.
-
-    It is the frame that the listener itself sends, with the address replaced.
-    """
-    to = (str(lab.topology.instance(listener).private), RAFT_PORT)
-    with netns.inside(lab.topology.instance(name).namespace, lambda: socket.create_connection(to, 5)) as connection:
-        hello = raft_messages.decode_hello(_read_frame(connection))
-    address = f"{lab.topology.instance(name).private}:{RAFT_PORT}"
-    return raft_messages.encode_hello(replace(hello, address=address))
-
-
-def _read_frame(connection: socket.socket) -> bytes:
-    connection.settimeout(WAIT_S)
-    received = b""
-    while len(received) < 4 or len(received) < 4 + int.from_bytes(received[:4], "big"):
-        piece = connection.recv(1 << 16)
-        assert piece, "it hung up"
-        received += piece
-    return received[4:]
-
-
-def logged(lab: Lab, name: str, words: str) -> int:
-    return lab.log(name).count(words)
-
-
-def restart_on(lab: Lab, attach_disk: Callable[[str], None]) -> None:
-    """Restart every load balancer on a different disk."""
-    for lb in lab.topology.lbs:
-        lab.stop(lb.name)
-        attach_disk(lb.name)
-        lab.start(lb.name)
-    with lab.watch(0.1, local=True) as watch:
-        wait_caught_up(watch, lab.servers, within_s=STARTS_WITHIN_S)
 
 
 def latency_s(took_s: Sequence[float]) -> tuple[int, float]:
@@ -276,14 +210,6 @@ def process_usage(pid: int) -> Usage:
         int((folder / "statm").read_text().split()[1]) * PAGE_BYTES,
         len(list((folder / "fd").iterdir())),
     )
-
-
-def children(lab: Lab, name: str) -> list[str]:
-    """Return the command lines of the running child processes of a gale-lb."""
-    pid = lab.running(name)["lb"].pid
-    files = (Path("/proc") / str(pid) / "task").glob("*/children")
-    pids = [child for file in files for child in file.read_text().split()]
-    return [(Path("/proc") / child / "cmdline").read_text().replace("\0", " ") for child in pids]
 
 
 def wait_until_slots_have_learned(lab: Lab) -> None:

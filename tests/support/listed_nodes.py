@@ -2,13 +2,15 @@
 
 import json
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from gale_lab.cluster import Lab
 from tests.support.connections import web_page
 from tests.support.ctl import Ctl
 from tests.support.reconfigure import reconfigure, reload
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S, until, until_equal, until_shown
 
 
 def status_page(lab: Lab, name: str = "lb-0") -> Any:
@@ -24,18 +26,28 @@ def mismatch(found: object, wanted: object) -> str | None:
     return None if found == wanted else f"{wanted}: it is {found}"
 
 
-def edit(lab: Lab, change: Callable[[str], str], name: str = "lb-0") -> None:
-    """Change a machine's configuration file, and wait until its gale-lb or gale-node has read it."""
+def member_counts(lab: Lab) -> dict[str, int]:
+    """Return how many members of each service receive traffic."""
+    return {service["name"]: service["nodes"] for service in status_page(lab)["services"]}
+
+
+def rewrite(lab: Lab, change: Callable[[str], str], name: str = "lb-0") -> Path:
+    """Change a machine's configuration file without a reload, and return its path."""
     file = lab.store.config(name)
     file.write_text(change(file.read_text()))
+    return file
+
+
+def edit(lab: Lab, change: Callable[[str], str], name: str = "lb-0") -> None:
+    """Change a machine's configuration file, and wait until its gale-lb or gale-node has read it."""
+    rewrite(lab, change, name)
     reload(lab, name)
 
 
 def relax_checks(lab: Lab) -> None:
     """Give the lab CLUSTER the `checks_timeout` of the others, until it is restored for the next test."""
     edit(lab, lambda text: text.replace('checks_timeout = "1s"', 'checks_timeout = "3s"'))
-    ctl = Ctl.of(lab)
-    until(lambda: None if 'checks_timeout = "3000ms"' in ctl("config export") else "the new timeout", 10, 0.1)
+    until_shown(partial(Ctl.of(lab), "config export"), 'checks_timeout = "3000ms"', 10)
 
 
 def start_agents(lab: Lab) -> None:
@@ -44,20 +56,13 @@ def start_agents(lab: Lab) -> None:
     for node in lab.topology.node_instances:
         lab.start(node.name)
 
-    def missing() -> str | None:
-        nodes = Ctl.of(lab).json("node list")
-        return mismatch(
-            {(node["phase"], node["checked_by"] == "load balancers") for node in nodes}, {("routing", False)}
-        )
+    def states() -> set[tuple[str, bool]]:
+        return {(node["phase"], node["checked_by"] == "load balancers") for node in Ctl.of(lab).json("node list")}
 
-    until(missing, STARTS_WITHIN_S, pause_s=0.2)
+    until_equal(states, {("routing", False)}, STARTS_WITHIN_S, pause_s=0.2)
 
 
 def await_programs(lab: Lab) -> None:
     """Wait until no load balancer is still loading BPF programs for a change that it has applied."""
-    ctl = Ctl.of(lab)
-    until(
-        lambda: status if "loading new programs" in (status := ctl("status -o json", code=None)) else None,
-        STARTS_WITHIN_S,
-        0.2,
-    )
+    status = partial(Ctl.of(lab), "status -o json", code=None)
+    until(lambda: shown if "loading new programs" in (shown := status()) else None, STARTS_WITHIN_S, 0.2)

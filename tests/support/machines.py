@@ -29,6 +29,7 @@ class Machine:
     def __init__(self, lab: Lab, name: str, folder: Path) -> None:
         self.name = name
         self.ip = str(lab.topology.instance(name).private)
+        self.floating = f"{self.ip.rpartition('.')[0]}.50"  # No machine has this address of the same network.
         self.root = folder / name
         self.config = self.root / "etc/gale/lb.toml"
         self.log = lab.store.log(name)

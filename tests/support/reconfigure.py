@@ -16,9 +16,10 @@ from typing import Any
 from gale_lab import processes
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions, server_arguments
+from tests.support.commands import run
 from tests.support.ctl import Ctl
 from tests.support.startup import start
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S, until, until_shown
 
 RELOAD_OUTCOME = re.compile(r"configuration (?:not )?reloaded.*")
 NEEDS_RESTART = "only a restart changes"
@@ -49,7 +50,7 @@ def without_firewalls(lab: Lab) -> Iterator[None]:
 
     def set_policy(policy: str) -> None:
         for machine in (*lab.topology.lbs, *lab.topology.node_instances):
-            processes.run_command(lab.command(machine.name, ["nft", f"chain inet site input {{ policy {policy}; }}"]))
+            run(lab, machine.name, "nft", f"chain inet site input {{ policy {policy}; }}")
 
     set_policy("accept")
     yield
@@ -87,32 +88,30 @@ def _apply(lab: Lab, options: LabOptions, files: Mapping[str, str]) -> None:
         if servers_change and (server := lab.running(name).get("server")):
             processes.kill([server])
             lab.start(name)
-            until(partial(_missing_listener, lab, name), STARTS_WITHIN_S, pause_s=0.1)
+            pid = lab.running(name)["server"].pid
+            until_shown(partial(run, lab, name, "ss -Hltnp"), f"pid={pid},", STARTS_WITHIN_S)
     edited = [name for name, text in _read_files(lab).items() if text != before[name]]
     for name in edited:
-        if lab.running(name).keys() & {"lb", "agent"}:
-            _reload_or_restart(lab, name)
+        start_again = start if "lb" in lab.running(name) else Lab.start
+        if reload_or_stop(lab, name):
+            start_again(lab, name)
     for name in edited:
         if "lb" in lab.running(name):
-            until(partial(_missing_edit, lab, name), STARTS_WITHIN_S, pause_s=0.1)
+            until(partial(missing_edit, lab, name), STARTS_WITHIN_S, pause_s=0.1)
 
 
-def _reload_or_restart(lab: Lab, name: str) -> None:
+def reload_or_stop(lab: Lab, name: str) -> bool:
+    """Let a machine's program read its file again, if it runs. Stop it if it needs a restart, and say so."""
+    if not lab.running(name).keys() & {"lb", "agent"}:
+        return False
     outcome = reload(lab, name)
-    if NEEDS_RESTART not in outcome:
-        assert "not reloaded" not in outcome, f"{name}: {outcome}"
-        return
-    start_again = start if "lb" in lab.running(name) else Lab.start
-    lab.stop(name)
-    start_again(lab, name)
+    if needs_restart := NEEDS_RESTART in outcome:
+        lab.stop(name)
+    assert needs_restart or "not reloaded" not in outcome, f"{name}: {outcome}"
+    return needs_restart
 
 
-def _missing_listener(lab: Lab, name: str) -> str | None:
-    pid = lab.running(name)["server"].pid
-    return None if f"pid={pid}," in lab.run(name, ["ss", "-Hltnp"]).stdout else f"the server of {name} does not listen"
-
-
-def _missing_edit(lab: Lab, name: str) -> str | None:
+def missing_edit(lab: Lab, name: str) -> str | None:
     """Return None once a load balancer has a quorum, and another reload of its file would change nothing."""
     ctl = Ctl.of(lab, name)
     if not (ctl.json("cluster status", code=None) or {}).get("quorum"):

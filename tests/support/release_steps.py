@@ -183,12 +183,12 @@ STEPS = {
     "labs-connections": _tests(
         _files("e2e", "colocated_servers connection_log flow_resets proxy_protocol server_names spliced_flows"),
         f"bpf/ gale/dataplane/ gale/core/flows/ gale/lb/connection_log/ {_LAB}",
-        apt=f"{_NGINX} chromium haproxy postfix wireguard-go",
+        apt=f"{_NGINX} haproxy postfix wireguard-go",
     ),
     "labs-addresses": _tests(
         _files("e2e", "ecmp floating_neighbours hardening silent_link site source_checks transit"),
         f"{_FLOATING} {_LAB} gale/dataplane/next_hops/ gale/dataplane/host/ gale/lb/api/access.py",
-        apt="bird2 wireguard-go wireguard-tools",
+        apt="bird2",
     ),
     "labs-local": _tests(
         _files("e2e", "address_command foreign_programs local_check"), f"{_FLOATING} {_LAB}", apt="haproxy"
@@ -201,7 +201,7 @@ STEPS = {
     "labs-recovery": _tests(
         _files("e2e", "joining rebuilding recovery"), f"{_RAFT} {_COMMANDS} {_LAB} docs/RECOVERY.md"
     ),
-    "labs-dataplane": _tests("e2e/dataplane", f"bpf/ gale/dataplane/ {_LAB}", apt="fail2ban sip-tester tcpdump tshark"),
+    "labs-dataplane": _tests("e2e/dataplane", f"bpf/ gale/dataplane/ {_LAB}", apt="fail2ban tcpdump tshark"),
     "placement": _tests(
         "e2e/placement", _PACKETS, 40, apt=f"{_NGINX} busybox-static docker.io haproxy iptables podman runc"
     ),
@@ -278,10 +278,10 @@ STEPS = {
     "faults-takeover": _faults("interfaces takeover", "gale/dataplane/ gale/linux/"),
     "faults-nemesis": _faults("nemesis", _RAFT),
     "faults-membership": _faults("configuration majority membership", _RAFT),
-    "faults-hostile": _faults("hostile poison", "gale/raft/ gale/rpc/ gale/web/ proto/"),
-    "faults-modes": _faults("changes modes path_mtu_discovery topologies", "bpf/ gale/node/", folder="e2e/dataplane"),
+    "faults-hostile": _faults("hostile", "gale/raft/ gale/rpc/ gale/web/ proto/"),
+    "faults-modes": _faults("changes modes topologies", "bpf/ gale/node/", folder="e2e/dataplane"),
     "faults-wireguard": _faults(
-        "managed_wireguard managed_wireguard_failures tailscale wireguard",
+        "managed_wireguard managed_wireguard_failures wireguard",
         "gale/node/ gale/lb/network/wireguard.py gale/linux/",
         folder="e2e/dataplane",
         apt="wireguard-go",

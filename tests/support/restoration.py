@@ -10,7 +10,7 @@ from typing import Any
 
 from gale_lab.cluster import Lab
 from tests.support.ctl import Ctl
-from tests.support.reconfigure import NEEDS_RESTART, reload
+from tests.support.reconfigure import missing_edit, reload_or_stop
 from tests.support.startup import count_starts
 from tests.support.waiting import until
 
@@ -35,22 +35,14 @@ class Baseline:
         assert self._lab.options == self._options, "the lab has other options now"
         edited = [name for name, text in self._files.items() if self._lab.store.config(name).read_text() != text]
         for name in edited:
-            self._restore_file(name)
+            self._lab.store.config(name).write_text(self._files[name])
+            reload_or_stop(self._lab, name)
         self._start_stopped_programs()
         for name in set(edited) & set(self._lbs):
-            self._await(partial(self._pending_edit, name))
+            self._await(partial(missing_edit, self._lab, name))
         if self._read_settings() != self._settings:
             self._ctl("restore --force", self._backup)
         self._await(self._trouble)
-
-    def _restore_file(self, name: str) -> None:
-        self._lab.store.config(name).write_text(self._files[name])
-        if self._lab.running(name).keys() & {"lb", "agent"}:
-            outcome = reload(self._lab, name)
-            if NEEDS_RESTART in outcome:
-                self._lab.stop(name)
-            else:
-                assert "not reloaded" not in outcome, f"{name}: {outcome}"
 
     def _start_stopped_programs(self) -> None:
         lab = self._lab
@@ -67,10 +59,6 @@ class Baseline:
             return missing()
 
         until(checked, WITHIN_S, pause_s=0.1)
-
-    def _pending_edit(self, name: str) -> str | None:
-        preview = Ctl.of(self._lab, name).json("config diff", self._lab.store.config(name), code=None).get("reload")
-        return None if preview and not preview["changes"] else f"a reload of {name} would do this: {preview}"
 
     def _read_settings(self) -> list[Any]:
         status = self._ctl.json("status --strong")

@@ -1,9 +1,7 @@
-"""Starts gale-lb in a lab and waits until it forwards."""
+"""Starts and restarts the programs of a lab."""
 
 from gale_lab.cluster import Lab
-from tests.support.waiting import until
-
-READY_WITHIN_S = 60.0
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 
 def count_starts(lab: Lab, name: str) -> int:
@@ -20,4 +18,16 @@ def start(lab: Lab, name: str) -> None:
         lab.check_running(name)
         return f"{name} forwards" if count_starts(lab, name) == before else None
 
-    until(missing, READY_WITHIN_S)
+    until(missing, STARTS_WITHIN_S)
+
+
+def restart(lab: Lab, name: str) -> None:
+    """Stop a machine's programs gracefully and start them again, without waiting for them."""
+    lab.stop(name)
+    lab.start(name)
+
+
+def run_code_from(lab: Lab, name: str, pythonpath: object) -> None:
+    """Let a machine's programs run the code in this PYTHONPATH from their next start on."""
+    with lab.edit_record() as record:
+        record.environments[name] = {"PYTHONPATH": str(pythonpath)}

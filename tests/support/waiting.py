@@ -2,9 +2,11 @@
 
 import time
 from collections.abc import Callable
+from typing import TypeVar
 
 from tests.support.timeouts import TIMEOUT_FACTOR, WAIT_S
 
+T = TypeVar("T")
 STARTS_WITHIN_S = 60.0
 """A program gets this long from its start to its first reply.
 
@@ -24,3 +26,24 @@ def until(missing: Callable[[], str | None], within_s: float, pause_s: float = 0
         assert time.monotonic() - began <= limit_s, f"after {limit_s:g} s: {what}"
         time.sleep(pause_s)
     return time.monotonic() - began
+
+
+def until_equal(read: Callable[[], object], wanted: object, within_s: float, pause_s: float = 0.1) -> float:
+    return until(lambda: None if (found := read()) == wanted else f"{wanted}: it is {found}", within_s, pause_s)
+
+
+def until_shown(read: Callable[[], object], words: str, within_s: float, pause_s: float = 0.1) -> float:
+    """Poll `read` until its result, as text, contains these words."""
+    return until(lambda: None if words in (text := str(read())) else f"{words!r} in {text[-5_000:]}", within_s, pause_s)
+
+
+def until_found(read: Callable[[], T], what: str, within_s: float, pause_s: float = 0.1) -> T:
+    """Poll `read` until its result is true, and return that result."""
+    found = None
+
+    def missing() -> str | None:
+        nonlocal found
+        return None if (found := read()) else what
+
+    until(missing, within_s, pause_s)
+    return found

@@ -1,18 +1,15 @@
 """Runs wg-quick with a tunnel for all traffic, for which it adds two routing rules without a priority."""
 
 import os
-import shutil
 import subprocess
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
+from tests.support.commands import needs
 
-NEEDS_WG_QUICK = pytest.mark.skipif(
-    not all(map(shutil.which, ("wg-quick", "wireguard-go", "nft"))), reason="needs wg-quick, wireguard-go and nft"
-)
+NEEDS_WG_QUICK = needs("wg-quick", "wireguard-go", "nft")
 TUNNEL = f"wg{os.getpid()}"  # All namespaces share the folder of wireguard-go's sockets.
 _CONFIG = """[Interface]
 Address = 10.9.0.2/32, fd09::2/128

@@ -1,21 +1,22 @@
 """Runs load balancers and nodes in a WireGuard network that gale manages. The nodes can be behind a NAT."""
 
-import os
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
+from subprocess import CompletedProcess
 
 from gale.linux.netlink.tunnel import TunnelInterface
 from gale_lab import netns, network, pins, processes
 from gale_lab.clients.feed import python
 from gale_lab.processes import Process
 from gale_lab.topology import Instance, NetworkLayout, Topology, endpoint
-from tests.support import download, evidence, forks
+from tests.support import clients, download, evidence, forks
 from tests.support.ctl import PROGRAM, Ctl, ForkedCtl
-from tests.support.waiting import STARTS_WITHIN_S, until
+from tests.support.waiting import STARTS_WITHIN_S, until, until_found
 
 PORT = 8080
 INTERFACE = "gale0"
@@ -96,7 +97,7 @@ class WireguardLab:
             self._spawn(node, "gale_lab.clients.server", "--name", node.name, "--port", "80", "--ipv6")
             self.invite(node.name)
             self.start(node.name)
-        until(lambda: self.missing(*(node.name for node in self.topology.node_instances)), STARTS_WITHIN_S, pause_s=0.2)
+        self.wait_routing()
 
     def configuration(self, members: Sequence[tuple[str, str]], state: Path) -> str:
         """Return an lb.toml. `members` has each load balancer's endpoint and public key, and `state` is a folder."""
@@ -116,19 +117,9 @@ class WireguardLab:
 
     def invite(self, node: str) -> None:
         """Invite a node and write its configuration, as an operator would. Retry until the cluster has a quorum."""
-        invitation = ""
-
-        def refused() -> str | None:
-            nonlocal invitation
-            try:
-                invitation = self.ctl("lb-0").run("node invite", node).stdout
-            except AssertionError as error:
-                return str(error)
-            return None
-
-        until(refused, STARTS_WITHIN_S, pause_s=0.2)
-        own = f'key_file = "{self.directory / node}.key"\n'
-        self._config(node).write_text(invitation + own)
+        invite = partial(self.ctl("lb-0").run, "node invite", node, code=None)
+        invitation = until_found(lambda: invite().stdout, "an invitation", STARTS_WITHIN_S, pause_s=0.2)
+        self._config(node).write_text(f'{invitation}key_file = "{self.directory / node}.key"\n')
 
     def key(self, lb: str) -> str:
         """Return a load balancer's public key, and create the key first if there is none."""
@@ -138,10 +129,6 @@ class WireguardLab:
         instance = self.topology.instance(name)
         self._spawn(instance, f"gale.cli.{name.partition('-')[0]}", "--config", str(self._config(name)))
 
-    def program(self, name: str, *words: str) -> list[str]:
-        """Return the command line of a gale program."""
-        return python(f"gale.cli.{name}", *words)
-
     def stop(self, name: str) -> None:
         """Stop the program that was started last on a machine, gracefully."""
         processes.end([self._processes[name].pop()], RUNS_WITHIN_S)
@@ -149,9 +136,6 @@ class WireguardLab:
     def kill(self, name: str) -> None:
         """Kill the program that was started last on a machine."""
         processes.kill([self._processes[name].pop()])
-
-    def log(self, name: str) -> str:
-        return (self.directory / f"{name}.log").read_text()
 
     def config(self, name: str) -> str:
         return self._config(name).read_text()
@@ -162,20 +146,10 @@ class WireguardLab:
         assert old in before
         self._config(name).write_text(before.replace(old, new))
 
-    def run(self, name: str, command: Sequence[str]) -> tuple[int, str, str]:
-        """Run a command on a machine, and return its exit code, its standard output and its standard error."""
-        namespace = self.topology.instance(name).namespace
-        if forks.wanted() and forks.is_program(command):
-            return forks.run(namespace, command, SERVER, RUNS_WITHIN_S)
-        result = subprocess.run(
-            processes.namespace_command(namespace, command),
-            capture_output=True,
-            text=True,
-            timeout=RUNS_WITHIN_S,
-            check=False,
-            env={**os.environ, **SERVER},
-        )
-        return result.returncode, result.stdout, result.stderr
+    def run(self, name: str, command: Sequence[str], timeout_s: float = RUNS_WITHIN_S) -> CompletedProcess[str]:
+        """Run a command on a machine as `Lab.run` does, so that the functions of clients.py work here too."""
+        inside = processes.namespace_command(self.topology.instance(name).namespace, command)
+        return subprocess.run(inside, capture_output=True, text=True, timeout=timeout_s, check=False)
 
     def ctl(self, name: str, *, process: bool = False) -> Ctl:
         """Return gale-ctl for a load balancer, or with `process` one that runs on any machine."""
@@ -200,30 +174,23 @@ class WireguardLab:
                 return f"{', '.join(waiting)} at {lb}: {phases}"
         return None
 
-    def answered_by(self, lb: str, count: int = 40, version: int = 4) -> set[str]:
+    def wait_routing(self, at: Sequence[str] = ()) -> None:
+        nodes = [node.name for node in self.topology.node_instances]
+        until(lambda: self.missing(*nodes, at=at), STARTS_WITHIN_S, pause_s=0.2)
+
+    def answered_by(self, lb: str, version: int = 4) -> set[str]:
         """Send requests through a load balancer, and return the nodes that responded."""
-        target = f"http://{endpoint(self.topology.instance(lb), PORT, version)}/n[1-{count}]"
-        code, output, errors = self.run("client", ["curl", "-sS", "-m", "10", "-H", "Connection: close", target])
-        assert code == 0, errors
-        return {line.split()[0] for line in output.splitlines()}
+        return set(clients.curl(self, endpoint(self.topology.instance(lb), PORT, version), 40))
 
     def transfers(self, lb: str, size: int, version: int = 4) -> tuple[int, int]:
         """Download and upload `size` bytes, and return how many bytes arrived in each direction."""
-        target = f"http://{endpoint(self.topology.instance(lb), PORT, version)}"
-        words = ["curl", "-sS", "-m", "20"]
-        down = self.run("client", [*words, "-o", "/dev/null", "-w", "%{size_download}", f"{target}/bytes/{size}"])[1]
-        file = self.directory / "upload"
-        file.write_bytes(bytes(size))
-        up = self.run("client", [*words, "-H", "Expect:", "-T", str(file), f"{target}/up"])[1]
-        return int(down), int((up.split() or ["0"])[-1])
+        target = endpoint(self.topology.instance(lb), PORT, version)
+        return clients.download(self, target, size, "client"), clients.upload(self, target, size, "client")
 
     def upload(self, lb: str, size: int) -> int:
         """Upload at the rate of `download`, and return how many bytes reached the node."""
-        file = self.directory / "long"
-        file.write_bytes(bytes(size))
-        target = f"http://{self.topology.instance(lb).public}:{PORT}/up"
-        words = ["curl", "-sS", "--limit-rate", str(download.PER_S), "-H", "Expect:", "-T", str(file), target]
-        return int((self.run("client", words)[1].split() or ["0"])[-1])
+        slowly = "--limit-rate", str(download.PER_S), "--max-time", str(RUNS_WITHIN_S)
+        return clients.upload(self, endpoint(self.topology.instance(lb), PORT), size, "client", *slowly)
 
     def peers(self, name: str) -> dict[str, str]:
         """Return the endpoint of each peer of a load balancer's interface, by the peer's public key."""

@@ -4,14 +4,13 @@ wrk uses persistent connections, and sends as many requests as it can unless a s
 """
 
 import re
-import shutil
 import signal
 import subprocess
-import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Self
+from subprocess import PIPE, STDOUT
 
 from gale.errors import LabError
 
@@ -45,50 +44,18 @@ def parse(output: str) -> WrkResult:
     return WrkResult(int(summary[1]), float(summary[2]) * UNITS[summary[3]], sum(map(int, counts)))
 
 
-class Wrk:
-    """A Wrk is one wrk process, which runs until `end` is called.
+@contextmanager
+def running(prefix: Sequence[str], endpoint: str, script: Path | None) -> Iterator[list[WrkResult]]:
+    """Run wrk during the block, and then append its result to the yielded list.
 
-    The first argument is a command prefix that enters the client's namespace. `script` is a Lua script for wrk.
+    `prefix` enters the client's namespace, and `script` is in Lua. Requests in flight at the end are no errors.
     """
-
-    def __init__(
-        self,
-        namespace_command: Sequence[str],
-        endpoint: str,
-        connections: int = CONNECTIONS,
-        script: Path | None = None,
-    ) -> None:
-        if shutil.which("wrk") is None:
-            raise LabError("wrk is missing: apt-get install wrk")
-        how = [f"-t{THREADS}", f"-c{connections}", f"-d{LONGEST_S}s", *(["-s", str(script)] if script else [])]
-        self._process = subprocess.Popen(
-            [*namespace_command, "wrk", *how, f"http://{endpoint}/"],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            start_new_session=True,
-        )
-        self.began_s = time.monotonic()
-        self.result: WrkResult | None = None
-
-    def end(self) -> WrkResult:
-        """Interrupt wrk, which makes it print its counts. Requests that are still in flight do not count as errors."""
-        if self.result is None:
-            self._process.send_signal(signal.SIGINT)
-            try:
-                output, _ = self._process.communicate(timeout=END_WITHIN_S)
-            except subprocess.TimeoutExpired:
-                self._process.kill()
-                output, _ = self._process.communicate()
-            self.result = parse(output)
-        return self.result
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: object, error: object, trace: object) -> None:
-        if error is None:
-            self.end()
-        elif self._process.poll() is None:
-            self._process.kill()
-            self._process.communicate()
+    how = [f"-t{THREADS}", f"-c{CONNECTIONS}", f"-d{LONGEST_S}s", *(["-s", str(script)] if script else [])]
+    command, results = [*prefix, "wrk", *how, f"http://{endpoint}/"], list[WrkResult]()
+    with subprocess.Popen(command, stdout=PIPE, stderr=STDOUT, text=True, start_new_session=True) as process:
+        try:
+            yield results
+            process.send_signal(signal.SIGINT)  # This makes it print its counts.
+            results.append(parse(process.communicate(timeout=END_WITHIN_S)[0]))
+        finally:
+            process.kill()
