@@ -142,7 +142,8 @@ async def test_another_configuration_is_ignored_on_both_sides_only_where_one_is_
     await eventually(lambda: not cluster.running[first].status().ignored)
     await cluster.stop(apart)
     odd = await cluster.start(apart, shared=different)
-    await eventually(lambda: apart in cluster.running[first].status().connected and odd.status().quorum)
+    await eventually(lambda: all(apart in cluster.running[peer].status().connected for peer in cluster.others(apart)))
+    await eventually(lambda: odd.status().quorum)
     assert not any(peer.status().differs or peer.status().ignored for peer in cluster.running.values())
 
 
