@@ -143,7 +143,7 @@ class Gale(Product):
                 return response.status, response.read().decode()
 
         try:
-            return netns.inside(self.hosts[name].namespace, ask)
+            return netns.inside(self.lab.topology.instance(name).namespace, ask)
         except (OSError, http.client.HTTPException) as error:
             return 0, str(error)
 
