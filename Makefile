@@ -49,7 +49,7 @@ e2e-package: ## Test the packages for Debian 12 and 13, their units, an upgrade,
 		e2e/containers/test_pipx.py e2e/containers/test_units.py e2e/containers/test_upgrade.py --containers
 
 e2e-containers: ## Run the playbooks and then e2e/hosts on six containers, and the playbooks with WireGuard.
-	.venv/bin/python -m pytest e2e/containers/test_fleet.py e2e/containers/test_wireguard_fleet.py --containers
+	.venv/bin/python -m pytest e2e/containers/test_fleet.py --containers
 
 sim: ## Simulate the control plane with a seeded network, clock and disk: make sim SEED=1 RUNS=100
 	.venv/bin/python -m tests.sim --seed $(or $(SEED),1) --runs $(or $(RUNS),100)

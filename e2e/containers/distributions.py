@@ -6,20 +6,20 @@ import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from e2e.containers import web_servers
 from e2e.containers.base import LAYERS, inside, make_minimal
 from e2e.containers.clone import digest
-from e2e.containers.machines import NAMESPACE, Machine, in_network, network
+from e2e.containers.machines import LAN, NAMESPACE, Machine, in_network, network, run_in_network
 from e2e.image.building import build_wheel, copy_sources
 from gale_lab import netns
 from gale_lab.clients import server
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-NETWORKS = {"eth0": ("private", "192.168.1")}
 ADDRESS, SERVER = "192.168.1.50", "192.168.1.21"
 PACKAGES = (
     *LAYERS["fresh"],
@@ -59,26 +59,21 @@ def root_with_wheel() -> Path:
 @contextmanager
 def site(*machines: Machine) -> Iterator[None]:
     """Create the network, a web server, and the disks of these machines, which the caller then boots."""
-    with network(NETWORKS):
-        subprocess.run(in_network("ip", "address", "add", f"{SERVER}/24", "dev", "private"), check=True)
+    with network(LAN), ExitStack() as stack:
+        run_in_network(f"ip address add {SERVER}/24 dev private")
         web = subprocess.Popen(in_network(sys.executable, "-P", server.__file__, "--name=web", "--port=80"))
-        try:
-            for machine in machines:
-                machine.make()
-                machine.write("/etc/machine-id", "")  # Without this file, systemd would enable every installed unit.
-            yield
-        finally:
-            for machine in machines:
-                machine.destroy()
-            web.kill()
-            web.wait()
+        stack.callback(stack.enter_context(web).kill)
+        for machine in machines:
+            stack.enter_context(machine)
+            machine.write("/etc/machine-id", "")  # Without this file, systemd would enable every installed unit.
+        yield
 
 
 @contextmanager
 def containers(*names: str) -> Iterator[list[Machine]]:
     """Boot containers with the addresses from 192.168.1.2 on."""
     root = root_with_wheel()
-    machines = [Machine(name, number, root, NETWORKS) for number, name in enumerate(names, 2)]
+    machines = [Machine(name, number, root, LAN) for number, name in enumerate(names, 2)]
     with site(*machines):
         for machine in machines:
             # These would act on the host's devices and kernel. An empty unit is masked.
@@ -88,8 +83,8 @@ def containers(*names: str) -> Iterator[list[Machine]]:
         yield machines
 
 
-def ctl(machine: Machine, arguments: str) -> str:
-    return machine.run(f"{CTL} {arguments} || {{ journalctl --no-pager --unit='gale-*' --lines=20; false; }}")
+def ctl(machine: Machine, arguments: str, program: str = CTL) -> str:
+    return machine.run(f"{program} {arguments} || {{ journalctl --no-pager --unit='gale-*' --lines=20; false; }}")
 
 
 def token_in(printed: str) -> str:
@@ -112,17 +107,12 @@ def serve_from(server_machine: Machine, load_balancer: Machine, port: int, optio
 
 
 def await_health(machine: Machine, within_s: float = STARTS_WITHIN_S) -> None:
-    def problems() -> str | None:
-        status = machine.run(f"{CTL} status", check=False)
-        return None if "with no problems." in status else status
-
-    until(problems, within_s, pause_s=within_s / 30)  # Each request takes processor time from a slow machine.
+    machine.await_output(f"{CTL} status", r"with no problems\.", within_s)
 
 
 def unanswered(port: int = 80) -> str | None:
     """Send one request to the floating address, and return why it has failed."""
-    request = in_network("curl", "-fsS", "--noproxy", "*", "--max-time", "5", f"http://{ADDRESS}:{port}/")
-    return subprocess.run(request, check=False, capture_output=True, text=True).stderr or None
+    return web_servers.unanswered(f"curl --max-time 5 http://{ADDRESS}:{port}/", ["web"])
 
 
 @contextmanager

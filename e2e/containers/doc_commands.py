@@ -30,6 +30,12 @@ def blocks(document: Path) -> Iterator[Block]:
         yield Block(tuple(where.split(", ")) if _SEVERAL in where else (where,), text)
 
 
+def documented(document: Path, where: str) -> str:
+    """Return the only block that a page tells the reader to type on this machine."""
+    (text,) = (block.text for block in blocks(document) if block.where == (where,))
+    return text
+
+
 def readme_block(section: str, language: str = "") -> str:
     """Return the first code block in this language below a heading of the README."""
     below = README.read_text().partition(f"\n## {section}\n")[2]

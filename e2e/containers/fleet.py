@@ -6,15 +6,16 @@ The operator's machine has this checkout, Ansible, and SSH access to the others.
 import re
 import shutil
 import subprocess
-import sys
 import threading
-import time
+from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from e2e.containers.base import ROOT, inside, make_base
+from e2e.containers.base import inside, make_base
+from e2e.containers.clone import make_repository
 from e2e.containers.machines import Machine, network
 
 NUMBERS = {"lb-0": 10, "lb-1": 11, "lb-2": 12, "node-0": 20, "node-1": 21, "node-2": 22}
@@ -35,28 +36,16 @@ class Fleet:
     operator: Machine
     machines: dict[str, Machine]
 
-    def type(self, what: str, command: str, within_s: float = PLAYBOOK_TIMEOUT_S) -> str:
-        """Run a command on the operator's machine, print how long it took, and return its output."""
-        began = time.monotonic()
-        output = self.operator.run(f"{OPERATOR} {command}", within_s=within_s)
-        sys.stdout.write(f"\n{time.monotonic() - began:4.0f} s  {what}")
-        sys.stdout.flush()
-        return output
-
-    def play(self, playbook: str, inventory: str, what: str = "") -> dict[str, int]:
-        """Run a playbook, and return the number of changed tasks for each machine."""
-        output = self.type(what or playbook, f"ansible-playbook -i {inventory} ansible/playbooks/{playbook}")
-        changed = {
-            name: int(count) for name, count in re.findall(r"^(\S+?)(?:\.local)? +: .*changed=(\d+)", output, re.M)
-        }
-        assert changed, output[-4000:]
-        return changed
-
-    def test(self, inventory: str) -> None:
-        """Run the tests of e2e/hosts, and print the end of what they print."""
-        pytest = "python -m pytest -v --durations=0 --durations-min=1 e2e/hosts"
-        output = self.type("e2e/hosts", f"{pytest} --inventory {inventory}", PLAYBOOK_TIMEOUT_S * 2)
-        sys.stdout.write(f"\n{output[-4000:]}")
+    def play(self, inventory: str, *playbooks: str) -> dict[str, int]:
+        """Run these playbooks, by default both, and return the number of changed tasks for each machine."""
+        changed = Counter[str]()
+        for playbook in playbooks or PLAYBOOKS:
+            command = f"{OPERATOR} ansible-playbook -i {inventory} ansible/playbooks/{playbook}"
+            output = self.operator.run(command, within_s=PLAYBOOK_TIMEOUT_S)
+            summary = re.findall(r"(?m)^(\S+?)(?:\.local)? +: .*changed=(\d+)", output)
+            assert summary, output[-4000:]
+            changed.update({name: int(count) for name, count in summary})
+        return dict(changed)
 
 
 @contextmanager
@@ -65,40 +54,28 @@ def booted(package: Path) -> Iterator[Fleet]:
     base = make_base("bookworm", "operator")
     machines = {name: Machine(name, number, base) for name, number in NUMBERS.items()}
     operator = Machine("operator", 2, base)
-    ended = threading.Event()
-    watchers = []
-    with network():
-        try:
-            _prepare_operator(operator, package)
-            key = (operator.root / "root/.ssh/id_ed25519.pub").read_text()
-            for machine in machines.values():
-                machine.make()
-                machine.write("/home/vagrant/.ssh/authorized_keys", key)
-                machine.write("/etc/sudoers.d/vagrant", "vagrant ALL=(ALL) NOPASSWD: ALL\n")
-            for machine in (operator, *machines.values()):
-                machine.write("/etc/avahi/avahi-daemon.conf", AVAHI)
-                machine.boot()
-            for machine in machines.values():
-                watchers.append(threading.Thread(target=machine.handle_reboots, args=(ended,)))
-                watchers[-1].start()
-            yield Fleet(operator, machines)
-        finally:
-            ended.set()
-            for watcher in watchers:
-                watcher.join()
-            for machine in (operator, *machines.values()):
-                machine.destroy()
+    with network(), operator, ExitStack() as stack:
+        _prepare_operator(operator, package)
+        key = (operator.root / "root/.ssh/id_ed25519.pub").read_text()
+        for machine in machines.values():
+            stack.enter_context(machine)
+            machine.write("/home/vagrant/.ssh/authorized_keys", key)
+            machine.write("/etc/sudoers.d/vagrant", "vagrant ALL=(ALL) NOPASSWD: ALL\n")
+        for machine in (operator, *machines.values()):
+            machine.write("/etc/avahi/avahi-daemon.conf", AVAHI)
+            machine.boot()
+        watchers, ended = stack.enter_context(ThreadPoolExecutor(len(machines))), threading.Event()
+        stack.callback(ended.set)
+        for machine in machines.values():
+            watchers.submit(machine.handle_reboots, ended)
+        yield Fleet(operator, machines)
 
 
 def _prepare_operator(operator: Machine, package: Path) -> None:
-    """Create the operator's machine with this checkout, the installed package, and an SSH key."""
-    operator.make()
-    built = operator.root / f"{CHECKOUT[1:]}/build/deb"
+    """Give the operator's machine this checkout, the installed package, and an SSH key."""
+    built = make_repository(operator.root / CHECKOUT[1:]) / "build/deb"
     built.mkdir(parents=True)
     shutil.copy(package, built)
-    files = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, check=True, capture_output=True).stdout
-    copy = ["xargs", "-0", "cp", "--archive", "--parents", f"--target-directory={operator.root}{CHECKOUT}"]
-    subprocess.run(copy, input=files, cwd=ROOT, check=True)
     inside(operator.root, f"apt-get install -y -q --no-install-recommends {CHECKOUT}/build/deb/{package.name}")
     keygen = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", "/root/.ssh/id_ed25519"]
     subprocess.run(["chroot", operator.root, *keygen], check=True)

@@ -1,24 +1,29 @@
 """Runs test machines as containers that boot Debian with systemd and are connected by two bridges."""
 
 import os
+import re
 import shutil
 import signal
 import subprocess
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import Self
 
 from e2e.containers.base import CACHE_DIRECTORY
 from gale_lab import netns
-from tests.support.waiting import until
+from tests.support.waiting import STARTS_WITHIN_S, until
 
 NAMESPACE = "gale-machines"
 Networks = Mapping[str, tuple[str, str]]
 """This maps each interface to its bridge and to the first three bytes of its addresses."""
 
 NETWORKS: Networks = {"eth1": ("public", "10.78.1"), "eth2": ("private", "192.168.56")}
+LAN: Networks = {"eth0": ("private", "192.168.1")}
+"""The manual's examples have this network."""
+OPERATOR = "admin"
 BOOTS_WITHIN_S = 60.0
 STOPS_WITHIN_S = 30.0
 COMMAND_WITHIN_S = 1500.0
@@ -64,6 +69,11 @@ def in_network(*command: str | Path) -> list[str]:
     return ["nsenter", f"--net={netns.path(NAMESPACE)}", *map(str, command)]
 
 
+def run_in_network(script: str) -> str:
+    """Run a shell script that must succeed in the network namespace of the bridges, and return its output."""
+    return subprocess.check_output(in_network("sh", "-ec", script), text=True)
+
+
 @contextmanager
 def network(networks: Networks = NETWORKS) -> Iterator[None]:
     """Create the bridges in a network namespace of their own, after removing any leftovers of a previous run.
@@ -78,20 +88,26 @@ def network(networks: Networks = NETWORKS) -> Iterator[None]:
     netns.remove(NAMESPACE)
     netns.create(NAMESPACE)
     try:
-        _create_bridges(networks)
+        for bridge, prefix in networks.values():
+            run_in_network(f"""ip link add {bridge} type bridge mcast_snooping 0
+                ip address add {prefix}.1/24 dev {bridge}; ethtool -K {bridge} tx off; ip link set {bridge} up""")
+        run_in_network("ip link set lo up")
         yield
     finally:
         netns.remove(NAMESPACE)
 
 
-def _create_bridges(networks: Networks) -> None:
-    for bridge, prefix in networks.values():
-        shell = (
-            f"ip link add {bridge} type bridge mcast_snooping 0 && ip address add {prefix}.1/24 dev {bridge} &&"
-            f" ethtool -K {bridge} tx off >/dev/null && ip link set {bridge} up"
-        )
-        subprocess.run(in_network("/bin/sh", "-ec", shell), check=True)
-    subprocess.run(in_network("ip", "link", "set", "lo", "up"), check=True)
+@contextmanager
+def uplink(pid: int | str) -> Iterator[None]:
+    """Let the network namespace of a process download packages. slirp4netns fetches them in the host's network."""
+    command = ["slirp4netns", "--configure", "--disable-host-loopback", str(pid), "uplink"]
+    routes = ["nsenter", f"--target={pid}", "--net", "ip", "route", "show", "default"]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+        try:
+            until(lambda: None if subprocess.check_output(routes) else "no route", STARTS_WITHIN_S)
+            yield
+        finally:
+            process.terminate()
 
 
 def _control_groups(name: str) -> list[Path]:
@@ -116,7 +132,7 @@ def _in_groups(groups: list[Path], command: list[str]) -> list[str]:
 class Machine:
     """A Machine is a container with an overlay disk, which survives `cut` and `boot` and is removed by `destroy`.
 
-    `number` is the last byte of the machine's addresses.
+    `number` is the last byte of the machine's addresses. A `with` block begins with `make`, and ends with `destroy`.
     """
 
     def __init__(self, name: str, number: int, base: Path, networks: Networks = NETWORKS) -> None:
@@ -128,8 +144,15 @@ class Machine:
         self._base = base
         self._groups = _control_groups(f"gale-{name}")
         self._nspawn: subprocess.Popen[bytes] | None = None
-        self._uplink: subprocess.Popen[bytes] | None = None
+        self._uplink = ExitStack()
         self.root = self._folder / "root"
+
+    def __enter__(self) -> Self:
+        self.make()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.destroy()
 
     def make(self) -> None:
         """Create the machine's disk and its basic configuration. Raises subprocess.CalledProcessError on failure."""
@@ -175,21 +198,36 @@ class Machine:
         until(self._not_started, BOOTS_WITHIN_S)
         for interface, (bridge, _) in self._networks.items():
             port = self._port(interface)
-            shell = f"ethtool -K {port} gro on; ip link set {port} master {bridge} up"
-            subprocess.run(in_network("/bin/sh", "-ec", shell), check=True)
+            run_in_network(f"ethtool -K {port} gro on; ip link set {port} master {bridge} up")
         until(self._not_up, BOOTS_WITHIN_S)
-        for interface in self._networks:
-            subprocess.run(
-                self._in_machine_network("ethtool", "-K", interface, "tx", "off"), check=True, capture_output=True
-            )
+        for interface in self._networks:  # This is the host's ethtool, because the machine may have none.
+            run_in_network(f"nsenter --target={self._init_pid()} --net ethtool -K {interface} tx off")
 
     def connect(self) -> None:
         """Let the machine download packages through the host's network until it is shut down."""
-        command = ["slirp4netns", "--configure", "--disable-host-loopback", str(self._init_pid()), "uplink"]
-        self._uplink = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-        )
-        until(lambda: None if self.run("ip route show default") else f"{self.name} has no route", BOOTS_WITHIN_S)
+        self._uplink.enter_context(uplink(self._init_pid()))
+
+    def install(self, package: Path) -> None:
+        shutil.copy(package, self.root / "root")
+        self.run(f"apt-get install -y -q --no-install-recommends /root/{package.name}")
+
+    def add_operator(self) -> None:
+        """Add the user OPERATOR, who may use sudo."""
+        self.write("/etc/sudoers.d/operator", f"{OPERATOR} ALL=(ALL) NOPASSWD: ALL\n")
+        self.run(f"useradd --create-home --shell /bin/bash {OPERATOR}")
+
+    def journal(self, lines: int | str = "all") -> str:
+        """Return the latest lines that gale's daemons have logged, on the same clock as the clients' requests."""
+        return self.run(f"journalctl --no-pager --unit='gale-*' --output=short-monotonic --lines={lines}")
+
+    def await_output(self, command: str, pattern: str, within_s: float = STARTS_WITHIN_S) -> None:
+        """Repeat a command until its output matches."""
+
+        def differs() -> str | None:
+            printed = self.run(command, check=False)
+            return None if re.search(pattern, printed, re.DOTALL) else f"{command}: {printed[-4000:]}"
+
+        until(differs, within_s, pause_s=within_s / 30)  # Each command takes processor time from a slow machine.
 
     def run(self, script: str, *, check: bool = True, within_s: float = COMMAND_WITHIN_S) -> str:
         """Run a shell script in the machine, and return its standard output and standard error together.
@@ -235,10 +273,6 @@ class Machine:
             raise RuntimeError(f"{self.name} is off: {command}")
         namespaces = ("--mount", "--uts", "--ipc", "--net", "--pid")
         return ["nsenter", f"--target={init_pid}", *namespaces, "--root", "--wd", *command]
-
-    def _in_machine_network(self, *command: str) -> list[str]:
-        """Wrap one of the host's programs so that it runs in the machine's network. The machine may not have it."""
-        return ["nsenter", f"--target={self._init_pid()}", "--net", *command]
 
     def off(self) -> None:
         """Shut the machine down cleanly."""
@@ -302,10 +336,7 @@ class Machine:
         return None
 
     def _end(self, with_signal: signal.Signals) -> None:
-        if self._uplink is not None:
-            self._uplink.terminate()
-            self._uplink.wait()
-            self._uplink = None
+        self._uplink.close()
         if self._nspawn is None:
             return
         self._nspawn.send_signal(with_signal)
@@ -326,20 +357,13 @@ class Machine:
 
 @contextmanager
 def alike_machines(
-    first: Machine, prepare: Callable[[Machine], object], numbers: Mapping[str, int], networks: Networks
+    base: Path, prepare: Callable[[Machine], object], numbers: Mapping[str, int], networks: Networks = LAN
 ) -> Iterator[dict[str, Machine]]:
-    """Make and prepare the machine `first`, and boot the numbered ones from copies of its disk."""
-    made: dict[str, Machine] = {}
-    with network(networks), ThreadPoolExecutor() as pool:
-        try:
-            first.make()
-            prepare(first)
-            installed = first.as_base()
-            made |= {name: Machine(name, number, installed, networks) for name, number in numbers.items()}
-            for machine in made.values():
-                machine.make()
+    """Make and prepare one machine, and boot the numbered ones from copies of its disk."""
+    with network(networks), Machine("original", 99, base, networks) as original, ExitStack() as stack:
+        prepare(original)
+        disk = original.as_base()
+        made = {name: stack.enter_context(Machine(name, number, disk, networks)) for name, number in numbers.items()}
+        with ThreadPoolExecutor() as pool:
             list(pool.map(Machine.boot, made.values()))
-            yield made
-        finally:
-            list(pool.map(Machine.destroy, made.values()))
-            first.destroy()
+        yield made

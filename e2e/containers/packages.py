@@ -12,14 +12,14 @@ from pathlib import Path
 
 from e2e.containers.base import CACHE_DIRECTORY, inside, make_base
 from e2e.containers.clone import CLONE, copy_clone, copy_commit, digest
-from e2e.containers.doc_commands import GETTING_STARTED, blocks
+from e2e.containers.doc_commands import GETTING_STARTED, documented
 from e2e.containers.machines import Machine
 from tests.support.released import COMMITS, PREVIOUS
 
 
 def present_package(suite: str) -> Path:
     """Build this clone with the commands of GETTING-STARTED.md, unless none of its source files has changed."""
-    (build,) = (block.text for block in blocks(GETTING_STARTED) if block.where == ("admin, in the clone",))
+    build = documented(GETTING_STARTED, "admin, in the clone")
     return _built(CACHE_DIRECTORY / "packages" / suite / digest(), suite, copy_clone, build)
 
 
@@ -33,17 +33,13 @@ def previous_package(suite: str) -> Path:
 def _built(folder: Path, suite: str, copy: Callable[[Machine], Path], build: str) -> Path:
     """Return the package in a folder of the cache. If the folder is missing, first build it on a fresh machine."""
     if not folder.exists():
-        builder = Machine(f"{suite}-{folder.name}", 9, make_base(suite, "fresh"))
-        builder.make()
-        try:
+        with Machine(f"{suite}-{folder.name}", 9, make_base(suite, "fresh")) as builder:
             clone = copy(builder)
             inside(builder.root, f"cd {CLONE}\n{build}")
             shutil.rmtree(folder.parent, ignore_errors=True)
             folder.mkdir(parents=True)
             for built in (clone / "build/deb").glob("*.deb"):
                 shutil.copy(built, folder)
-        finally:
-            builder.destroy()
     (package_file,) = folder.glob("gale_*.deb")
     return package_file
 

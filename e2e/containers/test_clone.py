@@ -18,17 +18,11 @@ DEMO, TESTS = next(blocks(README)).text.splitlines()
 @pytest.fixture(params=[*SUITES, "forky"])
 def machine(request: pytest.FixtureRequest) -> Iterator[Machine]:
     """Debian testing is among the machines, because it has the newest BCC, LLVM and Python."""
-    suite = request.param
-    fresh = Machine(f"{suite}-new", 10, make_base(suite, "fresh"))
-    with network():
-        try:
-            fresh.make()
-            copy_clone(fresh)
-            fresh.boot()
-            fresh.connect()
-            yield fresh
-        finally:
-            fresh.destroy()
+    with network(), Machine(f"{request.param}-new", 10, make_base(request.param, "fresh")) as fresh:
+        copy_clone(fresh)
+        fresh.boot()
+        fresh.connect()
+        yield fresh
 
 
 def type_in_clone(machine: Machine, text: str) -> str:

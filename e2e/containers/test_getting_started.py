@@ -6,9 +6,7 @@ The machines have the names and addresses of those pages, and install the packag
 import json
 import re
 import shutil
-import sys
-import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -17,7 +15,8 @@ import pytest
 from e2e.containers.base import make_base
 from e2e.containers.doc_commands import CLIENTS, GETTING_STARTED, Block, blocks
 from e2e.containers.machines import Machine, alike_machines
-from e2e.containers.web_servers import SERVERS, SERVES_WITHIN_S, WEB_SERVER, asked, unanswered
+from e2e.containers.tutorial_cluster import NUMBERS
+from e2e.containers.web_servers import SERVERS, SERVES_WITHIN_S, WEB_SERVER, asked, await_answer, unanswered
 from e2e.old_certificates import issued_300_days_ago
 from gale.net.certificates import Pair
 from gale.runtime.files import write_durably
@@ -25,7 +24,6 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(5400)]
 NETWORKS = {"eth0": ("private", "192.168.1"), "eth1": ("public", "203.0.113")}
-NUMBERS = {"lb-0": 2, "lb-1": 3, "lb-2": 4, "web-1": 21, "web-2": 22, "web-3": 23}
 LOAD_BALANCERS = ("lb-0", "lb-1", "lb-2")
 BUILT = "admin, in the clone"
 """By the fixture `package`."""
@@ -45,8 +43,7 @@ def machines(suite: str, package: Path) -> Iterator[dict[str, Machine]]:
             if block.where == ("all",):
                 typed(first, block.text)
 
-    first = Machine(f"{suite}-all", 99, make_base(suite), NETWORKS)
-    with alike_machines(first, install, NUMBERS, NETWORKS) as made:
+    with alike_machines(make_base(suite), install, NUMBERS, NETWORKS) as made:
         for name in SERVERS:
             made[name].run(WEB_SERVER)
         yield made
@@ -56,42 +53,28 @@ def typed(machine: Machine, text: str) -> str:
     try:
         return machine.run(f"cd /root\nset -e\n{text}")
     except RuntimeError as error:
-        error.add_note(machine.run("journalctl --no-pager --unit=gale-lb --lines=40"))
+        error.add_note(machine.journal(lines=40))
         raise
 
 
-class Typist:
-    """A Typist types blocks on machines, and fills in the token that was printed last."""
-
-    def __init__(self, machines: dict[str, Machine], capfd: pytest.CaptureFixture[str]) -> None:
-        self._machines = machines
-        self._capfd = capfd
-        self._token = ""
-        self._began = time.monotonic()
-
-    def type(self, block: Block) -> None:
-        """Type a block, and print how long after the first one it has succeeded."""
+def type_blocks(machines: dict[str, Machine], typed_blocks: Iterable[Block]) -> None:
+    """Type blocks on their machines, and fill in the token that was printed last."""
+    token = ""
+    for block in typed_blocks:
         if block.where == ("a client",):
             until(partial(unanswered, block.text), SERVES_WITHIN_S)
         elif block.text == STATUS:
-            until(partial(_lacking, self._machines["lb-0"]), SERVES_WITHIN_S)
+            until(partial(_lacking, machines["lb-0"]), SERVES_WITHIN_S)
         else:
-            text = block.text.replace("--token TOKEN", f"--token {self._token}")
-            printed = "".join(typed(self._machines[name], text) for name in block.where)
+            text = block.text.replace("--token TOKEN", f"--token {token}")
+            printed = "".join(typed(machines[name], text) for name in block.where)
             assert "warning: on this machine" not in printed
-            if token := re.search(r"--token (\S+)", printed):
-                self._token = token[1]
-        with self._capfd.disabled():
-            heading = f"{', '.join(block.where)}: {block.text.splitlines()[0]}"
-            sys.stdout.write(f"\n{time.monotonic() - self._began:4.0f} s  {heading[:100]}")
-            sys.stdout.flush()
+            if found := re.search(r"--token (\S+)", printed):
+                token = found[1]
 
 
-def test_every_block_does_what_the_page_says(machines: dict[str, Machine], capfd: pytest.CaptureFixture[str]) -> None:
-    typist = Typist(machines, capfd)
-    for block in blocks(GETTING_STARTED):
-        if block.where not in (("all",), (BUILT,)):
-            typist.type(block)
+def test_every_block_does_what_the_page_says(machines: dict[str, Machine]) -> None:
+    type_blocks(machines, (block for block in blocks(GETTING_STARTED) if block.where not in (("all",), (BUILT,))))
     until(partial(_lacking, machines["lb-0"], standbys=2, healthy=3), SERVES_WITHIN_S)
 
     request = "curl http://192.168.1.50/"
@@ -101,26 +84,22 @@ def test_every_block_does_what_the_page_says(machines: dict[str, Machine], capfd
         _renews_in_its_sandbox(machines[name], role, machines["lb-2"])
 
 
-def test_two_interfaces_with_direct_return_and_keepalived(
-    machines: dict[str, Machine], capfd: pytest.CaptureFixture[str]
-) -> None:
-    typist = Typist(machines, capfd)
-    for where, text in (
+def test_two_interfaces_with_direct_return_and_keepalived(machines: dict[str, Machine]) -> None:
+    commands = (
         ("lb-0", "gale-ctl cluster init --address 203.0.113.10 --source 192.168.1.110"),
         ("lb-1 lb-2", "gale-ctl cluster join 192.168.1.2 --token TOKEN"),
         ("lb-0", "gale-ctl cluster token create --role node"),
         ("web-1", "gale-ctl node join 192.168.1.3 --token TOKEN"),
         ("lb-0", "gale-ctl service set web --port 8080 --node web-1:80"),
         ("lb-0", f"cat >>/etc/gale/lb.toml <<'END'\n{VIDEO}END\nsystemctl reload gale-lb"),
-    ):
-        typist.type(Block(tuple(where.split()), text))
-    for request in ("curl http://203.0.113.10:8080/", "curl http://203.0.113.10/"):
-        typist.type(Block(("a client",), request))
+    )
+    type_blocks(machines, (Block(tuple(where.split()), text) for where, text in commands))
+    await_answer("http://203.0.113.10:8080/")
+    await_answer("http://203.0.113.10/")
     _moves_with_its_holder(machines, "curl http://203.0.113.10:8080/")
 
     machines["lb-0"].run(f"echo 'addresses = [\"{ADDRESS}\"]' >>/etc/gale/lb.toml && systemctl reload gale-lb")
-    for block in blocks(CLIENTS):
-        typist.type(block)
+    type_blocks(machines, blocks(CLIENTS))
     _outlives_its_holder(machines)
 
 
@@ -156,7 +135,7 @@ def _outlives_its_holder(machines: dict[str, Machine]) -> None:
 
     until(lambda: None if len(holders()) == 1 else f"{holders()} hold {ADDRESS}", SERVES_WITHIN_S)
     (first,) = holders()
-    until(lambda: unanswered(f"curl http://{ADDRESS}/"), SERVES_WITHIN_S)
+    await_answer(f"http://{ADDRESS}/")
     machines[first].run("systemctl stop gale-lb")
     until(lambda: None if holders() and first not in holders() else f"{holders()} hold {ADDRESS}", SERVES_WITHIN_S)
-    until(lambda: unanswered(f"curl http://{ADDRESS}/"), SERVES_WITHIN_S)
+    await_answer(f"http://{ADDRESS}/")

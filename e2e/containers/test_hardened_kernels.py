@@ -19,7 +19,7 @@ source = ["192.168.1.51", "2001:db8::51"]
 
 def guest(name: str, kernel_options: str) -> VirtualMachine:
     options = f"{kernel_options} systemd.mask=user@0.service"  # The user's manager would only cost time.
-    return VirtualMachine(name, 2, lab.root_with_wheel(), lab.NETWORKS, options)
+    return VirtualMachine(name, 2, lab.root_with_wheel(), lab.LAN, options)
 
 
 def require_kernel(machine: VirtualMachine, lockdown: str, jit_harden: int) -> None:

@@ -36,19 +36,14 @@ print(json.dumps(unit_of(sys.argv[2])))"""
 
 @pytest.fixture
 def machine(suite: str) -> Iterator[Machine]:
-    machine = Machine(f"{suite}-checks", 8, make_base(suite, "fresh"), {})
-    with network({}):
-        try:
-            machine.make()
-            for unit in (ROOT / "systemd").glob("gale-*.service"):
-                machine.write(f"/etc/systemd/system/{unit.name}", unit.read_text())
-            machine.write("/etc/systemd/system/gale-lb.service.d/once.conf", "[Service]\nType=oneshot\nRestart=no\n")
-            machine.write("/etc/gale/lb.toml", "")
-            machine.boot()
-            machine.run("useradd --system gale; cp /bin/sleep /usr/local/bin/proxy")
-            yield machine
-        finally:
-            machine.destroy()
+    with network({}), Machine(f"{suite}-checks", 8, make_base(suite, "fresh"), {}) as machine:
+        for unit in (ROOT / "systemd").glob("gale-*.service"):
+            machine.write(f"/etc/systemd/system/{unit.name}", unit.read_text())
+        machine.write("/etc/systemd/system/gale-lb.service.d/once.conf", "[Service]\nType=oneshot\nRestart=no\n")
+        machine.write("/etc/gale/lb.toml", "")
+        machine.boot()
+        machine.run("useradd --system gale; cp /bin/sleep /usr/local/bin/proxy")
+        yield machine
 
 
 def imported_check(machine: Machine) -> Sequence[str]:

@@ -1,8 +1,6 @@
 """Follows the advice of gale-ctl import on a booted machine: for a script that writes a file, and for loopback."""
 
 import re
-import shutil
-import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,12 +8,11 @@ from pathlib import Path
 import pytest
 
 from e2e.containers.base import ROOT, make_base
-from e2e.containers.doc_commands import blocks
-from e2e.containers.machines import Machine, alike_machines, in_network
-from tests.support.waiting import until
+from e2e.containers.doc_commands import documented
+from e2e.containers.machines import Machine, alike_machines
+from e2e.containers.web_servers import asked
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(5400)]
-NETWORKS = {"eth0": ("public", "192.168.1")}
 SERVICES = ROOT / "docs/SERVICES.md"
 KEEPALIVED = """
 vrrp_instance entry {
@@ -43,16 +40,10 @@ gale-ctl events; gale-ctl config export; journalctl; curl -fsS 127.0.0.1:5556/me
 def machines(suite: str, package: Path) -> Iterator[dict[str, Machine]]:
     def install(machine: Machine) -> None:
         machine.boot()
-        shutil.copy(package, machine.root / "root")
-        machine.run(f"apt-get install -y -q --no-install-recommends /root/{package.name}")
+        machine.install(package)
 
-    first = Machine("installed", 9, make_base(suite), NETWORKS)
-    with alike_machines(first, install, {"lb-0": 2, "node-0": 21}, NETWORKS) as made:
+    with alike_machines(make_base(suite), install, {"lb-0": 2, "node-0": 21}) as made:
         yield made
-
-
-def await_output(machine: Machine, command: str, text: str) -> None:
-    until(lambda: None if text in (output := machine.run(command, check=False)) else f"{text} in {output}", 90, 0.5)
 
 
 def test_a_notify_script_fails_once_and_works_after_the_printed_commands(machines: dict[str, Machine]) -> None:
@@ -61,7 +52,7 @@ def test_a_notify_script_fails_once_and_works_after_the_printed_commands(machine
     lb.write("/usr/local/bin/notify", NOTIFY)
     notes = lb.run("chmod 755 /usr/local/bin/notify; gale-ctl import /root/keepalived.conf >/etc/gale/lb.toml")
     lb.run(START)
-    await_output(lb, "gale-ctl status", ERRORS)
+    lb.await_output("gale-ctl status", ERRORS)
     assert re.fullmatch(
         "Sesame\n.*Read-only file system\n.*cannot create /var/run/keepalived.*\n", lb.run(f"cat {ERRORS}")
     )
@@ -74,12 +65,12 @@ def test_a_notify_script_fails_once_and_works_after_the_printed_commands(machine
     commands = re.search(r"to let the scripts write.*\n((  .*\n)+)", notes)[1]
     lb.run(f"set -e\n{commands}systemctl restart gale-lb")
     state = "runuser -u nobody cat /var/run/keepalived.entry.state"
-    await_output(lb, state, "MASTER")
+    lb.await_output(state, "MASTER")
     assert "MASTER" in lb.run("cat /var/log/transitions")
     assert "the command for" not in lb.run("gale-ctl status", check=False)
     lb.off()
     lb.boot()
-    await_output(lb, state, "MASTER")
+    lb.await_output(state, "MASTER")
 
 
 def test_the_recipe_for_listening_on_loopback(machines: dict[str, Machine]) -> None:
@@ -89,11 +80,9 @@ def test_the_recipe_for_listening_on_loopback(machines: dict[str, Machine]) -> N
     service = re.search(r"### Listening on loopback.*?```toml\n(.*?)```", SERVICES.read_text(), re.DOTALL)[1]
     lb.write("/etc/gale/lb.toml", f'[public_interface]\nnet_interface_public = "eth0"\nclients_port = false\n{service}')
     lb.run(START)
-    (relay,) = (block.text for block in blocks(SERVICES) if block.where == ("the load balancer",))
-    lb.run(f"set -e\n{relay}")
-    await_output(lb, "curl -sS -m 2 127.0.0.1:5432", "the database")
-    stranger = in_network("curl", "-s", "--noproxy", "*", "-m", "2", "192.168.1.2:5432")
-    assert subprocess.run(stranger, check=False).returncode == 28, "another machine must get no answer"
+    lb.run("set -e\n" + documented(SERVICES, "the load balancer"))
+    lb.await_output("curl -sS -m 2 127.0.0.1:5432", "the database")
+    assert asked("curl 192.168.1.2:5432").returncode == 28, "another machine must get no answer"
     lb.off()
     lb.boot()
-    await_output(lb, "curl -sS -m 2 127.0.0.1:5432", "the database")
+    lb.await_output("curl -sS -m 2 127.0.0.1:5432", "the database")

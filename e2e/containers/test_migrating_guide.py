@@ -5,18 +5,15 @@ before the guide says so.
 """
 
 import re
-import shutil
-import subprocess
 import time
 from contextlib import contextmanager, suppress
 
 import pytest
 
 from e2e.containers.base import inside, make_base
-from e2e.containers.machines import NAMESPACE, Machine, alike_machines, in_network
+from e2e.containers.machines import NAMESPACE, OPERATOR, alike_machines, run_in_network
 from e2e.containers.procedures import Procedure
-from e2e.containers.tutorial_cluster import ADDRESS, NETWORKS, OPERATOR, WEB_UNIT, TutorialCluster
-from gale_lab.clients import server
+from e2e.containers.tutorial_cluster import ADDRESS, install_package
 from gale_lab.clients.feed import TrafficFeed
 from gale_lab.clients.traffic import TrafficPlan
 from tests.support.clients import FlowFeed, wait_for_round
@@ -76,12 +73,7 @@ class Site:
 
     def await_output(self, command, pattern):
         """Repeat a command on the master until its output matches."""
-
-        def differs():
-            printed = self.master.run(command, check=False)
-            return None if re.search(pattern, printed, re.DOTALL) else f"{command}: {printed}"
-
-        until(differs, STARTS_WITHIN_S, pause_s=1)
+        self.master.await_output(command, pattern)
         self.type(self.master, f"{command} || true")
 
     def start_keepalived(self, proxy, option=""):
@@ -141,7 +133,7 @@ class Site:
             until(lambda: None if feed.between(0).ok else "no answer", STARTS_WITHIN_S)
             yield
             time.sleep(5)
-            subprocess.run(in_network("ip", "neighbour", "flush", "all"), check=True)
+            run_in_network("ip neighbour flush all")
             time.sleep(5)
         counts = feed.between(0)
         print(f"{title}: {counts.failed} requests failed, and {counts.ok} were answered")  # noqa: T201
@@ -155,18 +147,11 @@ def site(suite, package, tmp_path):
         inside(first.root, "apt-get install --yes --no-install-recommends haproxy keepalived nginx")
         inside(first.root, "systemctl disable haproxy keepalived nginx")
         first.write("/etc/systemd/system-preset/00-test.preset", "disable *\n")  # A first boot would enable them.
-        shutil.copy(server.__file__, first.root / "srv")
-        first.write("/etc/systemd/system/web.service", WEB_UNIT)
-        first.write("/etc/sudoers.d/operator", f"{OPERATOR} ALL=(ALL) NOPASSWD: ALL\n")
         first.write("/etc/haproxy/haproxy.cfg", HAPROXY)
         first.write("/etc/nginx/sites-available/default", NGINX)
-        first.boot()
-        first.run(f"useradd --create-home --shell /bin/bash {OPERATOR}")
-        TutorialCluster.deliver(package, first)
-        first.run(f"apt-get install --yes /home/{OPERATOR}/*.deb")
+        install_package(first, package)
 
-    first = Machine(f"{suite}-migrating", 99, make_base(suite), NETWORKS)
-    with alike_machines(first, install, NUMBERS, NETWORKS) as machines:
+    with alike_machines(make_base(suite), install, NUMBERS) as machines:
         for name in ("web-1", "web-2"):
             machines[name].run("systemctl start web; until curl --silent localhost; do sleep 0.2; done")
         site = Site(machines, tmp_path / "clients.log")

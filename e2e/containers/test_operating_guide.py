@@ -4,8 +4,6 @@ import re
 
 import pytest
 
-from tests.support.waiting import STARTS_WITHIN_S, until
-
 pytestmark = [pytest.mark.release, pytest.mark.timeout(5400)]
 
 
@@ -51,17 +49,13 @@ def test_rebooting_a_holder_that_leads(cluster) -> None:
     cluster.move_address_to(first)
     first.run("gale-ctl cluster transfer 192.168.1.2")
 
-    def absent() -> str | None:
-        status = cluster.type(first, "gale-ctl status || true")
-        return None if re.search(r"lb-0 +\S+ +drained", status) else status
-
     with cluster.following("Rebooting") as page:
         drain, undrain = page.blocks
         cluster.type(first, drain)
         cluster.type(first, page.quotes("sudo gale-ctl cluster transfer"))
         first.off()
         first.boot()
-        until(absent, STARTS_WITHIN_S)
+        first.await_output("gale-ctl status", r"lb-0 +\S+ +drained")
         cluster.type(first, undrain)
         cluster.move_address_to(first)
 

@@ -5,21 +5,20 @@ One load balancer and one node, which are all the cluster there is. The node's s
 
 import json
 import re
-import shutil
-import subprocess
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 
 import pytest
 
+from e2e.containers import web_servers
 from e2e.containers.base import SUITES, make_base
-from e2e.containers.machines import Machine, in_network, network
+from e2e.containers.machines import Machine, network
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(5400), pytest.mark.parametrize("suite", SUITES, indirect=True)]
 EXPOSURE_MAX = 3.0
 SERVES_WITHIN_S = 90.0
+LOG = "journalctl --no-pager --output=cat -u gale-lb"  # The status shows a reload for a second only.
 LB_TOML = """
 [private_interface]
 net_interface_private = "eth2"
@@ -60,27 +59,17 @@ SERVICE = (
 def machines(suite: str, package: Path) -> Iterator[dict[str, Machine]]:
     """Both with the package installed, configured and at work."""
     base = make_base(suite)
-    made = {name: Machine(name, number, base) for name, number in (("lb-0", 10), ("node-0", 20))}
-    with network():
-        try:
-            for machine in made.values():
-                machine.make()
-                machine.boot()
-            install(made, package)
-            yield made
-        finally:
-            for machine in made.values():
-                machine.destroy()
-
-
-def add_package(machine: Machine, package: Path) -> None:
-    shutil.copy(package, machine.root / "root")
-    machine.run(f"apt-get install -y -q --no-install-recommends /root/{package.name}")
+    with network(), Machine("lb-0", 10, base) as lb, Machine("node-0", 20, base) as node:
+        made = {"lb-0": lb, "node-0": node}
+        for machine in made.values():
+            machine.boot()
+        install(made, package)
+        yield made
 
 
 def install(machines: dict[str, Machine], package: Path) -> None:
     for machine in machines.values():
-        add_package(machine, package)
+        machine.install(package)
     lb, node = machines.values()
     lb.write("/etc/gale/lb.toml", LB_TOML)
     node.write("/etc/gale/node.toml", NODE_TOML)
@@ -102,19 +91,11 @@ def node(machines: dict[str, Machine]) -> Machine:
 
 def unanswered() -> str | None:
     """Why a client at the bridge gets no answer; None when it does."""
-    asked = in_network("curl", "--silent", "--show-error", "--max-time", "1", "http://10.78.1.10:8080/")
-    done = subprocess.run(asked, check=False, capture_output=True, text=True)
-    return None if done.stdout.strip() == "node-0" else done.stdout + done.stderr
+    return web_servers.unanswered("curl --max-time 1 http://10.78.1.10:8080/", ["node-0"])
 
 
 def shown(machine: Machine, unit: str, what: str) -> str:
     return machine.run(f"systemctl show --property={what} --value {unit}").strip()
-
-
-def unsaid(lb: Machine, line: str) -> str | None:
-    """The end of gale-lb's log while a line is missing there. The status shows a reload for a second only."""
-    log = lb.run("journalctl --no-pager --output=cat -u gale-lb")
-    return None if line in log else log[-1000:]
 
 
 @pytest.mark.parametrize(("name", "unit"), [("lb-0", "gale-lb"), ("node-0", "gale-node")])
@@ -141,7 +122,7 @@ def test_a_stuck_process_is_started_again_while_packets_flow(lb: Machine) -> Non
         return "a restart of gale-lb" if shown(lb, "gale-lb", "NRestarts") == before else None
 
     until(not_restarted, SERVES_WITHIN_S)
-    until(lambda: None if shown(lb, "gale-lb", "ActiveState") == "active" else "not active", SERVES_WITHIN_S)
+    lb.await_output("systemctl is-active gale-lb", "^active")
     assert "Watchdog timeout" in lb.run("journalctl --no-pager -u gale-lb")
     assert unanswered() is None
 
@@ -150,10 +131,10 @@ def test_a_reload_takes_what_can_be_taken_and_names_the_rest(lb: Machine) -> Non
     pid = shown(lb, "gale-lb", "MainPID")
     lb.write("/etc/gale/lb.toml", LB_TOML.replace("black_list_after_fails = 5", "black_list_after_fails = 7"))
     lb.run("systemctl reload gale-lb")
-    until(partial(unsaid, lb, '"configuration reloaded" changed='), 10)
+    lb.await_output(LOG, '"configuration reloaded" changed=', 10)
     lb.write("/etc/gale/lb.toml", LB_TOML.replace("5555", "5557"))
     assert "refused" in lb.run("systemctl reload gale-lb || echo refused")
-    until(partial(unsaid, lb, "which cannot change private_interface.api_port: restart it"), 10)
+    lb.await_output(LOG, "which cannot change private_interface.api_port: restart it", 10)
     lb.write("/etc/gale/lb.toml", LB_TOML.replace("= 5555", "= none"))
     refused = lb.run("systemctl reload gale-lb || echo refused", check=False)
     assert "refused" in refused
@@ -181,34 +162,25 @@ def test_what_an_operator_expects_is_installed(lb: Machine) -> None:
 
 
 def test_the_advice_for_a_sample_that_does_not_fit_starts_a_load_balancer(suite, package, node) -> None:
-    alone = Machine("lb-1", 11, make_base(suite))
-    try:
-        alone.make()
+    with Machine("lb-1", 11, make_base(suite)) as alone:
         alone.boot()
-        add_package(alone, package)
+        alone.install(package)
         advice = alone.run("! gale-lb --config /etc/gale/lb.toml.sample")
         *lines, start = re.findall(r"(?m)^  (.*)", advice)
-        alone.write(
-            "/etc/gale/lb.toml", re.sub("nodes = .*", f'nodes = ["{node.addresses["eth1"]}"]', "\n".join(lines))
-        )
+        nodes = f'nodes = ["{node.addresses["eth1"]}"]'
+        alone.write("/etc/gale/lb.toml", re.sub("nodes = .*", nodes, "\n".join(lines)))
         alone.run(start)
-        request = f"curl -sS -m 2 http://{alone.addresses['eth1']}/"
-        until(lambda: None if "node-0" in node.run(request, check=False) else advice, SERVES_WITHIN_S)
-    finally:
-        alone.destroy()
+        node.await_output(f"curl -sS -m 2 http://{alone.addresses['eth1']}/", "node-0")
 
 
 def test_gale_kubernetes_runs_in_its_unit_and_names_a_missing_api_server(lb: Machine, package: Path) -> None:
-    def unnamed() -> str | None:
-        said = lb.run("curl -sS http://127.0.0.1:5558/readyz", check=False)
-        return None if "127.0.0.1:6443" in said else said + lb.run("journalctl --no-pager -n 5 -u gale-kubernetes")
 
-    add_package(lb, *package.parent.glob("gale-kubernetes_*.deb"))
+    lb.install(*package.parent.glob("gale-kubernetes_*.deb"))
     lb.write("/etc/gale/kubeconfig", KUBECONFIG)
     lb.write("/etc/gale/kubernetes.toml", POOL)
     try:
         lb.run("systemctl enable --now gale-kubernetes")
-        until(unnamed, SERVES_WITHIN_S)
+        lb.await_output("curl -sS http://127.0.0.1:5558/readyz", "127.0.0.1:6443")
         assert shown(lb, "gale-kubernetes", "NRestarts") == "0"
     finally:
         lb.run("apt-get purge -y -q gale-kubernetes; rm /etc/gale/kubeconfig /etc/gale/kubernetes.toml")

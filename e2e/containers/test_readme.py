@@ -10,9 +10,9 @@ import pytest
 from e2e.containers.base import make_base
 from e2e.containers.clone import CLONE, copy_clone
 from e2e.containers.doc_commands import GETTING_STARTED, blocks, quick_start, readme_block
-from e2e.containers.machines import Machine, alike_machines
-from e2e.containers.tutorial_cluster import NETWORKS, NUMBERS, OPERATOR
-from e2e.containers.web_servers import SERVES_WITHIN_S, WEB_SERVER, unanswered
+from e2e.containers.machines import OPERATOR, Machine, alike_machines
+from e2e.containers.tutorial_cluster import NUMBERS
+from e2e.containers.web_servers import SERVES_WITHIN_S, WEB_SERVER, await_answer, unanswered
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
@@ -23,14 +23,14 @@ HOME = f"/home/{OPERATOR}"
 def machines() -> Iterator[dict[str, Machine]]:
     def install(first: Machine) -> None:
         copy_clone(first)
-        first.write("/etc/sudoers.d/operator", f"{OPERATOR} ALL=(ALL) NOPASSWD: ALL\n")
         first.boot()
         first.connect()
-        first.run(f"useradd --create-home --shell /bin/bash {OPERATOR}; mv {CLONE} {HOME}; chown -R {OPERATOR} {HOME}")
+        first.add_operator()
+        first.run(f"mv {CLONE} {HOME}; chown -R {OPERATOR} {HOME}")
         first.type("cd gale; sudo scripts/install", OPERATOR)
 
     numbers = {name: NUMBERS[name] for name in ("lb-0", "lb-1", "web-1", "web-2")}
-    with alike_machines(Machine("readme", 99, make_base(), NETWORKS), install, numbers, NETWORKS) as made:
+    with alike_machines(make_base(), install, numbers) as made:
         for name in ("web-1", "web-2"):
             made[name].run(WEB_SERVER)
         yield made
@@ -68,9 +68,9 @@ def test_the_quick_start_is_undone_and_leads_to_a_pair_with_one_file(machines: d
     shutil.copy(first.root / HOME[1:] / "lb.toml", second.root / HOME[1:])
     for machine in (second, first):
         machine.type(install, OPERATOR)
-    until(partial(unanswered, "curl http://192.168.1.50:82/"), SERVES_WITHIN_S)
+    await_answer("http://192.168.1.50:82/")
     second.run("systemctl restart gale-lb")
-    until(lambda: None if "no key differs" in (said := second.run("gale-ctl config diff", check=False)) else said, 60)
+    second.await_output("gale-ctl config diff", "no key differs")
 
 
 def _differences(machine: Machine) -> str | None:

@@ -1,14 +1,14 @@
 """Types SECURITY.md under traffic, on booted containers with the Debian package."""
 
 import shutil
-import subprocess
 from contextlib import contextmanager
 
 import pytest
 
-from e2e.containers.machines import in_network
+from e2e.containers.machines import OPERATOR, run_in_network
 from e2e.containers.procedures import Procedure
-from e2e.containers.tutorial_cluster import ADDRESS, OPERATOR
+from e2e.containers.tutorial_cluster import ADDRESS
+from e2e.containers.web_servers import asked
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(5400)]
@@ -16,9 +16,8 @@ STRANGER = "203.0.113.7"
 
 
 def is_served(client: str, port: int = 80) -> bool:
-    subprocess.run(in_network("ip", "address", "replace", f"{client}/32", "dev", "lo"), check=True)
-    curl = ["curl", "--fail", "--noproxy", "*", "--max-time", "2", "--interface", client, f"http://{ADDRESS}:{port}/"]
-    return subprocess.run(in_network(*curl), check=False, capture_output=True).returncode == 0
+    run_in_network(f"ip address replace {client}/32 dev lo")
+    return not asked(f"curl --interface {client} http://{ADDRESS}:{port}/").returncode
 
 
 def await_service(client: str, port: int = 80, served: bool = True) -> None:

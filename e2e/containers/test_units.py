@@ -35,21 +35,16 @@ WantedBy=multi-user.target
 
 @pytest.fixture
 def machine(suite: str) -> Iterator[Machine]:
-    machine = Machine(f"{suite}-units", 8, make_base(suite, "fresh"), {})
-    with network({}):
-        try:
-            machine.make()
-            for unit in (ROOT / "systemd").glob("gale-*.service"):
-                machine.write(f"/etc/systemd/system/{unit.name}", unit.read_text())
-            for role in ("lb", "node"):
-                machine.write(f"/etc/gale/{role}.toml", "")
-                machine.write(f"/usr/bin/gale-{role}", DAEMON)
-                (machine.root / f"usr/bin/gale-{role}").chmod(0o755)
-            machine.boot()
-            machine.run("useradd --system gale")
-            yield machine
-        finally:
-            machine.destroy()
+    with network({}), Machine(f"{suite}-units", 8, make_base(suite, "fresh"), {}) as machine:
+        for unit in (ROOT / "systemd").glob("gale-*.service"):
+            machine.write(f"/etc/systemd/system/{unit.name}", unit.read_text())
+        for role in ("lb", "node"):
+            machine.write(f"/etc/gale/{role}.toml", "")
+            machine.write(f"/usr/bin/gale-{role}", DAEMON)
+            (machine.root / f"usr/bin/gale-{role}").chmod(0o755)
+        machine.boot()
+        machine.run("useradd --system gale")
+        yield machine
 
 
 def test_gale_lb_has_a_raised_priority_that_it_may_lower(machine: Machine) -> None:

@@ -10,17 +10,16 @@ from pathlib import Path
 import pytest
 
 from e2e.containers.base import BUILT_WITHIN_S, inside, make_base
-from e2e.containers.machines import Machine, alike_machines, in_network
+from e2e.containers.machines import Machine, alike_machines
+from e2e.containers.web_servers import WEB_SERVER, await_answer
 from e2e.image.building import BASE, build_wheel, builder, copy_sources
 from e2e.image.hosts import Kind, documented, for_engine
-from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = [
     pytest.mark.release,
     pytest.mark.timeout(3600),
     pytest.mark.skipif(not shutil.which("micromamba"), reason="needs micromamba, which fetches Python 3.12"),
 ]
-NETWORKS = {"eth0": ("private", "192.168.1")}
 REMOVE_APT = "rm /usr/bin/apt* /usr/bin/dpkg*; test ! -e /usr/lib/python3/dist-packages/bcc"
 SUDOERS = "Defaults secure_path = /sbin:/bin:/usr/sbin:/usr/bin\nadmin ALL=(ALL) NOPASSWD: ALL\n"
 """This is the search path of Red Hat's sudo."""
@@ -38,12 +37,6 @@ def exported(tmp_path: Path) -> Path:
     return sources / "build"
 
 
-def unanswered() -> str | None:
-    request = in_network("curl", "--silent", "--show-error", "--max-time", "2", "http://192.168.1.50/")
-    reply = subprocess.run(request, check=False, capture_output=True, text=True)
-    return None if reply.stdout == "web-1\n" else reply.stdout + reply.stderr
-
-
 def test_the_steps_lead_to_a_unit_that_serves_after_a_reboot(exported: Path) -> None:
     def install(first: Machine) -> None:
         create = "micromamba create --quiet --yes --override-channels --channel conda-forge python=3.12"
@@ -55,15 +48,14 @@ def test_the_steps_lead_to_a_unit_that_serves_after_a_reboot(exported: Path) -> 
         first.write("/home/admin/steps", documented("every machine without apt"))
         inside(first.root, "runuser --login admin --command 'bash -e steps'")
 
-    first = Machine("without-apt", 99, make_base("bookworm", "fresh"), NETWORKS)
-    with alike_machines(first, install, {"lb-0": 2, "web-1": 21}, NETWORKS) as machines:
+    with alike_machines(make_base("bookworm", "fresh"), install, {"lb-0": 2, "web-1": 21}) as machines:
         lb, server = machines.values()
-        server.run("hostname >/srv/index.html; systemd-run --quiet python3.12 -m http.server 80 --directory /srv")
+        server.run(WEB_SERVER.replace("python3", "python3.12"))
         assert "kernel: " in lb.type("sudo gale-lb --check || true", "admin")
         lb.type(documented("the first machine without apt"), "admin")
         lb.type("sudo gale-ctl service set web --port 80 --node 192.168.1.21", "admin")
-        until(unanswered, STARTS_WITHIN_S, pause_s=0.5)
+        await_answer("http://192.168.1.50/")
         lb.run("systemctl reload gale-lb")
         lb.off()
         lb.boot()
-        until(unanswered, STARTS_WITHIN_S, pause_s=0.5)
+        await_answer("http://192.168.1.50/")

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from e2e.containers.base import make_base
 from e2e.containers.doc_commands import GETTING_STARTED, blocks
-from e2e.containers.machines import NAMESPACE, Machine, alike_machines
+from e2e.containers.machines import NAMESPACE, OPERATOR, Machine, alike_machines
 from e2e.containers.procedures import Procedure
 from gale_lab.clients import server
 from gale_lab.clients.feed import TrafficFeed
@@ -21,11 +21,9 @@ from gale_lab.clients.traffic import TrafficPlan
 from tests.support.clients import FlowFeed, wait_for_round
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-NETWORKS = {"eth0": ("private", "192.168.1")}
 NUMBERS = {"lb-0": 2, "lb-1": 3, "lb-2": 4, "web-1": 21, "web-2": 22, "web-3": 23}
 SERVERS = {"web-1", "web-2", "web-3"}
 ADDRESS = "192.168.1.50"
-OPERATOR = "admin"
 FLOWS = 40
 REQUESTS = TrafficPlan((f"{ADDRESS}:80",), concurrency=40, rate=20, interval_s=0.5, duration_s=5400)
 AUTHORITY_KEY = "/etc/gale/tls/lb/ca.key"
@@ -51,7 +49,7 @@ class TutorialCluster:
         try:
             printed = machine.type(text.replace("--token TOKEN", f"--token {self.token}"), user)
         except RuntimeError as error:
-            error.add_note(_journal(machine, lines=40))
+            error.add_note(machine.journal(lines=40))
             raise
         print(f"{machine.name}$ {text.strip()}\n{printed}")  # noqa: T201  pytest shows it after a failure
         if token := re.search(r"--token (?!TOKEN\b)(\S+)", printed):
@@ -76,13 +74,13 @@ class TutorialCluster:
         failed, counts = self._failed() - failed, self._requests.between(began_s)
         print(f"{title}: {failed} requests failed, and {counts.ok} were answered")  # noqa: T201  pytest -s shows it
         assert failed == self._excused, "\n".join(
-            [str(counts.listed), *(_journal(machine, lines=40) for machine in self.load_balancers)]
+            [str(counts.listed), *(machine.journal(lines=40) for machine in self.load_balancers)]
         )
         assert not [block for block in procedure.blocks if block not in self._typed]
         for machine in self.machines.values():
             assert self.key_copies(machine) == ([AUTHORITY_KEY] if machine in self.load_balancers else [])
             assert not machine.run("systemctl list-units --failed --no-legend 'gale*'")
-            assert "Traceback" not in _journal(machine)
+            assert "Traceback" not in machine.journal()
 
     @contextmanager
     def outage(self) -> Iterator[None]:
@@ -199,22 +197,27 @@ class TutorialCluster:
         return sum(counts.failed for counts in self._requests.totals.values())
 
 
+def install_package(machine: Machine, package: Path) -> None:
+    """Boot a machine, and give it an operator, gale's package, and the unit `web`, which answers with its name."""
+    shutil.copy(server.__file__, machine.root / "srv")
+    machine.write("/etc/systemd/system/web.service", WEB_UNIT)
+    machine.boot()
+    machine.add_operator()
+    TutorialCluster.deliver(package, machine)
+    machine.run(f"apt-get install --yes /home/{OPERATOR}/*.deb")
+
+
 @contextmanager
 def tutorial_cluster(suite: str, package: Path, folder: Path) -> Iterator[TutorialCluster]:
     """Boot the machines and create the cluster. At the end, the daemons' logs are saved in `folder`."""
 
     def install(first: Machine) -> None:
-        shutil.copy(server.__file__, first.root / "srv")
-        first.write("/etc/systemd/system/web.service", WEB_UNIT)
-        first.write("/etc/sudoers.d/operator", f"{OPERATOR} ALL=(ALL) NOPASSWD: ALL\n")
-        first.boot()
-        first.run(f"useradd --create-home --shell /bin/bash {OPERATOR}")
-        TutorialCluster.deliver(package, first)
-        first.run(f"apt-get install --yes /home/{OPERATOR}/*.deb && adduser {OPERATOR} gale")
+        install_package(first, package)
+        first.run(f"adduser {OPERATOR} gale")
 
-    first, log = Machine(f"{suite}-tutorial", 99, make_base(suite), NETWORKS), folder / "clients.log"
+    log = folder / "clients.log"
     with (
-        alike_machines(first, install, NUMBERS, NETWORKS) as machines,
+        alike_machines(make_base(suite), install, NUMBERS) as machines,
         TrafficFeed(NAMESPACE, REQUESTS, log) as requests,
     ):
         cluster = TutorialCluster(machines, requests, log)
@@ -231,9 +234,4 @@ def tutorial_cluster(suite: str, package: Path, folder: Path) -> Iterator[Tutori
         finally:
             for machine in machines.values():
                 with suppress(RuntimeError):  # A test that failed may have left it off.
-                    (folder / f"{machine.name}.log").write_text(_journal(machine))
-
-
-def _journal(machine: Machine, lines: int | str = "all") -> str:
-    """Return the latest lines that gale's daemons have logged, on the same clock as the clients' requests."""
-    return machine.run(f"journalctl --no-pager --unit='gale-*' --output=short-monotonic --lines={lines}")
+                    (folder / f"{machine.name}.log").write_text(machine.journal())

@@ -4,7 +4,7 @@ import shlex
 import subprocess
 from pathlib import Path
 
-from e2e.containers.machines import Machine, Networks, in_network
+from e2e.containers.machines import Machine, Networks, in_network, run_in_network
 from e2e.kernel.__main__ import KERNEL_OPTIONS, STEADY
 from tests.support.waiting import until
 
@@ -29,8 +29,7 @@ class VirtualMachine(Machine):
 
     def boot(self) -> None:
         disk, tap, console = self._make_disk(), self._port("eth0"), self._folder / "console.log"
-        plug = f"ip tuntap add {tap} mode tap; ip link set {tap} master {self._networks['eth0'][0]} up"
-        subprocess.run(in_network("sh", "-ec", plug), check=True)
+        run_in_network(f"ip tuntap add {tap} mode tap; ip link set {tap} master {self._networks['eth0'][0]} up")
         (kernel,) = self.root.glob("boot/vmlinuz-*")
         options = f"{KERNEL_OPTIONS} root=/dev/nvme0n1 rootwait rw net.ifnames=0 {self._kernel_options}"
         command = in_network(

@@ -10,10 +10,10 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from e2e.containers.base import BUILT_WITHIN_S, CACHE_DIRECTORY, ROOT, make_minimal
+from e2e.containers.machines import uplink
 from e2e.image.hosts import IMAGE, Kind, documented, for_engine
 from gale_lab import netns
 from tests.support.engines import Engine
-from tests.support.waiting import STARTS_WITHIN_S, until
 
 BASE = "localhost/debian"
 _UPLINK_RESOLVER = "10.0.2.3"
@@ -54,17 +54,10 @@ def builder(start: Callable[[str, Path], AbstractContextManager[Engine]], folder
     netns.remove(namespace)
     netns.create(namespace)
     try:
-        with start(namespace, folder) as engine:
-            # slirp4netns stays in the machine's network, and makes the namespace's downloads from there.
-            command = ["slirp4netns", "--configure", "--disable-host-loopback", str(engine.holder_pid), "uplink"]
-            with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as uplink:
-                try:
-                    until(lambda: None if engine.shell("ip route show default").stdout else "no route", STARTS_WITHIN_S)
-                    engine.path("/etc/resolv.conf").write_text(f"nameserver {_UPLINK_RESOLVER}\n")
-                    engine.import_image(base, BASE)
-                    yield engine
-                finally:
-                    uplink.terminate()
+        with start(namespace, folder) as engine, uplink(engine.holder_pid):
+            engine.path("/etc/resolv.conf").write_text(f"nameserver {_UPLINK_RESOLVER}\n")
+            engine.import_image(base, BASE)
+            yield engine
     finally:
         netns.remove(namespace)
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from e2e.containers import doc_commands
 from e2e.containers.base import CACHE_DIRECTORY, ROOT, SUITES, make_minimal
-from e2e.containers.doc_commands import blocks
 from gale_lab.cluster import Lab
 from tests.support.engines import ENGINES, Engine, running
 
@@ -60,8 +60,7 @@ KINDS = [Kind(engine, suite) for engine in ENGINES for suite in SUITES]
 
 def documented(where: str) -> str:
     """Return the commands that the manual tells the reader to type on this kind of machine."""
-    (text,) = (block.text for block in blocks(PAGE) if block.where == (where,))
-    return text.strip()
+    return doc_commands.documented(PAGE, where).strip()
 
 
 def for_engine(name: str, commands: str) -> str:

@@ -311,7 +311,7 @@ STEPS = {
     ),
     "containers-without-apt": _containers("without_apt", f"{_BUILD} docs/INSTALLING.md"),
     "containers-clone": _containers("clone", f"{_BUILD} scripts/test scripts/demo", 100),
-    "containers-fleet": _containers("fleet wireguard_fleet", "ansible/ debian/", 60, "e2e/hosts"),
+    "containers-fleet": _containers("fleet", "ansible/ debian/", 60, "e2e/hosts"),
 }
 
 
