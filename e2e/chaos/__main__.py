@@ -15,7 +15,6 @@ from e2e.chaos.records import Timeline
 from e2e.chaos.run import FOLDER, Schedule, run
 from e2e.chaos.services import SERVICES
 from gale.errors import GaleError
-from tests.support.labs import lab_prefix
 
 SETUPS = ("floating", *(field.name for field in fields(Setup)))
 
@@ -45,8 +44,6 @@ def parse_arguments() -> argparse.Namespace:
     add("--setup", type=partial(names, SETUPS), default="floating", help=f'{", ".join(SETUPS)}, "tc+tls" or "all"')
     add("--services", type=partial(names, tuple(s.name for s in SERVICES)), default="all", help='such as "plain,proxy"')
     add("--rate", type=float, default=usual.rate, help="new connections a second")
-    add("--settle", type=float, default=usual.settle_s, help="seconds to wait for connections and flows to end")
-    add("--show", type=int, default=5, help="how many harms of each kind to print; the report has all")
     return parser.parse_args()
 
 
@@ -57,15 +54,15 @@ async def main(options: argparse.Namespace) -> int:
         for setup in options.setup:
             print(f"--setup {setup} --seed {seed}", flush=True)
             timeline = Timeline(partial(print, flush=True))
-            cluster = Cluster(lab_prefix("gale-chaos"), Setup.named(setup), services, timeline)
-            schedule = Schedule(seed, options.seconds, options.faults, options.rate, settle_s=options.settle)
+            cluster = Cluster(setup, services, timeline)
+            schedule = Schedule(seed, options.seconds, options.faults, options.rate)
             folder = FOLDER / f"{setup}-{seed}"
             try:
                 result = await run(cluster, schedule, folder)
             except GaleError as error:
                 print(f"The run could not be carried out: {error}. The logs are in {folder}.")
                 return 2
-            print(result.details(options.show), result.summary(), f"The report and logs are in {folder}.\n", sep="\n")
+            print(result.details(most=5), result.summary(), f"The report and logs are in {folder}.\n", sep="\n")
             if not result.passed:
                 failed.append(f"--setup {setup} --seed {seed}")
     print(f"These runs failed: {', '.join(failed)}" if failed else "All runs passed.")

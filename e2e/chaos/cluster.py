@@ -19,7 +19,7 @@ from e2e.chaos.bgp import start_bgp
 from e2e.chaos.delay import delay_client
 from e2e.chaos.observers import follow_holders
 from e2e.chaos.records import Timeline
-from e2e.chaos.services import Service, services_toml
+from e2e.chaos.services import SERVICES, Service, services_toml
 from gale.core.floating.flow_sharing import NEVER_MS
 from gale.errors import GaleError, LabError
 from gale.rpc.client import Server, ask
@@ -33,6 +33,7 @@ from gale_lab.topology import API_PORT, PREFIX_LENGTHS, Segment, address
 from gale_lab.view import host
 from tests.support import released
 from tests.support.ctl import PROGRAM, Ctl
+from tests.support.labs import lab_prefix
 
 WAIT_S = 180.0
 ASK_S = 20.0
@@ -59,11 +60,6 @@ class Setup:
     bgp: bool = False
     upgrade: bool = False  # The cluster starts with the previous release.
 
-    @classmethod
-    def named(cls, name: str) -> "Setup":
-        """Parse a name such as "floating" or "tc+tls"."""
-        return cls(**{part: True for part in name.split("+") if part != "floating"})
-
 
 async def until(missing: Callable[[], Awaitable[object]], within_s: float = WAIT_S, pause_s: float = 0.2) -> None:
     """Wait until `missing` returns nothing. Raises LabError with its last result if that takes too long."""
@@ -74,21 +70,35 @@ async def until(missing: Callable[[], Awaitable[object]], within_s: float = WAIT
         await asyncio.sleep(pause_s)
 
 
+async def until_accepted(call: Callable[[], Awaitable[object]]) -> None:
+    """Repeat a call while the cluster refuses it."""
+
+    async def refusal() -> GaleError | None:
+        try:
+            await call()
+        except GaleError as error:
+            return error
+        return None
+
+    await until(refusal)
+
+
 class Cluster:
     """A Cluster is a lab with two or three load balancers and three nodes.
 
-    `holders` has the load balancer of each floating address, which with BGP are the source addresses. `away` has the
-    machines that suffer a fault at present, and `outdated` those that still run the previous release.
+    `setup` is a name such as "floating" or "tc+tls". `holders` has the load balancer of each floating address, which
+    with BGP are the source addresses. `away` has the machines that suffer a fault at present, and `outdated` those that
+    still run the previous release.
     """
 
-    def __init__(self, prefix: str, setup: Setup, services: Sequence[Service], timeline: Timeline) -> None:
-        self.lab = Lab(prefix)
+    def __init__(self, setup: str, services: Sequence[Service] = SERVICES, timeline: Timeline | None = None) -> None:
+        self.lab = Lab(lab_prefix("gale-chaos"))
         self.faults = Faults(self.lab)
-        self.setup = setup
+        self.setup = Setup(**{part: True for part in setup.split("+") if part != "floating"})
         self.services = services
-        self.timeline = timeline
+        self.timeline = timeline or Timeline()
         self.options = self.lab_options()
-        self.topology = self.options.topology(prefix)
+        self.topology = self.options.topology(self.lab.prefix)
         self.lbs = [lb.name for lb in self.topology.lbs]
         self.nodes = [node.name for node in self.topology.node_instances]
         self.targets = dict(self.topology.lbs[0].serves)
@@ -97,11 +107,11 @@ class Cluster:
             for version in self.targets
         }
         self.addresses = [self.targets[4]]
-        if setup.bgp:
+        if self.setup.bgp:
             self.addresses = [self.topology.source(number)[0] for number in range(len(self.lbs))]
         self.holders: dict[str, str] = {}
         self.away: set[str] = set()
-        self.outdated = set(self.lbs if setup.upgrade else ())
+        self.outdated = set(self.lbs if self.setup.upgrade else ())
         self._release = TemporaryDirectory(prefix="gale-release-")
 
     # Building and removing
@@ -123,19 +133,16 @@ class Cluster:
     def build(self) -> None:
         """Build the lab, and wait until its nodes get traffic. This blocks."""
         self.lab.down()
-        environment = self._unpack_release() if self.setup.upgrade else {}
+        environment = {}
+        if self.setup.upgrade:
+            released.unpack(Path(self._release.name), released.PREVIOUS)
+            environment = {"PYTHONPATH": self._release.name}
         with patch.dict(os.environ, environment):
             self.lab.up(self.options)
         with self.lab.edit_record() as record:
             record.environments = dict.fromkeys(self.outdated, environment)
         self.prepare_network()
         self.lab.wait_routing(WAIT_S)
-
-    def _unpack_release(self) -> dict[str, str]:
-        """Return the environment in which the lab runs the previous release."""
-        folder = Path(self._release.name)
-        released.unpack(folder, released.PREVIOUS)
-        return {"PYTHONPATH": str(folder)}
 
     def prepare_network(self) -> None:
         if self.setup.bgp:  # The switch learns the holders of the source addresses from their announcements.
@@ -163,8 +170,7 @@ class Cluster:
 
     async def _replies_in_tc(self) -> list[str]:
         """Return the reasons of the load balancers that do not forward replies in XDP, as those on real cards do."""
-        status = await self.ask("GetClusterStatus", pb.GetClusterStatusRequest())
-        reasons = (lb["hook_reason"] or "no programs are attached" for lb in status["load_balancers"])
+        reasons = (lb["hook_reason"] or "no programs are attached" for lb in (await self.status())["load_balancers"])
         return [reason for reason in reasons if "replies are forwarded in XDP" not in reason]
 
     async def follow_holders(self) -> None:
@@ -189,15 +195,6 @@ class Cluster:
     def run(self, machine: str, command: Sequence[str], text: str = "") -> str:
         """Run a command on a machine or on the switch, and return its output. This blocks."""
         return processes.run_command(processes.namespace_command(f"{self.lab.prefix}-{machine}", command), text)
-
-    def start(self, name: str) -> None:
-        self.lab.start(name)
-
-    def power_off(self, name: str) -> None:
-        self.faults.power_off(name)
-
-    def power_on(self, name: str) -> None:
-        self.faults.power_on(name)
 
     def change_routes(self, machine: str, verb: str, *others: str) -> None:
         """Add or delete routes that keep a machine from reaching the private addresses of others. This blocks."""
@@ -235,6 +232,9 @@ class Cluster:
         """Call the management API. gale-ctl would take too long to start for faults that must follow each other."""
         return to_dict(await ask(self._server(name), method, request, ASK_S))
 
+    async def status(self) -> dict[str, Any]:
+        return await self.ask("GetClusterStatus", pb.GetClusterStatusRequest())
+
     async def ctl(self, *words: str) -> None:
         """Run gale-ctl, which itself waits for the end of an election. Raises LabError if it fails."""
         ctl = Ctl(self._server().address, PROGRAM)  # In this process, it would delay the clients and servers.
@@ -249,26 +249,18 @@ class Cluster:
     async def set_drained(self, name: str, on: bool) -> None:
         """Drain or undrain a load balancer through its own API, and try again while the cluster refuses."""
         request = pb.DrainLoadBalancerRequest(load_balancer=self.private_address(name), on=on)
-
-        async def refusal() -> GaleError | None:
-            try:
-                await self.ask("DrainLoadBalancer", request, name)
-            except GaleError as error:
-                return error
-            return None
-
-        await until(refusal)
+        await until_accepted(lambda: self.ask("DrainLoadBalancer", request, name))
 
     async def leader(self) -> str:
         """Return the name of the Raft leader, or an empty string during an election."""
-        status = await self.ask("GetClusterStatus", pb.GetClusterStatusRequest())
+        status = await self.status()
         leaders = {host(lb["address"]) for lb in status["load_balancers"] if lb["role"] == "leader"}
         return next((name for name in self.lbs if self.private_address(name) in leaders), "")
 
     async def complaints(self) -> list[str]:
         """Return everything that the cluster's status says is wrong."""
         try:
-            status = await self.ask("GetClusterStatus", pb.GetClusterStatusRequest())
+            status = await self.status()
         except GaleError as error:
             return [str(error)]
         said = [*status["degraded"], *status["unheld"].values(), *([] if status["quorum"] else ["there is no quorum"])]

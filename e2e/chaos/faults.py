@@ -17,7 +17,6 @@ from e2e.chaos.records import MOVED
 from e2e.chaos.workload import Workload
 from gale.core.floating.confirmation import CONFIRMATION_TIMEOUT_S
 from gale.errors import GaleError
-from gale.rpc.v1 import api_pb2 as pb
 
 FAILOVER_WITHIN_S = 20.0
 ANNOUNCED_WITHIN_S = 3.0
@@ -35,8 +34,8 @@ LOSS = "table bridge chaos { chain loss { type filter hook forward priority 0; n
 
 
 @dataclass
-class Injector:
-    """An Injector causes faults in one cluster. `findings` has the wrong reactions that it has seen.
+class FaultSteps:
+    """FaultSteps are what the faults in one cluster are made of. `findings` has the wrong reactions that were seen.
 
     A fault lasts until the address has moved, and then for a random time of up to `linger_s`.
     """
@@ -56,6 +55,9 @@ class Injector:
 
     def holder(self) -> str:
         return self.cluster.holders[self.random.choice(self.cluster.addresses)]
+
+    def others(self, floating: str) -> list[str]:
+        return [name for name in self.cluster.lbs if name != self.cluster.holders[floating]]
 
     async def do(self, what: str, name: str, action: Callable[..., None], *arguments: str) -> None:
         """Apply a blocking method of the lab to a machine, and note when that has finished."""
@@ -86,11 +88,16 @@ class Injector:
     async def cut_power(self, what: str, name: str) -> None:
         """Note the moment when the machine goes silent, and not the later one when its programs have ended."""
         await self.do(what, name, self.cluster.faults.isolate)
-        await asyncio.to_thread(self.cluster.power_off, name)
+        await asyncio.to_thread(self.cluster.faults.power_off, name)
 
     async def lose_power(self, name: str) -> None:
         async with self.failure_of(name):
             await self.cut_power(POWER_OFF, name)
+
+    async def stop(self, name: str) -> None:
+        async with self.failure_of(name):
+            self.note("stop", name)
+            await asyncio.to_thread(self.cluster.lab.stop, name)
 
     async def stall(self, name: str) -> None:
         async with self.failure_of(name):
@@ -140,10 +147,10 @@ class Injector:
         leader = await self.cluster.leader()
         fitting = [name for name in self.cluster.lbs if (name == leader) == leads]
         if fitting == [self.holder()]:
-            await self.move()
+            await self.move_address(floating, self.random.choice(self.others(floating)))
             await until(self.cluster.missing_standbys)
             await asyncio.sleep(STANDBY_RETURN_S)
-        standbys = [name for name in self.cluster.lbs if name != self.cluster.holders[floating]]
+        standbys = self.others(floating)
         return self.random.choice([name for name in standbys if name in fitting] or standbys)
 
     async def hit_standby(self, what: str, cause: Callable[..., None], undo: Callable[..., None], *where: str) -> None:
@@ -163,12 +170,38 @@ class Injector:
         if self.cluster.timeline.between(began, time.time(), MOVED):
             self.find(f"the address has moved, although only the standby {name} had a fault ({what})")
 
-    # The faults
+    async def order_in_gap(self, what: str, name: str, order: Callable[[], Awaitable[object]]) -> None:
+        """Order a move that can wait while all of the holder's replication is lost, and let that pass again."""
+        await asyncio.to_thread(self.cluster.drop_replication, name, 100)
+        self.note("replication is blocked from", name)
+        await asyncio.sleep(self.random.uniform(0.1, 0.4))
+        self.note(what, name)
+        ordered = asyncio.ensure_future(order())
+        await asyncio.sleep(self.random.uniform(0.3, 0.8) * min(self.linger_s, CONFIRMATION_TIMEOUT_S - 1))
+        await asyncio.to_thread(self.cluster.drop_replication, name, 0)
+        self.note("replication passes again from", name)
+        await ordered
+        await self.wait_for_handover(name)
+
+    async def upgrade(self) -> None:
+        """One load balancer is upgraded from the previous release. The first one is the holder."""
+        outdated = sorted(self.cluster.outdated)
+        name = self.holder() if outdated == self.cluster.lbs else self.random.choice(outdated)
+        await self.stop(name)
+        with self.cluster.lab.edit_record() as record:
+            del record.environments[name]
+        self.cluster.outdated.remove(name)
+        self.note("upgraded", name)
+        await self.recover(name, self.cluster.lab.start)
+
+
+class Injector(FaultSteps):
+    """An Injector has one method for each fault, and no others. The help text shows their docstrings."""
 
     async def power(self) -> None:
         """The holder loses power."""
         await self.lose_power(name := self.holder())
-        await self.recover(name, self.cluster.power_on)
+        await self.recover(name, self.cluster.faults.power_on)
 
     async def power_twice(self, off_for_s: float = 0) -> None:
         """The holder loses power, and so does its successor within a second of taking over."""
@@ -177,7 +210,7 @@ class Injector:
         if (second := self.holder()) != first:
             await self.lose_power(second)
         await asyncio.sleep(off_for_s)
-        await asyncio.gather(*(self.recover(name, self.cluster.power_on) for name in {first, second}))
+        await asyncio.gather(*(self.recover(name, self.cluster.faults.power_on) for name in {first, second}))
 
     async def power_in_turn(self) -> None:
         """Two holders lose power in a row, and so does the survivor some time after both are ready again."""
@@ -192,7 +225,7 @@ class Injector:
         async with self.failure_of(name := self.holder()):
             self.note(KILL, name)
             await asyncio.to_thread(self.cluster.lab.kill, name)
-        await self.recover(name, self.cluster.start)
+        await self.recover(name, self.cluster.lab.start)
 
     async def pause(self) -> None:
         """The holder's gale-lb stalls, and wakes up after the takeover."""
@@ -201,10 +234,8 @@ class Injector:
 
     async def restart(self) -> None:
         """The holder's gale-lb is stopped properly, and started again."""
-        async with self.failure_of(name := self.holder()):
-            self.note("stop", name)
-            await asyncio.to_thread(self.cluster.lab.stop, name)
-        await self.recover(name, self.cluster.start)
+        await self.stop(name := self.holder())
+        await self.recover(name, self.cluster.lab.start)
 
     async def cut_private(self) -> None:
         """The holder's private link goes silent."""
@@ -223,8 +254,7 @@ class Injector:
     async def move(self) -> None:
         """An operator moves an address."""
         floating = self.random.choice(self.cluster.addresses)
-        others = [name for name in self.cluster.lbs if name != self.cluster.holders[floating]]
-        await self.move_address(floating, self.random.choice(others))
+        await self.move_address(floating, self.random.choice(self.others(floating)))
 
     async def move_then_power(self) -> None:
         """An operator moves an address, and its new holder loses power at once."""
@@ -272,7 +302,7 @@ class Injector:
         name = self.random.choice(self.cluster.nodes)
 
         async def is_routing() -> bool:
-            status = await self.cluster.ask("GetClusterStatus", pb.GetClusterStatusRequest())
+            status = await self.cluster.status()
             return any(node["id"] == name and node["phase"] == "routing" for node in status["nodes"])
 
         async def is_missing() -> bool:
@@ -285,7 +315,7 @@ class Injector:
         self.note(SLOTS_MOVED, f"{name} has failed")
         await asyncio.sleep(1)
         self.workload.lose_node(name)
-        await self.do(NODE_BACK, name, self.cluster.power_on)
+        await self.do(NODE_BACK, name, self.cluster.faults.power_on)
         await until(is_missing)
         self.note(SLOTS_MOVED, f"{name} is routing")
 
@@ -297,26 +327,13 @@ class Injector:
         await asyncio.to_thread(self.cluster.run, "switch", ["nft", "delete table bridge chaos"])
         self.note(LOSS_ENDS)
 
-    async def upgrade(self) -> None:
-        """One load balancer is upgraded from the previous release. The first one is the holder."""
-        outdated = sorted(self.cluster.outdated)
-        name = self.holder() if outdated == self.cluster.lbs else self.random.choice(outdated)
-        async with self.failure_of(name):
-            self.note("stop", name)
-            await asyncio.to_thread(self.cluster.lab.stop, name)
-        with self.cluster.lab.edit_record() as record:
-            del record.environments[name]
-        self.cluster.outdated.remove(name)
-        self.note("upgraded", name)
-        await self.recover(name, self.cluster.start)
-
     # The faults that lose replication
 
     async def gap_then_power(self) -> None:
         """Some and then all of the holder's replication is lost, and then it loses power."""
         async with self.gap_in_replication(name := self.holder()):
             await self.lose_power(name)
-        await self.recover(name, self.cluster.power_on)
+        await self.recover(name, self.cluster.faults.power_on)
 
     async def gap_then_pause(self) -> None:
         """Some and then all of the holder's replication is lost, and then its gale-lb stalls."""
@@ -337,19 +354,6 @@ class Injector:
         for other in others:
             await self.cluster.set_drained(other, False)
 
-    async def order_in_gap(self, what: str, name: str, order: Callable[[], Awaitable[object]]) -> None:
-        """Order a move that can wait while all of the holder's replication is lost, and let that pass again."""
-        await asyncio.to_thread(self.cluster.drop_replication, name, 100)
-        self.note("replication is blocked from", name)
-        await asyncio.sleep(self.random.uniform(0.1, 0.4))
-        self.note(what, name)
-        ordered = asyncio.ensure_future(order())
-        await asyncio.sleep(self.random.uniform(0.3, 0.8) * min(self.linger_s, CONFIRMATION_TIMEOUT_S - 1))
-        await asyncio.to_thread(self.cluster.drop_replication, name, 0)
-        self.note("replication passes again from", name)
-        await ordered
-        await self.wait_for_handover(name)
-
     async def drain_in_gap(self) -> None:
         """An operator drains the holder while all its replication is lost. The move must wait, and harm nothing."""
         await self.order_in_gap("drain", name := self.holder(), partial(self.cluster.set_drained, name, True))
@@ -359,7 +363,7 @@ class Injector:
         """The holder's gale-lb is stopped while all its replication is lost. That must wait too."""
         self.cluster.away.add(name := self.holder())
         await self.order_in_gap("stop", name, partial(asyncio.to_thread, self.cluster.lab.stop, name))
-        await self.recover(name, self.cluster.start)
+        await self.recover(name, self.cluster.lab.start)
 
     # The faults that hit only a standby
 
@@ -390,11 +394,11 @@ class Injector:
 
     async def standby_restart(self) -> None:
         """A standby's gale-lb is stopped properly, and started again."""
-        await self.hit_standby("stop", self.cluster.lab.stop, self.cluster.start)
+        await self.hit_standby("stop", self.cluster.lab.stop, self.cluster.lab.start)
 
     async def standby_kill(self) -> None:
         """A standby's gale-lb is killed."""
-        await self.hit_standby(KILL, self.cluster.lab.kill, self.cluster.start)
+        await self.hit_standby(KILL, self.cluster.lab.kill, self.cluster.lab.start)
 
     async def standby_pause(self) -> None:
         """A standby's gale-lb stalls."""
@@ -402,42 +406,10 @@ class Injector:
 
     async def standby_power(self) -> None:
         """A standby loses power."""
-        await self.hit_standby(POWER_OFF, self.cluster.power_off, self.cluster.power_on)
+        await self.hit_standby(POWER_OFF, self.cluster.faults.power_off, self.cluster.faults.power_on)
 
 
-FAULTS: dict[str, Callable[[Injector], Awaitable[None]]] = {
-    fault.__name__: fault
-    for fault in (
-        Injector.power,
-        Injector.power_twice,
-        Injector.power_in_turn,
-        Injector.kill,
-        Injector.pause,
-        Injector.restart,
-        Injector.cut_private,
-        Injector.cut_public,
-        Injector.move,
-        Injector.move_then_power,
-        Injector.fail_back,
-        Injector.drain,
-        Injector.edit,
-        Injector.node_death,
-        Injector.loss,
-        Injector.gap_then_power,
-        Injector.gap_then_pause,
-        Injector.gap_then_return,
-        Injector.drain_in_gap,
-        Injector.stop_in_gap,
-        Injector.standby_no_route,
-        Injector.standby_unanswered,
-        Injector.standby_cut_public,
-        Injector.standby_cut_private,
-        Injector.standby_restart,
-        Injector.standby_kill,
-        Injector.standby_pause,
-        Injector.standby_power,
-    )
-}
+FAULTS = {name: method for name, method in vars(Injector).items() if asyncio.iscoroutinefunction(method)}
 STANDBY_FAULTS = tuple(name for name in FAULTS if name.startswith("standby_"))
 
 

@@ -28,7 +28,7 @@ from random import Random
 from google.protobuf.message import Message
 
 from e2e.chaos import harms
-from e2e.chaos.cluster import Cluster, until
+from e2e.chaos.cluster import Cluster, until, until_accepted
 from e2e.chaos.faults import FAULTS, Injector, is_possible
 from e2e.chaos.harms import Entry, Harm, Kind
 from e2e.chaos.observers import find_foreign_packets, find_intruding_packets
@@ -38,6 +38,7 @@ from e2e.chaos.workload import ANSWER, PLANS, REQUEST, Plans, Workload
 from gale.dataplane.flows.inherited import CLOSED_WITHIN_S
 from gale.errors import GaleError, LabError
 from gale.rpc.v1 import api_pb2 as pb
+from tests.support.timeouts import eventually
 
 FOLDER = Path(__file__).parents[2] / "build" / "chaos"
 
@@ -47,8 +48,7 @@ class Schedule:
     """A Schedule says what happens in a run. The seed fixes the order of faults and connections, but not their timing.
 
     Faults begin until `seconds` have passed, `gap_s` apart on average. With 0 seconds, each fault happens once.
-    `linger_s` scales how long each lasts. Afterwards, connections get `settle_s` to finish, and flows get as long
-    again to end.
+    Afterwards, connections get CLOSED_WITHIN_S to finish, and flows get as long again to end.
     """
 
     seed: int = 1
@@ -56,18 +56,16 @@ class Schedule:
     faults: Sequence[str] = tuple(FAULTS)
     rate: float = 60.0
     gap_s: float = 2.0
-    linger_s: float = 3.0
-    settle_s: float = CLOSED_WITHIN_S
     plans: Plans = field(default_factory=lambda: PLANS)
 
 
 async def run(cluster: Cluster, schedule: Schedule, folder: Path) -> Result:
     """Build the cluster and test it. `folder` gets the report and the programs' logs."""
     async with serving(cluster, folder) as workload:
-        injector = Injector(cluster, workload, Random(schedule.seed), schedule.linger_s)
+        injector = Injector(cluster, workload, Random(schedule.seed))
         async with opening_connections(cluster, workload, schedule):
             await cause_faults(injector, schedule)
-        result = await examine(injector, schedule.settle_s)
+        result = await examine(injector, CLOSED_WITHIN_S)
     result.save(folder)
     return result
 
@@ -108,7 +106,8 @@ async def _unanswered_services(cluster: Cluster, workload: Workload) -> list[str
         for version in cluster.targets
         if service.protocol == "tcp"
     ]
-    await _wait_until_closed(workload, 10)
+    deadline = time.monotonic() + 10
+    await eventually(lambda: not workload.open_ends or time.monotonic() > deadline)
     return [connection.service.name for connection in tries if connection.client.outcome != OK]
 
 
@@ -201,14 +200,6 @@ async def examine(injector: Injector, settle_s: float) -> Result:
     return result
 
 
-async def _wait_until_closed(workload: Workload, within_s: float) -> None:
-    async def open_ends() -> int:
-        return workload.open_ends
-
-    with suppress(LabError):
-        await until(open_ends, within_s)
-
-
 async def _entries(cluster: Cluster, method: str, request: Message, key: str) -> list[Entry]:
     """Return the entries that all load balancers list, and ask again if one of them does not answer.
 
@@ -262,16 +253,9 @@ async def _find_leaks(injector: Injector, within_s: float) -> list[Harm]:
         leaks[:] = harms.leaked_flows(flows, workload.connections.values(), await _ports_in_use(cluster, workload))
         return any(not harms.excuse(leak, cluster.timeline) for leak in leaks)
 
-    async def refusal(floating: str, name: str) -> GaleError | None:
-        try:
-            await cluster.move(floating, name)
-        except GaleError as error:
-            return error
-        return None
-
     for name in ["", *cluster.lbs]:
         for floating in cluster.addresses if name else ():
-            await until(partial(refusal, floating, name))
+            await until_accepted(partial(cluster.move, floating, name))
         try:
             await asyncio.sleep(1)
             await until(unexcused_leaks, within_s, pause_s=1)

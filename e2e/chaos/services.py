@@ -25,10 +25,6 @@ class Service:
     def ports(self) -> tuple[int, ...]:
         return (self.port, self.port + 1) if self.protocol == "tcp" else (self.port,)
 
-    @property
-    def is_spliced(self) -> bool:
-        return self.server_names or self.syn_cookies
-
 
 SERVICES = (
     Service("plain", 7000),

@@ -6,13 +6,12 @@ from random import Random
 
 import pytest
 
-from e2e.chaos.cluster import Cluster, Setup, until
+from e2e.chaos.cluster import Cluster, until
 from e2e.chaos.faults import Injector
-from e2e.chaos.records import NEVER, Timeline
+from e2e.chaos.records import NEVER
 from e2e.chaos.run import judge_connections, serving
 from e2e.chaos.services import SERVICES
 from e2e.chaos.workload import ANSWER, REQUEST
-from tests.support.labs import lab_prefix
 from tests.support.timeouts import eventually
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
@@ -27,7 +26,7 @@ LOSE_ACKS = (
 
 @pytest.mark.parametrize("setup", ["pair", "pair+tc"])
 def test_the_greeting_arrives_with_and_without_a_failover(setup: str, tmp_path: Path) -> None:
-    cluster = Cluster(lab_prefix("gale-chaos"), Setup.named(setup), WITH_COOKIES, Timeline())
+    cluster = Cluster(setup, WITH_COOKIES)
 
     async def lose_acks(injector: Injector, holder_dies: bool) -> None:
         await until(cluster.missing_standbys)

@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from e2e.chaos import harms
-from e2e.chaos.cluster import Cluster, Setup
+from e2e.chaos.cluster import Cluster
 from e2e.chaos.faults import GAP_BEGINS, GAP_ENDS, NODE_BACK, NODE_OFF, POWER_OFF, Injector
 from e2e.chaos.harms import Harm, Kind
 from e2e.chaos.observers import SYN, find_foreign_packets, find_intruding_packets
@@ -153,7 +153,7 @@ def test_a_gap_excuses_only_the_loss_of_what_opened_in_it(kind: Kind, establishe
 
 async def test_faults_that_are_planted_in_a_real_cluster_are_found(tmp_path: Path) -> None:
     logged = SERVICE["logged"]
-    cluster = Cluster(lab_prefix("gale-chaos"), Setup(), [logged], Timeline())
+    cluster = Cluster("floating", [logged])
     async with serving(cluster, tmp_path) as workload:
 
         async def connect(*plan: Step) -> Connection:
@@ -239,7 +239,7 @@ def test_too_few_bytes_are_excused_only_if_the_new_holder_lost_power(bytes_out, 
 def test_a_fault_of_a_standby_that_interrupts_clients_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The planted fault also silences the client for a moment, which TCP survives."""
     monkeypatch.setattr("e2e.chaos.faults.STANDBY_FAULT_S", 0.5)
-    cluster = Cluster(lab_prefix("gale-chaos"), Setup(pair=True), [SERVICE["plain"]], Timeline())
+    cluster = Cluster("pair", [SERVICE["plain"]])
 
     async def scenario() -> list[Harm]:
         async with serving(cluster, tmp_path) as workload:

@@ -6,7 +6,6 @@ connection that the load balancer has lost stays open, unless the load balancer 
 
 import asyncio
 import socket
-import ssl
 import struct
 import time
 from collections import Counter
@@ -19,6 +18,7 @@ from e2e.chaos import datagrams
 from e2e.chaos.records import NODE_DIED, OPEN, Address, Connection, End, Step
 from e2e.chaos.services import SERVER_NAME, Service
 from e2e.chaos.streams import TAG_BYTES, Stream, WrongBytesError, first_to_close, socket_in, tag
+from tests.support.client_hello import client_hello
 
 Plans = Mapping[str, Callable[[Random], list[Step]]]
 REQUEST, ANSWER = Step("client", 0, 200), Step("server", 0, 2_000)
@@ -33,7 +33,7 @@ PLANS: Plans = {
 }
 """These are the kinds of TCP connection. In "greeting", the server speaks first, as in SMTP."""
 
-GREETING = b"220 chaos\r\n"
+HELLO, GREETING = client_hello(SERVER_NAME), b"220 chaos\r\n"
 PROXY_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n\x21"
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 IP_BIND_ADDRESS_NO_PORT = 24
@@ -43,18 +43,6 @@ BURST_MAX = 10  # The open connections get their turn after this many new ones, 
 SHARED_PORTS = range(23_000, 32_000)
 UNIQUE_UDP_PORTS = range(32_000, 60_000)
 PORTS_AT_ONCE = 2
-
-
-def client_hello() -> bytes:
-    sent = ssl.MemoryBIO()
-    with suppress(ssl.SSLWantReadError):
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(
-            ssl.MemoryBIO(), sent, server_hostname=SERVER_NAME
-        ).do_handshake()
-    return sent.read()
-
-
-HELLO = client_hello()
 
 
 class Workload:
