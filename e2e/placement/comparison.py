@@ -7,7 +7,7 @@ four times, because the first ones may only discover the path MTU.
 """
 
 import socket
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -129,24 +129,8 @@ class Comparison:
         lost = [case for case, works in self.kept.items() if not works and self.proxies[with_roles_swapped(case)]]
         return lines + [f"lost in the move: {case}" for case in lost]
 
-    def table(self) -> str:
-        """Return a row for each server. A cell says how many of the proxies' successes gale repeated in all phases."""
-        clients, servers = (_distinct(case[side] for case in self.proxies) for side in (0, 1))
-        rows = [["server \\ client", *clients], ["---"] * (1 + len(clients))]
-        for server in servers:
-            rows.append([server])
-            for client in clients:
-                cases = [case for case, works in self.proxies.items() if case[:2] == (client, server) and works]
-                passed = sum(all(results.get(case, True) for results in self.gale.values()) for case in cases)
-                rows[-1].append(f"{passed}/{len(cases)}")
-        return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
-
-def _distinct(names: Iterable[object]) -> list[str]:
-    return sorted(set(map(str, names)))
-
-
-def compare(site: Site, silence_s: float = SILENCE_S) -> Comparison:
+def compare(site: Site) -> Comparison:
     """Try every case with the proxies, then with gale, and again after its address has moved. gale keeps running."""
     with serving_by_proxies(site, site.machines[0]):
         comparison = Comparison(try_all(site, site.machines[0], SHORT_SILENCE_S))
@@ -155,7 +139,7 @@ def compare(site: Site, silence_s: float = SILENCE_S) -> Comparison:
     def try_gale(holder: str) -> Results:
         with suppress(AssertionError):  # A member that never becomes healthy shows in the results.
             site.await_members([server for server in site.servers if label(server, holder) in served])
-        return try_all(site, holder, silence_s, comparison.proxies.__getitem__)
+        return try_all(site, holder, SILENCE_S, comparison.proxies.__getitem__)
 
     site.start_gale()
     holder = site.holder()

@@ -1,17 +1,14 @@
 """Runs the clients and servers of the comparison, as threads with sockets in other network namespaces."""
 
-import os
 import random
 import socket
 import struct
 import threading
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from pyroute2 import netns
-
+from gale_lab import netns
 from tests.support.timeouts import TIMEOUT_FACTOR
 
 Address = tuple[str, int]
@@ -24,24 +21,11 @@ _SIZE = struct.Struct("!I")
 _DATA = random.Random(1).randbytes(1 << 20)
 
 
-def enter(namespace: Path) -> None:
-    """Move the calling thread into the network namespace with this file."""
-    descriptor = os.open(namespace, os.O_RDONLY)
-    try:
-        netns.setns(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 def open_socket(namespace: Path, address: str, kind: int = socket.SOCK_STREAM) -> socket.socket:
-    """Return a socket in a network namespace, in the IP version of `address`."""
-
-    def enter_and_open() -> socket.socket:
-        enter(namespace)
-        return socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind)
-
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(enter_and_open).result()
+    """Return a socket in the network namespace with this file, in the IP version of `address`."""
+    return netns.inside(
+        str(namespace), lambda: socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind)
+    )
 
 
 def _receive(connection: socket.socket, size: int) -> bytes:
@@ -155,3 +139,9 @@ def exchange(connection: socket.socket, server: str, out: int = 100, back: int =
         else:
             assert answer == _answer_to(question, server.encode(), back), f"wrong datagram from {server}"
             return
+
+
+def use_all(connections: Iterable[tuple[socket.socket, str]], size: int = 5_000) -> None:
+    """Make a transfer on each connection, which is given together with the name of its server."""
+    for connection, server in connections:
+        transfer(connection, server, size)

@@ -3,17 +3,18 @@
 import json
 import shutil
 import socket
-import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import product
 from pathlib import Path
 
-from e2e.placement.endpoints import Server, connect
+from e2e.placement.endpoints import Server, connect, use_all
 from gale_lab import netns
 from gale_lab.cluster import Lab
+from gale_lab.faults import Faults
 from gale_lab.options import LabOptions
 from gale_lab.store import LabRecord
 from gale_lab.topology import FLOATING_HOST, SOURCE_HOST, Instance, Topology, address, network
@@ -137,6 +138,20 @@ class Site:
         """Connect to the service of a server."""
         return connect(client, (self.addresses[VERSIONS.index(version)], self.ports[server]), kind, source_port)
 
+    def open_all(self, stack: ExitStack, servers: Sequence[Place] = ()) -> list[tuple[socket.socket, str]]:
+        """Connect each client to these servers, or else to the shared ones, in both IP versions."""
+        kept = [
+            (stack.enter_context(self.connect(client.namespace, server, version)), server.name)
+            for client, server, version in product(self.clients, servers or self.shared_servers, VERSIONS)
+        ]
+        use_all(kept)
+        return kept
+
+    @property
+    def shared_servers(self) -> list[Place]:
+        """Return the servers that both load balancers reach."""
+        return [server for server in self.servers if server.kind != "container"]
+
     # The machines
 
     def build(self) -> None:
@@ -160,10 +175,8 @@ class Site:
             for name in ("switch", "client", "node-0", *self.machines, *guests):
                 links = json.loads(self.sh(self.namespace(name), "ip -json link"))[1:]
                 links.sort(key=lambda link: "master" not in link)
-                self.sh(
-                    self.namespace(name),
-                    "\n".join(f"ip link set {link['ifname']} mtu {self.setup.mtu}" for link in links),
-                )
+                lines = (f"ip link set {link['ifname']} mtu {self.setup.mtu}" for link in links)
+                self.sh(self.namespace(name), "\n".join(lines))
 
     def _add_bridge(self, number: int, machine: str) -> None:
         """Move a machine's addresses to a bridge, and put a guest on that."""
@@ -312,12 +325,7 @@ api.socket = "{state}.sock"
         for machine in self.machines:
             self.lab.stop(machine)
         for machine in self.machines:
-            run(
-                self.lab,
-                machine,
-                f"{sys.executable} -m gale.cli.lb --detach --config",
-                str(self.lab.store.config(machine)),
-            )
+            Faults(self.lab).detach(machine)
 
 
 @contextmanager

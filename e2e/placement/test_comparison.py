@@ -3,9 +3,18 @@
 import pytest
 
 from e2e.placement.comparison import Case, compare
-from e2e.placement.setups import SETUPS
-from e2e.placement.site import running_site
+from e2e.placement.site import Setup, running_site
 from tests.support.labs import lab_prefix
+
+SETUPS = {
+    "docker": Setup("docker", routed=True, macvlan=True),
+    "docker-two-networks": Setup("docker", one_arm=False, hook="xdp", routed=True),
+    "docker-alone": Setup("docker", floating=False, macvlan=True),
+    "podman": Setup("podman"),
+    "jumbo": Setup(mtu=9_000),
+    "proxmox": Setup(bridge=True),
+    "proxmox-jumbo": Setup(bridge=True, mtu=9_000),
+}
 
 
 def is_impossible(case: Case) -> bool:
@@ -20,4 +29,4 @@ def test_gale_serves_what_a_proxy_serves(name: str) -> None:
     with running_site(SETUPS[name], lab_prefix("gale-places")) as site:
         comparison = compare(site)
     assert [case for case, works in comparison.proxies.items() if works == is_impossible(case)] == []
-    assert comparison.faults() == [], comparison.table()
+    assert comparison.faults() == []

@@ -12,11 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from e2e.placement.endpoints import SILENCE_S, Server, enter, exchange, open_socket, transfer
+from e2e.placement.endpoints import SILENCE_S, Server, exchange, open_socket, transfer, use_all
 from e2e.placement.site import PUBLISHED_PORT, VERSIONS, Place, Setup, Site, running_site
 from gale.core.machine.local_networks import ALIASES
 from gale.dataplane.flows.inherited import SETTLED_S
 from gale.dataplane.hairpin.local_networks import CONTAINER_INTERFACES_MAX
+from gale_lab import netns
 from gale_lab.faults import Faults
 from tests.support.ctl import Ctl
 from tests.support.labs import lab_prefix
@@ -41,28 +42,7 @@ def site() -> Iterator[Site]:
 def start(site: Site) -> None:
     site.start_gale()
     site.holder()
-    site.await_members(shared_servers(site))
-
-
-def shared_servers(site: Site) -> list[Place]:
-    """Return the servers that both load balancers reach."""
-    return [server for server in site.servers if server.kind != "container"]
-
-
-def open_all(site: Site, stack: ExitStack) -> list[tuple[socket.socket, str]]:
-    """Connect each client to each server in both IP versions."""
-    paths = product(site.clients, shared_servers(site), VERSIONS)
-    kept = [
-        (stack.enter_context(site.connect(client.namespace, server, version)), server.name)
-        for client, server, version in paths
-    ]
-    use_all(kept)
-    return kept
-
-
-def use_all(kept: list[tuple[socket.socket, str]], size: int = 5_000) -> None:
-    for connection, server in kept:
-        transfer(connection, server, size)
+    site.await_members(site.shared_servers)
 
 
 def await_served(site: Site, client: Path, server: Place) -> None:
@@ -78,19 +58,10 @@ def await_served(site: Site, client: Path, server: Place) -> None:
     until(failure, within_s=10, pause_s=0.1)
 
 
-def await_no_connections(site: Site) -> None:
-    def still_open() -> str | None:
-        return str(
-            {place.name: len(server.connections) for place, server in site.servers.items() if server.connections}
-        )
-
-    until(lambda: None if still_open() == "{}" else still_open(), within_s=10, pause_s=0.1)
-
-
 def test_only_a_published_port_sees_an_alias(site: Site) -> None:
     with ExitStack() as stack:
-        open_all(site, stack)
-    for place in shared_servers(site):
+        site.open_all(stack)
+    for place in site.shared_servers:
         peers = site.servers[place].peers
         if place.kind == "published port":
             assert [ip_address(peer) in ALIASES[ip_address(peer).version] for peer in peers] == [True, True]
@@ -140,7 +111,7 @@ def test_a_firewall_that_blocks_the_aliases_is_named_before_a_client_tries(site:
     finally:
         site.sh(site.namespace(machine), f"iptables -D {rule}")
     until(lambda: problems() if "DOCKER-USER" in problems() else None, 10, 0.5)
-    site.await_members(shared_servers(site))
+    site.await_members(site.shared_servers)
 
 
 def test_a_program_of_the_host_cannot_join_the_flow_of_a_container(site: Site) -> None:
@@ -161,7 +132,7 @@ def test_a_program_of_the_host_cannot_join_the_flow_of_a_container(site: Site) -
 
 def test_a_client_may_use_the_port_of_a_service_as_its_own(site: Site) -> None:
     """The flow then has that port at the floating address too, where the service's own replies come from."""
-    for server, port in zip(shared_servers(site), site.ports.values(), strict=False):
+    for server, port in zip(site.shared_servers, site.ports.values(), strict=False):
         with site.connect(site.client("another machine"), server, source_port=port) as connection:
             transfer(connection, server.name)
 
@@ -176,26 +147,25 @@ def test_containers_open_more_connections_than_there_are_ports(site: Site) -> No
         use_all(idle, 10)
 
         def request_often() -> None:
-            enter(client)
             for _ in range(10_000):
                 with socket.create_connection((site.addresses[0], site.ports[server]), SILENCE_S) as connection:
                     transfer(connection, server.name, 10)
 
         with ThreadPoolExecutor(4) as threads:
-            for requests in [threads.submit(request_often) for _ in range(4)]:
+            for requests in [threads.submit(netns.inside, str(client), request_often) for _ in range(4)]:
                 requests.result()
         use_all(idle, 10)
 
 
 @pytest.mark.parametrize("keys", ["syn_cookies=off", "syn_cookies=always", "proxy_protocol=true"])
 def test_connections_survive_restarts_and_moves_and_are_reset_at_both_ends(site: Site, keys: str) -> None:
-    ctl, servers = Ctl.of(site.lab), shared_servers(site)
+    ctl, servers = Ctl.of(site.lab), site.shared_servers
     for server in servers:
         ctl("service change --yes", server.name, "protocols=tcp" if "proxy" in keys else keys, keys)
     site.restart_gale()
     site.await_members(servers)
     with ExitStack() as stack:
-        kept = open_all(site, stack)
+        kept = site.open_all(stack)
         with ThreadPoolExecutor(1) as thread:
             restart = thread.submit(site.restart_gale)
             while not restart.done():
@@ -206,7 +176,7 @@ def test_connections_survive_restarts_and_moves_and_are_reset_at_both_ends(site:
         time.sleep(SETTLED_S + 5)
         use_all(kept)
         ctl("flows kill --all")
-        await_no_connections(site)
+        until(lambda: next((place.name for place, server in site.servers.items() if server.connections), None), 10, 0.1)
         for connection, _ in kept:
             connection.settimeout(WAIT_S)
             with pytest.raises(ConnectionResetError):
@@ -221,11 +191,11 @@ def test_connections_survive_the_death_of_the_holder() -> None:
         dead = site.holder()
         site.clients = [client for client in site.clients if client.machine != dead]
         site.servers = {place: server for place, server in site.servers.items() if place.machine != dead}
-        kept = open_all(site, stack)
+        kept = site.open_all(stack)
         Faults(site.lab).power_off(dead)
         use_all(kept)
         time.sleep(SETTLED_S + 5)
-        use_all(kept + open_all(site, stack))
+        use_all(kept + site.open_all(stack))
 
 
 def test_docker_restarts_and_a_program_takes_its_port_and_gale_leaves_nothing_behind() -> None:

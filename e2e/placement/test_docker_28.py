@@ -1,13 +1,13 @@
 """Follows the manual's advice for containers' own addresses with the Docker of Debian testing."""
 
-from itertools import product
+from contextlib import ExitStack
 
 import pytest
 
 from e2e.containers.base import ROOT, make_minimal
 from e2e.containers.doc_commands import blocks
-from e2e.placement.endpoints import connect, transfer
-from e2e.placement.site import OWN_PORT, VERSIONS, Place, Setup, running_site
+from e2e.placement.endpoints import TRANSFER, connect, use_all
+from e2e.placement.site import OWN_PORT, Place, Setup, running_site
 from tests.support.labs import lab_prefix
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
@@ -36,7 +36,6 @@ def test_both_load_balancers_serve_a_container_at_its_own_address() -> None:
         site.await_members(servers)
         for _ in site.machines:
             site.move()
-            for client, server, version in product(site.clients, servers, VERSIONS):
-                with site.connect(client.namespace, server, version) as connection:
-                    transfer(connection, server.name)
+            with ExitStack() as stack:
+                use_all(site.open_all(stack, servers), TRANSFER)
         assert "#a-containers-own-address" in site.lab.log(host)

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from e2e.placement.comparison import try_all
-from e2e.placement.endpoints import SILENCE_S, transfer
-from e2e.placement.site import BRIDGE, VERSIONS, Setup, Site, running_site
+from e2e.placement.endpoints import SILENCE_S, use_all
+from e2e.placement.site import BRIDGE, Setup, Site, running_site
 from tests.support.labs import lab_prefix
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
@@ -60,15 +60,11 @@ def test_reloads_of_the_network_harm_no_connection(ifupdown2: Path) -> None:
         site.start_gale()
         holder = site.holder()
         site.await_members(list(site.servers))
-        kept = [
-            (stack.enter_context(site.connect(client.namespace, server, version)), server.name)
-            for client, server, version in product(site.clients, site.servers, VERSIONS)
-        ]
+        kept = site.open_all(stack)
         for change, machine in product((1, 2), site.machines):
             ifreload(site, machine, ifupdown2, change)
             assert f"10.77.7{change}.1" in site.sh(site.namespace(machine), "ip address show vmbr1")
-            for connection, server in kept:
-                transfer(connection, server, 5_000)
+            use_all(kept)
         assert [case for case, works in try_all(site, holder, SILENCE_S).items() if not works] == []
         assert site.holder() == holder
         assert "was not there" in site.lab.log(holder), (
