@@ -10,15 +10,19 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
-
-from e2e.kernel.initramfs import archive
 
 LAB_MODULES = "virtio_pci", "overlay", "veth", "bridge", "sch_ingress", "cls_bpf"
 MODULES = *LAB_MODULES, "wireguard", "tun", "nft_chain_nat", "nft_masq", "cls_u32", "act_mirred", "8021q"
 STEADY = ("-accel", "tcg,thread=single", "-icount", "shift=0", "-smp", "1")
+ONE_PLAIN_PROCESSOR = ("-smp", "1", "-cpu", "qemu64", "-nic", "none")
+"""With several processors, a kernel that patches its own code occasionally panics.
+
+This one has few features, which qemu emulates so much faster that loading a program takes less than half the time.
+"""
 VIRTIOFSD = "/usr/lib/qemu/virtiofsd"
 MOUNT_9P = "-t 9p -o ro,trans=virtio,cache=loose,msize=512000"
 MEMORY = "3G"
@@ -110,7 +114,14 @@ def make_initramfs(kernel: Path, command: str, more: Iterable[str] = (), machine
     files["busybox"] = (machine.root / "bin/busybox").read_bytes()
     files["bin/sh"] = files["busybox"]
     files["init"] = init.encode()
-    return archive(["bin", "dev", "machine", "memory", "modules", "proc", "root"], files)
+    with tempfile.TemporaryDirectory() as root:
+        for folder in ("bin", "dev", "machine", "memory", "modules", "proc", "root"):
+            Path(root, folder).mkdir()
+        for name, content in files.items():
+            Path(root, name).write_bytes(content)
+            Path(root, name).chmod(0o755)
+        pack = "find * | busybox cpio -o -H newc"
+        return subprocess.run(pack, shell=True, cwd=root, check=True, capture_output=True).stdout
 
 
 def share(root: str, at: Path) -> "subprocess.Popen[bytes]":
@@ -137,15 +148,9 @@ exec chroot "$root" "$@"
 """
 
 
-def qemu(debian: Path | None = None, folders: Sequence[Path] = (), machine: Machine = PC) -> list[str]:
-    """Return the command that starts the host's qemu, or the qemu of the Debian tree in `debian`.
-
-    In the second case, `folders` are mounted into that tree.
-    """
-    program = [f"qemu-system-{machine.architecture}"]
-    if debian is None:
-        return program
-    return ["unshare", "--mount", "sh", "-ec", CHROOT_SCRIPT, "sh", str(debian), " ".join(map(str, folders)), *program]
+def in_tree(debian: Path, *folders: Path | str) -> list[str]:
+    """Return the beginning of a command that runs in another Debian's tree, with these folders mounted into it."""
+    return ["unshare", "--mount", "sh", "-ec", CHROOT_SCRIPT, "sh", str(debian), " ".join(map(str, folders))]
 
 
 def modules_of(kernel: Path) -> Path:
@@ -153,55 +158,64 @@ def modules_of(kernel: Path) -> Path:
     return next(folder for name in ("usr/lib", "lib") for folder in (kernel / name).glob("modules/*"))
 
 
-def boot(
+@contextmanager
+def booted(
     kernel: Path,
-    initramfs: Path,
-    at: Path,
+    script: str,
     *,
+    modules: Iterable[str] = (),
     debian: Path | None = None,
     options: Sequence[str] = (),
     descriptors: Sequence[int] = (),
     interactive: bool = False,
     steady: bool = False,
     machine: Machine = PC,
-) -> "subprocess.Popen[str]":
-    """Start qemu with a kernel and an initramfs. `at` is the socket of virtiofsd.
+) -> Iterator["subprocess.Popen[str]"]:
+    """Start a guest that loads these further modules and runs a shell script. It is killed after the block.
 
+    - `debian` is a tree of another Debian, whose qemu is then used.
     - `options` are further options for qemu, and `descriptors` are open files that they refer to.
     - With `interactive`, the guest reads its console from a pipe, and Ctrl-C does not reach qemu.
     - With `steady`, the guest has one processor that runs a billion instructions per second of the guest's clock,
       however busy the host is.
     """
     (image,) = (kernel / "boot").glob("vmlinuz-*")
-    sharing = [
-        "-object", f"memory-backend-memfd,id=memory,share=on,size={MEMORY}", "-numa", "node,memdev=memory",
-        "-chardev", f"socket,id=machine,path={at}", "-device", "vhost-user-fs-pci,chardev=machine,tag=machine",
-    ]  # fmt: skip
-    if machine.rootless:
-        export = f"local,path={machine.root},mount_tag=machine,security_model=none,readonly=on,multidevs=remap"
-        sharing = ["-virtfs", export]
-    command = [
-        *qemu(debian, (kernel / "boot", at.parent), machine), "-machine", machine.board, "-cpu", machine.cpu,
-        *(STEADY if steady else ("-accel", "tcg,thread=multi", "-smp", str(os.cpu_count()))),
-        "-m", MEMORY, *sharing,
-        "-kernel", str(image), "-initrd", str(initramfs), "-append", machine.kernel_options,
-        "-display", "none", "-serial", "stdio", "-monitor", "none", "-no-reboot", *options,
-    ]  # fmt: skip
-    output = subprocess.PIPE if interactive else subprocess.DEVNULL
-    return subprocess.Popen(
-        command,
-        stdin=output,
-        stdout=subprocess.PIPE,
-        text=True,
-        errors="replace",
-        pass_fds=descriptors,
-        start_new_session=interactive,
-    )
+    with tempfile.TemporaryDirectory() as work, ExitStack() as stack:
+        initramfs, at = Path(work, "initramfs"), Path(work, "socket")
+        initramfs.write_bytes(make_initramfs(kernel, script, modules, machine))
+        if machine.rootless:
+            export = f"local,path={machine.root},mount_tag=machine,security_model=none,readonly=on,multidevs=remap"
+            sharing = ["-virtfs", export]
+        else:
+            stack.callback(stack.enter_context(share(str(machine.root), at)).kill)
+            sharing = [
+                "-object", f"memory-backend-memfd,id=memory,share=on,size={MEMORY}", "-numa", "node,memdev=memory",
+                "-chardev", f"socket,id=machine,path={at}", "-device", "vhost-user-fs-pci,chardev=machine,tag=machine",
+            ]  # fmt: skip
+        command = [
+            *(in_tree(debian, image.parent, work) if debian else ()),
+            f"qemu-system-{machine.architecture}", "-machine", machine.board, "-cpu", machine.cpu,
+            *(STEADY if steady else ("-accel", "tcg,thread=multi", "-smp", str(os.cpu_count()))),
+            "-m", MEMORY, *sharing,
+            "-kernel", str(image), "-initrd", str(initramfs), "-append", machine.kernel_options,
+            "-display", "none", "-serial", "stdio", "-monitor", "none", "-no-reboot", *options,
+        ]  # fmt: skip
+        guest = subprocess.Popen(
+            command,
+            stdin=subprocess.PIPE if interactive else subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            text=True,
+            errors="replace",
+            pass_fds=descriptors,
+            start_new_session=interactive,
+        )
+        stack.callback(guest.wait)
+        stack.callback(guest.kill)
+        yield guest
 
 
-def _show(line: str) -> None:
-    sys.stdout.write(line + "\n")
-    sys.stdout.flush()
+def report(text: str) -> None:
+    print(text, flush=True)  # noqa: T201
 
 
 def run(
@@ -212,32 +226,24 @@ def run(
     steady: bool = False,
     machine: Machine = PC,
     options: Sequence[str] = (),
-    show: Callable[[str], None] = _show,
+    show: Callable[[str], None] = report,
 ) -> int:
     """Run a command in a guest, pass each console line to `show`, and return the command's exit code.
 
     The guest mounts the machine's root, by default the host's, read-only and with an overlay in memory. Nothing
-    that it writes is kept. `steady` and `options` are passed on to `boot`.
+    that it writes is kept. `steady` and `options` are passed on to `booted`.
     """
     code = 1
-    with tempfile.TemporaryDirectory() as directory:
-        initramfs, at = Path(directory) / "initramfs", Path(directory) / "socket"
-        initramfs.write_bytes(make_initramfs(kernel, command, machine=machine))
-        sharing = [] if machine.rootless else [share(str(machine.root), at)]
-        guest = boot(kernel, initramfs, at, steady=steady, machine=machine, options=options)
+    with booted(kernel, command, steady=steady, machine=machine, options=options) as guest:
         ending = threading.Timer(seconds, guest.kill)
         ending.start()
         try:
-            assert guest.stdout is not None
             for line in guest.stdout:
                 show(line.rstrip("\r\n"))
                 if line.startswith(ENDED):
                     code = int(line.removeprefix(ENDED))
         finally:
             ending.cancel()
-            for process in (*sharing, guest):
-                process.kill()
-                process.wait()
     return code
 
 
@@ -249,10 +255,9 @@ def in_this_folder(command: Sequence[str]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description="run a command on another kernel")
     parser.add_argument("--kernel", type=Path, required=True)
-    parser.add_argument("--seconds", type=float, default=1800)
     parser.add_argument("command", nargs="+")
     options = parser.parse_args()
-    sys.exit(run(options.kernel, in_this_folder(options.command), options.seconds))
+    sys.exit(run(options.kernel, in_this_folder(options.command), seconds=1800))
 
 
 if __name__ == "__main__":

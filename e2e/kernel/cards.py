@@ -1,7 +1,7 @@
 """Describes the NICs and stacked interfaces that gale is tested on, and the expected results. It does no I/O."""
 
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 SERVICES = ("l4", "l2", "l3", "floating", "cookies")
@@ -176,22 +176,6 @@ def cases() -> tuple[Case, ...]:
     return (*same, Case(E1000, None), *mixed, *layered, *bonded, generic)
 
 
-def chosen(names: Iterable[str], devices: Iterable[str]) -> tuple[Case, ...]:
-    """Return the named cases, or all if none is named, leaving out those whose devices qemu lacks.
-
-    Raises ValueError for an unknown name.
-    """
-    wanted, by_name = set(names), {case.name: case for case in cases()}
-    if unknown := wanted - by_name.keys():
-        raise ValueError(f"no case {', '.join(sorted(unknown))}; there are {', '.join(by_name)}")
-    possible = set(devices)
-    return tuple(
-        case
-        for name, case in by_name.items()
-        if (not wanted or name in wanted) and all(card.device in possible for card in case.cards)
-    )
-
-
 def required_cards(chosen: Iterable[Case]) -> tuple[tuple[Card, str], ...]:
     """Return the NICs that a guest needs for these cases, each with the side that it is connected to."""
     cards = [
@@ -301,23 +285,6 @@ class Row:
         public = f"{self.case.interface('public')} {self.case.expected(self.linux)}"
         return self.answered == REQUESTS and public in self.attachment and not self.fault
 
-
-def table(rows: Sequence[Row]) -> str:
-    """Format the results as a table with aligned columns."""
-    head = ("card", "kernel", "service", "hooks", "answered", "")
-    lines = [
-        (
-            row.case.name,
-            ".".join(map(str, row.linux)),
-            row.service,
-            row.attachment or "-",
-            f"{row.answered} of {REQUESTS}",
-            "" if row.passed else f"WRONG {row.fault}",
-        )
-        for row in rows
-    ]
-    widths = [max(len(line[column]) for line in (head, *lines)) for column in range(len(head))]
-    return "".join(
-        "  ".join(word.ljust(width) for word, width in zip(line, widths, strict=True)).rstrip() + "\n"
-        for line in (head, *lines)
-    )
+    def __str__(self) -> str:
+        result = f"{self.answered} of {REQUESTS} answered; {self.attachment}; {self.fault}".rstrip("; ")
+        return f"{'passed' if self.passed else 'WRONG '}  {self.case.name} {self.service}: {result}"

@@ -13,7 +13,6 @@ from gale.dataplane.programs.trial import trial_settings
 
 WITHIN_S = 900
 _SEPARATOR = "the next case"
-_QEMU = "-smp", "1", "-cpu", "qemu64", "-nic", "none"  # verifier.py explains these options.
 
 
 class Case(NamedTuple):
@@ -53,7 +52,9 @@ def faults(kernel: Path, cases: Sequence[Case]) -> Iterator[str]:
     check = shlex.join([sys.executable, "-m", "gale.cli.lb", "--check", "--config", "/run/missing.toml"])
     script = "; ".join(f"echo {_SEPARATOR}; {case.change} && {check}" for case in cases)
     console: list[str] = []
-    vm.run(kernel, vm.in_this_folder(["sh", "-c", script]), WITHIN_S, options=_QEMU, show=console.append)
+    vm.run(
+        kernel, vm.in_this_folder(["sh", "-c", script]), WITHIN_S, options=vm.ONE_PLAIN_PROCESSOR, show=console.append
+    )
     sys.stdout.write("\n".join([*console, ""]))
     outputs = "\n".join(console).split(_SEPARATOR)[1:]
     if len(outputs) != len(cases):

@@ -14,30 +14,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from e2e.kernel import __main__ as vm
-from e2e.kernel.cards import (
-    BOND,
-    CLIENTS,
-    GALE,
-    PORT,
-    PRIVATE,
-    REQUESTS,
-    Case,
-    Row,
-    Version,
-    address,
-    bond_setup,
-    card_name,
-    cases,
-    chosen,
-    configuration,
-    required_cards,
-    setup,
-    table,
-    teardown,
-)
+from e2e.kernel import cards
+from e2e.kernel.__main__ import report
+from e2e.kernel.cards import BOND, CLIENTS, GALE, PORT, PRIVATE, REQUESTS, Case, Row, Version
 from e2e.kernel.fork_server import PID_FILE
-from e2e.kernel.guest import Guest
+from e2e.kernel.guest import Guest, guest_in
 from e2e.kernel.guest_network import CLIENT_NAMES, GuestNetwork
+from gale_lab import processes
+from tests.support.timeouts import WAIT_S
 
 HERE = Path.cwd()
 WAIT_FOR_EXIT = f"while kill -0 $(cat {PID_FILE}); do sleep 0.5; done\n"
@@ -54,34 +38,24 @@ def main() -> None:
     parser.add_argument("--keep", type=Path)
     parser.add_argument("--list", action="store_true", help="only name the cases")
     parser.add_argument("name", nargs="*")
-    options = parser.parse_args()
+    options, known = parser.parse_args(), {case.name: case for case in cards.cases()}
     if options.list:
-        sys.stdout.write("".join(f"{case.name}\n" for case in cases()))
+        report("\n".join(known))
         return
-    if options.kernel is None:
-        parser.error("--kernel is missing")
-    try:
-        wanted = chosen(options.name, devices_of(options.debian))
-    except ValueError as error:
-        parser.error(str(error))
+    if not options.kernel or not options.debian or not known.keys() >= set(options.name):
+        parser.error(f"give --kernel, --debian, and any of these cases: {', '.join(known)}")
+    wanted = [case for name, case in known.items() if name in (options.name or known)]
     rows: list[Row] = []
-    try:
-        with tempfile.TemporaryDirectory(prefix="gale-cards-") as directory:
-            for processors in sorted({case.public.processors for case in wanted}):
-                work = (options.keep or Path(directory)) / f"guest-{processors}"
-                work.mkdir(parents=True, exist_ok=True)
-                together = tuple(case for case in wanted if case.public.processors == processors)
-                for row in run_cases(options.kernel, options.debian, work, together):
-                    rows.append(row)  # Keep the results so far, even if the run is interrupted.
-    finally:
-        report("\n" + table(rows))
-    sys.exit(0 if all(row.passed for row in rows) else 1)
-
-
-def devices_of(debian: Path | None) -> list[str]:
-    """Return the names of the devices that qemu can emulate."""
-    help_text = subprocess.run([*vm.qemu(debian), "-device", "help"], check=True, capture_output=True, text=True)
-    return re.findall(r'^name "([^"]+)"', help_text.stdout, re.MULTILINE)
+    with tempfile.TemporaryDirectory(prefix="gale-cards-") as directory:
+        for processors in sorted({case.public.processors for case in wanted}):
+            work = (options.keep or Path(directory)) / f"guest-{processors}"
+            work.mkdir(parents=True, exist_ok=True)
+            together = tuple(case for case in wanted if case.public.processors == processors)
+            for row in run_cases(options.kernel, options.debian, work, together):
+                report(str(row))
+                rows.append(row)
+    if wrong := [str(row) for row in rows if not row.passed]:
+        sys.exit("\n".join([f"On {options.kernel.name}:", *wrong]))
 
 
 def linux(kernel: Path) -> Version:
@@ -90,19 +64,18 @@ def linux(kernel: Path) -> Version:
     return int(first), int(second)
 
 
-def run_cases(kernel: Path, debian: Path | None, work: Path, wanted: tuple[Case, ...]) -> Iterator[Row]:
+def run_cases(kernel: Path, debian: Path, work: Path, wanted: tuple[Case, ...]) -> Iterator[Row]:
     """Boot one guest with the NICs of all cases, and run gale-lb there with each case in turn.
 
     The clients and the node run in network namespaces on the host.
     """
-    needed, version = required_cards(wanted), linux(kernel)
+    needed, version = cards.required_cards(wanted), linux(kernel)
     write_files(work, wanted)
     compile_for(work)
     network = GuestNetwork(f"cards-{os.getpid()}", needed)
     try:
         network.build()
-        guest = Guest(kernel, debian, work, needed, network.descriptors)
-        try:
+        with guest_in(network, kernel, debian, work / "console.log") as guest:
             guest.run(
                 f"mkfifo /run/starts; cd {HERE}; PYTHONPATH={HERE} PYTHONPYCACHEPREFIX={work}/bytecode"
                 f" {sys.executable} -m e2e.kernel.fork_server <>/run/starts &"
@@ -110,8 +83,6 @@ def run_cases(kernel: Path, debian: Path | None, work: Path, wanted: tuple[Case,
             for number, case in enumerate(wanted):
                 yield from try_case(guest, network, work, number, case, version)
                 guest.run(f"sh -x {work}/{number}-end.sh")
-        finally:
-            guest.close()
     finally:
         network.remove()
 
@@ -123,12 +94,12 @@ def write_files(work: Path, wanted: tuple[Case, ...]) -> None:
         f'[load_balancer]\naddresses = [{{ ip = "{PRIVATE}.{GALE}" }}]\n[node]\nname = "node"\ndrain_timeout = "0s"\n'
     )
     for number, case in enumerate(wanted):
-        (work / f"{number}.toml").write_text(configuration(case, f"/run/gale-state-{number}"))
+        (work / f"{number}.toml").write_text(cards.configuration(case, f"/run/gale-state-{number}"))
         start, detach = (start_gale_lb(f"--config {work}/{number}.toml{more}") for more in ("", " --detach"))
-        (work / f"{number}-begin.sh").write_text(setup(case) + start)
+        (work / f"{number}-begin.sh").write_text(cards.setup(case) + start)
         stop = f"kill $(cat {PID_FILE})\n{WAIT_FOR_EXIT}"
         (work / f"{number}-restart.sh").write_text(stop + start)
-        (work / f"{number}-end.sh").write_text(f"{stop}{detach}{WAIT_FOR_EXIT}{teardown(case)}")
+        (work / f"{number}-end.sh").write_text(f"{stop}{detach}{WAIT_FOR_EXIT}{cards.teardown(case)}")
 
 
 def start_gale_lb(arguments: str) -> str:
@@ -146,7 +117,6 @@ def compile_for(work: Path) -> None:
 
 def try_case(guest: Guest, network: GuestNetwork, work: Path, number: int, case: Case, linux: Version) -> Iterator[Row]:
     """Run one case, and yield a row for each service at each of its stages."""
-    began = time.monotonic()
     network.configure(case)
     guest.run(f"sh -x {work}/{number}-begin.sh", ROUTES_WITHIN_S)
     with node(network, work):
@@ -154,7 +124,7 @@ def try_case(guest: Guest, network: GuestNetwork, work: Path, number: int, case:
         for stage, fault in stages(guest, network, f"{work}/{number}", case, linux) if attachment else [("", "")]:
             serves = bool(attachment) and wait_for_node(network, case)
             answered = {
-                name: send_requests(network, work, address(case, name)) if serves else 0 for name in case.services
+                name: send_requests(network, work, cards.address(case, name)) if serves else 0 for name in case.services
             }
             troubles = re.findall(r'^gale_trouble{part="(.*)"} 1', fetch(network, "metrics"), re.MULTILINE)
             if case.needs_replies_in_xdp(linux) and REPLIES_IN_XDP not in attachment:
@@ -162,20 +132,19 @@ def try_case(guest: Guest, network: GuestNetwork, work: Path, number: int, case:
             fault = ", ".join(filter(None, [fault, *troubles] if serves else ["no node is routed to"]))
             for name, count in answered.items():
                 yield Row(case, linux, f"{stage} {name}".strip(), attachment, count, fault)
-            report(f"{case.name} {stage}: after {time.monotonic() - began:.0f} s, {answered}; {attachment}; {fault}")
             if serves and min(answered.values()) < REQUESTS:
-                report(counters(network))
+                report(ctl(network, "counters"))
 
 
 def stages(guest: Guest, network: GuestNetwork, files: str, case: Case, linux: Version) -> Iterator[tuple[str, str]]:
     """Bring a running case into each state in which it is tested. Yield that state's name, and any fault so far."""
     for mode in case.bonds:
         if mode != case.bonds[0]:
-            guest.run(bond_setup(case, mode))
+            guest.run(cards.bond_setup(case, mode))
             network.connect(case, mode)
         wanted = "Number of ports: 2" if mode == "802.3ad" else "MII Status: up"
         yield mode, "the bond is not up" if guest.run(wait_for_bond(wanted)) else ""
-        first, second = (card_name(*port) for port in case.ports)
+        first, second = (cards.card_name(*port) for port in case.ports)
         network.run("switch", f"ip link set {network.tap_of(case.ports[0])} down")
         failed = guest.run(f"ip link set {first} down; " + wait_for_bond("MII Status: down"))
         yield f"{mode} on {second}", "the port has not failed" if failed else ""
@@ -201,13 +170,12 @@ def node(network: GuestNetwork, work: Path) -> Iterator[None]:
     """Run a web server and gale-node in the node's namespace."""
     server = [sys.executable, "-m", "gale_lab.clients.server", "--name", "node", "--port", str(PORT)]
     agent = [sys.executable, "-m", "gale.cli.node", "--config", str(work / "node.toml")]
-    running = [network.start("node", command, work / "node.log") for command in (server, agent)]
+    running = [processes.spawn(network.namespace("node"), command, work / "node.log") for command in (server, agent)]
     try:
         yield
     finally:
         for process in reversed(running):
-            process.terminate()
-            process.wait()
+            processes.end([process], WAIT_S)
 
 
 def wait_for_node(network: GuestNetwork, case: Case) -> bool:
@@ -242,17 +210,8 @@ def attached(network: GuestNetwork) -> str:
     return ", ".join([*modes, REPLIES_IN_XDP] if "replies are forwarded in XDP" in balancer["hook_reason"] else modes)
 
 
-def counters(network: GuestNetwork) -> str:
-    return ctl(network, "counters")
-
-
 def ctl(network: GuestNetwork, query: str) -> str:
     return network.run("node", f"{sys.executable} -m gale.cli.ctl {query} --timeout 60 --server {PRIVATE}.{GALE}:5555")
-
-
-def report(text: str) -> None:
-    sys.stdout.write(text + "\n")
-    sys.stdout.flush()
 
 
 if __name__ == "__main__":

@@ -9,7 +9,6 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
 from e2e.kernel.cards import (
     AGGREGATED,
@@ -62,7 +61,7 @@ class GuestNetwork:
 
     def __init__(self, prefix: str, required_cards: Sequence[tuple[Card, str]]) -> None:
         self._prefix = prefix
-        self._ends = required_cards
+        self.cards = required_cards
         self.descriptors: list[int] = []
 
     def namespace(self, name: str) -> str:
@@ -75,8 +74,7 @@ class GuestNetwork:
                 name, "ip link set lo up; sysctl -qw net.ipv4.conf.all.rp_filter=0 net.ipv6.conf.all.disable_ipv6=1"
             )
         for side in ("public", "private"):
-            bridge = f"ip link add name {side} type bridge mcast_snooping 0; ip link set {side} up"
-            self.run("switch", bridge)
+            self.run("switch", f"ip link add name {side} type bridge mcast_snooping 0; ip link set {side} up")
         for port, (owner, side, own) in PORTS.items():
             other = f"netns {self.namespace(owner)}"
             self.run("switch", f"ip link add name {port} master {side} type veth peer name {port} {other}")
@@ -86,7 +84,7 @@ class GuestNetwork:
             self.run(owner, f"ip addr add {own}/24 dev {port}")
         for last in range(CLIENT, CLIENT + CLIENTS):
             self.run("node", f"ip route add {PUBLIC}.{last} via {PRIVATE}.{last}")
-        for number, (card, side) in enumerate(self._ends):
+        for number, (card, side) in enumerate(self.cards):
             self.descriptors += netns.inside(self.namespace("switch"), partial(tap, f"tap{number}", card.queues))
             self.run("switch", f"ethtool -K tap{number} tx off >/dev/null; ip link set tap{number} master {side} up")
         listening = partial(socket.socket, socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_LACP))
@@ -113,11 +111,7 @@ class GuestNetwork:
             self.run(name, "ip neigh flush all")
 
     def tap_of(self, end: tuple[Card, str]) -> str:
-        return f"tap{self._ends.index(end)}"
-
-    def start(self, name: str, command: Sequence[str], log: Path) -> "subprocess.Popen[bytes]":
-        with log.open("ab") as file:
-            return subprocess.Popen(["ip", "netns", "exec", self.namespace(name), *command], stdout=file, stderr=file)
+        return f"tap{self.cards.index(end)}"
 
     def run(self, name: str, script: str) -> str:
         """Run a shell script in a namespace, and return its output. Raises CalledProcessError if it fails."""

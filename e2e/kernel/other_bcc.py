@@ -12,15 +12,15 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 from e2e.containers.base import make_minimal
-from e2e.kernel.__main__ import CHROOT_SCRIPT
+from e2e.kernel.__main__ import in_tree
 from gale.linux.bpf import compiler, package_build, program_cache
 
 
 def main() -> None:
     codename, *sys.argv = sys.argv[1:]
-    debian = str(make_minimal(codename, "bcc", ("python3-bpfcc", "linux-libc-dev")))
-    folders = f"{Path.cwd()} /proc"  # A package's build identifies BCC by the libraries in /proc/self/maps.
-    inside = ["unshare", "--mount", "sh", "-ec", CHROOT_SCRIPT, "sh", debian, folders, "/usr/bin/python3", "-B"]
+    debian = make_minimal(codename, "bcc", ("python3-bpfcc", "linux-libc-dev"))
+    # A package's build identifies BCC by the libraries in /proc/self/maps.
+    inside = [*in_tree(debian, Path.cwd(), "/proc"), "/usr/bin/python3", "-B"]
     with tempfile.TemporaryDirectory() as folder:
         python = Path(folder, "python")
         python.write_text(f'#!/bin/sh\nexec {shlex.join(inside)} "$@"\n')

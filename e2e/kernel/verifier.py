@@ -26,11 +26,6 @@ from tests.packet.builds import NAMES, SETTINGS, bound, shipped_builds
 
 WITHIN_S = 3000
 _OTHER_PROCESSOR = "aarch64"
-_QEMU = "-smp", "1", "-cpu", "qemu64", "-nic", "none"
-"""The guest has one processor. With several, a kernel that patches its own code occasionally panics.
-
-That processor has few features, which qemu emulates so much faster that a load takes less than half the time.
-"""
 
 Result = tuple[str, str, int | str]
 """A Result has the build, the program, and either the verified instructions or the reason for a rejection."""
@@ -40,7 +35,7 @@ def on_kernel(kernel: Path, file: Path) -> list[Result]:
     """Load the pickled builds in `file` on another kernel. Exit with the console's last lines if the guest fails."""
     command = f"dmesg -n 1; {vm.in_this_folder([sys.executable, '-S', '-m', 'e2e.kernel.verifier_guest', str(file)])}"
     console: list[str] = []
-    if vm.run(kernel, command, WITHIN_S, options=_QEMU, show=console.append):
+    if vm.run(kernel, command, WITHIN_S, options=vm.ONE_PLAIN_PROCESSOR, show=console.append):
         sys.exit("\n".join([*console[-30:], f"{kernel.name}: the guest has failed"]))
     return [tuple(json.loads(line.partition(RESULT)[2])) for line in console if RESULT in line]
 

@@ -21,12 +21,11 @@ PYTEST = ["-m", "pytest", "-c", "/dev/null", "--rootdir", ".", "-W", "ignore", "
 def main() -> None:
     parser = argparse.ArgumentParser(description="gale's own WireGuard network on another kernel")
     parser.add_argument("--kernel", type=Path, required=True)
-    parser.add_argument("--seconds", type=float, default=3600)
     options, chosen = parser.parse_known_args()
     prepare()
     variables = ["env", f"{forks.WANTED}=yes", "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1"]
     command = vm.in_this_folder([*variables, sys.executable, *PYTEST, *(chosen or TESTS)])
-    sys.exit(vm.run(options.kernel, command, options.seconds, steady=True))
+    sys.exit(vm.run(options.kernel, command, seconds=3600, steady=True))
 
 
 def prepare() -> None:
