@@ -22,6 +22,7 @@ from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.store import LabRecord
 from gale_lab.topology import Instance, InstanceRole, Topology
+from tests.support.connections import web_page
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
@@ -152,9 +153,14 @@ class Cluster(ControlPlane):
 
     def get_page(self, lb: str, path: str, port: int = 5558) -> str:
         """Fetch a path from the HTTP server of gale-kubernetes on a load balancer, and return the body."""
-        with self.connect("127.0.0.1", port, machine=lb) as connection:
-            connection.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
-            return b"".join(iter(lambda: connection.recv(1 << 16), b"")).decode().partition("\r\n\r\n")[2].strip()
+        return web_page(self.lab, lb, path, port).strip()
+
+    def check(self, config: str, is_valid: bool) -> str:
+        """Return what `gale-kubernetes --check` says about a file."""
+        return self.sh(LBS[0], f"{'' if is_valid else '!'} {shlex.join(PROGRAM)} --check --config {config} 2>&1")
+
+    def controller_logs(self) -> list[str]:
+        return [self.lab.store.log(f"{lb}-kubernetes").read_text() for lb in LBS]
 
     def wait_synced(self) -> None:
         healthy = ["standing by", "standing by", "writing"]

@@ -29,6 +29,8 @@ API_SERVER = f"""kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise
     --client-ca-file ca.crt --authorization-mode RBAC --disable-admission-plugins ServiceAccount
     --service-account-issuer lab --service-account-key-file api.crt
     --service-account-signing-key-file api.key"""
+POD = [sys.executable, "-I", str(Path(__file__).with_name("pod.py"))]
+ADMIN = {"client-certificate": "../admin.crt", "client-key": "../admin.key"}
 Json = dict[str, Any]
 
 
@@ -36,6 +38,12 @@ def not_installed() -> str:
     if not find_spec("lightkube"):
         return "needs lightkube: scripts/install --dev"
     return "" if (BIN / "kube-apiserver").exists() else "needs Kubernetes: scripts/install-kubernetes-lab"
+
+
+def kubeconfig(cluster: Json, user: Json) -> str:
+    parts = {"cluster": cluster, "user": user, "context": {"cluster": "lab", "user": "lab"}}
+    lists = {f"{kind}s": [{"name": "lab", kind: part}] for kind, part in parts.items()}
+    return json.dumps({"current-context": "lab", **lists})
 
 
 class ControlPlane:
@@ -84,13 +92,7 @@ class ControlPlane:
             {signed} -subj /O=system:masters/CN=admin -keyout admin.key -out admin.crt
             mkdir .kube"""
         self.sh(CONTROL, script)
-        parts = {
-            "cluster": {"server": f"https://{API[0]}:6443", "certificate-authority": "../ca.crt"},
-            "user": {"client-certificate": "../admin.crt", "client-key": "../admin.key"},
-            "context": {"cluster": "lab", "user": "lab"},
-        }
-        lists = {f"{kind}s": [{"name": "lab", kind: part}] for kind, part in parts.items()}
-        text = json.dumps({"current-context": "lab", **lists})
+        text = kubeconfig({"server": f"https://{API[0]}:6443", "certificate-authority": "../ca.crt"}, ADMIN)
         (self.folder / ".kube/config").write_text(text)
         (self.folder / ".kube/floating").write_text(text.replace(API[0], API_FLOATING))
         self._tls = ssl.create_default_context(cafile=self.folder / "ca.crt")
@@ -124,15 +126,12 @@ class ControlPlane:
         lines += [f"ip address add {at} dev eth0" for p in PODS for at in (f"10.244.{n}.{p}/24", f"fd44:{n}::{p}/64")]
         lines += [f"ip route add default via {gateway}" for gateway in (f"10.244.{n}.1", f"fd44:{n}::1")]
         self.sh(f"pods-{n}", "\n".join(lines))
-        self.start(f"pods-{n}", f"pods-{n}", [sys.executable, "-I", str(Path(__file__).with_name("pod.py")), str(n)])
+        self.start(f"pods-{n}", f"pods-{n}", [*POD, str(n)])
         self.add_node(f"node-{n}", f"10.77.2.10{n}", f"fd77:2::10{n}")
-        self.start_proxy(n)
+        self.start_proxy(f"node-{n}")
 
-    def start_proxy(self, n: int, *options: str) -> None:
-        """Start a node's kube-proxy, and kill the previous one if there is one."""
-        self.start_kube_proxy(f"node-{n}", *options)
-
-    def start_kube_proxy(self, machine: str, *options: str) -> None:
+    def start_proxy(self, machine: str, *options: str) -> None:
+        """Start a machine's kube-proxy, and kill the previous one if there is one."""
         self.kill(name := f"proxy-{machine.removeprefix('node-')}")
         # The zeros keep kube-proxy away from the machine's conntrack settings.
         proxy = f"""kube-proxy --kubeconfig .kube/config --hostname-override {machine} --proxy-mode nftables
@@ -187,14 +186,14 @@ class ControlPlane:
         self.call("POST", "services", {"metadata": {"name": name, "annotations": annotations}, "spec": spec})
 
     def addresses(self, name: str) -> list[str]:
-        return [
-            ingress["ip"]
-            for ingress in self.call("GET", f"services/{name}")["status"]["loadBalancer"].get("ingress", ())
-        ]
+        return [ingress["ip"] for ingress in self.status(name)["loadBalancer"].get("ingress", ())]
+
+    def status(self, name: str) -> Json:
+        return self.call("GET", f"services/{name}")["status"]
 
     def condition(self, name: str) -> str:
         """Return a Service's conditions as text, such as "True Served: served at 10.77.1.64"."""
-        conditions = self.call("GET", f"services/{name}")["status"].get("conditions", ())
+        conditions = self.status(name).get("conditions", ())
         return "".join("{status} {reason}: {message}".format(**condition) for condition in conditions)
 
     def events(self, name: str) -> list[str]:

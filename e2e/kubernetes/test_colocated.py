@@ -1,12 +1,9 @@
 """Tests load balancers that are Kubernetes nodes themselves, with the real kube-proxy and pods of their own."""
 
-import sys
-from pathlib import Path
-
 import pytest
 
 from e2e.kubernetes.cluster import LBS, Cluster, broken, running_cluster, wait_for
-from e2e.kubernetes.control_plane import NODES, not_installed
+from e2e.kubernetes.control_plane import NODES, POD, not_installed
 from tests.support.ctl import Ctl
 from tests.support.labs import lab_prefix
 
@@ -34,9 +31,9 @@ def make_node(cluster: Cluster, number: int) -> str:
         f"pod-{number}",
         f"ip link set eth0 up; ip address add {pod}/32 dev eth0; ip route add default via {gateway} dev eth0 onlink",
     )
-    cluster.start(f"pod-{number}", f"pod-{number}", [sys.executable, "-I", str(Path(__file__).with_name("pod.py")), lb])
+    cluster.start(f"pod-{number}", f"pod-{number}", [*POD, lb])
     cluster.add_node(lb, f"10.77.2.1{number}")
-    cluster.start_kube_proxy(lb)
+    cluster.start_proxy(lb)
     spec = {"nodeName": lb, "containers": [{"name": "a", "image": "a"}]}
     cluster.call("POST", "pods", {"metadata": {"name": f"own-{pod}", "labels": {"app": "own"}}, "spec": spec})
     cluster.set_ready("own", pod, True, phase="Running", podIP=pod, podIPs=[{"ip": pod}])

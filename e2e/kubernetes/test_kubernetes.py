@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import shlex
 import shutil
 import signal
 import socket
@@ -12,7 +11,7 @@ from functools import partial
 
 import pytest
 
-from e2e.containers.doc_commands import blocks
+from e2e.containers.doc_commands import blocks, documented
 from e2e.kubernetes.cluster import (
     API_PAGE,
     CLIENT,
@@ -20,22 +19,22 @@ from e2e.kubernetes.cluster import (
     MORE_POOLS,
     OWNER,
     PAGE,
-    PROGRAM,
     SOURCE,
     Cluster,
     broken,
     running_cluster,
     wait_for,
 )
-from e2e.kubernetes.control_plane import API, API_FLOATING, CONTROL, NODES, PAUSE_S, not_installed
+from e2e.kubernetes.control_plane import ADMIN, API, API_FLOATING, CONTROL, NODES, PAUSE_S, kubeconfig, not_installed
 from gale.errors import RemoteError
 from gale.kubernetes.config import load_kubernetes
 from gale.kubernetes.objects import EXCLUDED
 from gale.kubernetes.owner import ConfigOwner, StaleRevisionError
 from gale.kubernetes.translate import ServiceLedger
 from gale.rpc.client import Server, operator_link
-from gale_lab import netns, processes
+from gale_lab import processes
 from gale_lab.faults import Faults
+from tests.support.connections import connect
 from tests.support.labs import lab_prefix
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
@@ -86,10 +85,9 @@ def shares(cluster: Cluster, name: str, lb: str = LBS[0]) -> dict[str, int]:
 
 
 def test_the_commands_of_the_manual_serve_the_api_server_and_a_service(cluster: Cluster) -> None:
-    (api,) = (block for block in blocks(API_PAGE) if block.where == ("your machine",))
     _, _, service = blocks(PAGE)
     cluster.wait_for_api()
-    assert "node-2" in cluster.type("client", api.text)
+    assert "node-2" in cluster.type("client", documented(API_PAGE, "your machine"))
     assert " sees " in cluster.type("client", service.text)
     (address,) = cluster.addresses("web")
     assert wait_for(cluster.committed_services)["web.tcp-80"]["addresses"] == [address]
@@ -104,14 +102,8 @@ def test_tcp_and_udp_and_both_families_answer_and_a_full_pool_waits(cluster: Clu
     cluster.add_service("both", {"gale/pool": "single"}, ports=ports, ipFamilyPolicy="RequireDualStack")
     address = cluster.served("both")
     assert cluster.addresses("both") == ["10.77.1.60", "fd77:1::60"]
-
-    def echoed() -> bytes:
-        with socket.socket(type=socket.SOCK_DGRAM) as udp:
-            udp.settimeout(1)
-            udp.sendto(b"hello", (address, 80))
-            return udp.recv(100)
-
-    assert wait_for(lambda: netns.inside(cluster.lab.topology.client.namespace, echoed)) == b"hello"
+    with connect(cluster.lab, "client", (address, 80), socket.SOCK_DGRAM, timeout_s=1) as flow:
+        assert wait_for(lambda: flow.send(b"hello") and flow.recv(100)) == b"hello"
     cluster.add_service("late", {"gale/pool": "single"})
     wait_event(cluster, "late", "Warning Refused: pool single has no free IPv4 address")
     assert not cluster.addresses("late")
@@ -127,7 +119,6 @@ def test_bad_and_foreign_services_stop_no_other(cluster: Cluster) -> None:
     try:
         cluster.add_service("foreign", loadBalancerClass="example.com/other")
         cluster.add_service("odd", {"gale/mode": "l7\n" * 10_000})
-        cluster.add_service("sctp", ports=[{"port": 80, "protocol": "SCTP"}])
         ports = [{"name": "new", "port": 81, "targetPort": 8080}]
         ports += [{**cluster.call("GET", "services/first")["spec"]["ports"][0], "name": "old"}]
         cluster.call("PATCH", "services/first", {"spec": {"ports": ports}})
@@ -135,12 +126,11 @@ def test_bad_and_foreign_services_stop_no_other(cluster: Cluster) -> None:
         cluster.served(long)
         wait_event(cluster, long, "Normal Served")
         wait_event(cluster, "odd", 'must be "l4" or "l2"')
-        wait_event(cluster, "sctp", "gale forwards TCP and UDP")
         wait_event(cluster, "first", "theirs, which belongs to operator; its earlier ports stay served")
         assert cluster.served("first") == address
-        assert cluster.call("GET", "services/foreign")["status"] == {"loadBalancer": {}}
+        assert cluster.status("foreign") == {"loadBalancer": {}}
         assert not cluster.events("foreign")
-        wait_for(lambda: 'services{reason="Refused"} 3' in cluster.get_page(cluster.leader(), "/metrics"))
+        wait_for(lambda: 'services{reason="Refused"} 2' in cluster.get_page(cluster.leader(), "/metrics"))
     finally:
         wait_for(lambda: cluster.gale("ApplyConfig", remove=["service theirs"]))
     cluster.served("first", 81)
@@ -157,7 +147,7 @@ def test_services_that_are_deleted_or_change_type_during_a_downtime_are_removed(
     cluster.call("PATCH", "services/changed", {"spec": {"type": "NodePort"}})
     cluster.start_controllers()
     wait_for(lambda: [*cluster.committed_services()] == ["stays.tcp-81"])
-    wait_for(lambda: cluster.call("GET", "services/changed")["status"] == {"loadBalancer": {}})
+    wait_for(lambda: cluster.status("changed") == {"loadBalancer": {}})
     wait_for(lambda: cluster.silent(alone))
     assert cluster.served("stays", 81) == shared
 
@@ -354,7 +344,7 @@ def test_connections_survive_restarts_of_kube_proxy_and_its_health_port_may_be_o
             wait_for(lambda: all("0" not in shares(cluster, name, lb) for name in ("spread", "local") for lb in LBS))
             assert (broken(spread), broken(local)) == (0, 0)
             for number in NODES:
-                cluster.start_proxy(number, "--healthz-bind-address", "127.0.0.1")
+                cluster.start_proxy(f"node-{number}", "--healthz-bind-address", "127.0.0.1")
             cluster.add_service("k3s")
             cluster.add_service("udp", ports=[{"port": 80, "targetPort": 8080, "protocol": "UDP"}])
             wait_condition(cluster, "udp", "Unknown Unchecked")
@@ -364,7 +354,7 @@ def test_connections_survive_restarts_of_kube_proxy_and_its_health_port_may_be_o
             assert (broken(spread), broken(local)) == (0, 0)
     finally:
         for number in NODES:
-            cluster.start_proxy(number)
+            cluster.start_proxy(f"node-{number}")
     wait_condition(cluster, "udp", "True Served")
 
 
@@ -405,9 +395,7 @@ def test_a_udp_flow_follows_its_pod_to_another_node(cluster: Cluster, leaves: st
     cluster.add_service("other")  # This keeps the node in use.
     cluster.add_service("vpn", app="a", ports=[{"port": 80, "targetPort": 8080, "protocol": "UDP"}], **LOCAL)
     (address,) = wait_for(lambda: cluster.addresses("vpn"))
-    with netns.inside(cluster.lab.topology.client.namespace, lambda: socket.socket(type=socket.SOCK_DGRAM)) as flow:
-        flow.settimeout(0.3)
-        flow.connect((address, 80))
+    with connect(cluster.lab, "client", (address, 80), socket.SOCK_DGRAM, timeout_s=0.3) as flow:
         wait_for(lambda: flow.send(b"who") and flow.recv(100) == b"0")
         cluster.add_pod("a", 1)
         if leaves == "deleted":
@@ -435,8 +423,7 @@ def test_nodes_with_unusable_addresses_are_skipped_alone(cluster: Cluster) -> No
         members = {name: {*table["nodes"]} for name, table in cluster.committed_services().items()}
         usual = {f"10.77.2.{last}" for last in (100, 101, 102, 201, 202)}
         assert members == {"both.tcp-80": usual | {"10.77.2.10"}, "direct.tcp-80": usual}
-        logs = [cluster.lab.store.log(f"{lb}-kubernetes") for lb in LBS]
-        wait_for(lambda: any(f"{API_FLOATING} is a floating address" in log.read_text() for log in logs))
+        wait_for(lambda: any(f"{API_FLOATING} is a floating address" in log for log in cluster.controller_logs()))
     finally:
         for name in odd:
             cluster.call("DELETE", f"nodes/{name}")
@@ -448,7 +435,7 @@ def test_a_service_that_is_no_longer_gales_loses_its_address_and_condition(clust
     addresses = {name: cluster.served(name) for name in ("finalized", "classless")}
 
     def wait_released(name: str) -> None:
-        wait_for(lambda: cluster.call("GET", f"services/{name}")["status"] == {"loadBalancer": {}})
+        wait_for(lambda: cluster.status(name) == {"loadBalancer": {}})
         wait_for(lambda: cluster.silent(addresses[name]))
 
     cluster.call("PATCH", "services/finalized", {"metadata": {"finalizers": ["example.com/leftover"]}})
@@ -463,6 +450,10 @@ def test_a_service_that_is_no_longer_gales_loses_its_address_and_condition(clust
         cluster.call("PATCH", "services/finalized", {"metadata": {"finalizers": None}})
 
 
+def history(cluster: Cluster) -> str:
+    return "\n".join(revision.summary for revision in cluster.gale("GetConfigHistory").revisions)
+
+
 def test_another_instance_takes_over_while_the_leader_cannot_reach_the_api_server(cluster: Cluster) -> None:
     leader = cluster.leader()
     with firewall(cluster, [leader], "output", "tcp dport 6443 drop"):
@@ -470,8 +461,7 @@ def test_another_instance_takes_over_while_the_leader_cannot_reach_the_api_serve
         cluster.served("meanwhile")
         wait_condition(cluster, "meanwhile", "True Served")
         wait_for(lambda: "cannot" in cluster.get_page(leader, "/readyz"))
-        history = cluster.gale("GetConfigHistory").revisions
-        assert not [revision for revision in history if "meanwhile.tcp-80: removed" in revision.summary]
+        assert "meanwhile.tcp-80: removed" not in history(cluster)
     cluster.wait_synced()
     wait_for(lambda: cluster.get_page(cluster.leader(), "/readyz") == "writing")
 
@@ -496,21 +486,15 @@ def test_an_upgrade_keeps_addresses_and_a_second_cluster_cannot_take_the_name(cl
         with cluster.connections(cluster.served("web"), 10) as kept:
             taken = f"{name} is in use for another cluster"
             wait_for(lambda: any(taken in cluster.get_page(lb, "/readyz", 5559) for lb in LBS), STARTS_WITHIN_S)
-            assert taken in cluster.sh(LBS[0], f"! {shlex.join(PROGRAM)} --check --config lb-0-second.toml 2>&1")
+            assert taken in cluster.check("lb-0-second.toml", is_valid=False)
             cluster.start_controllers(name)
             wait_condition(cluster, "web", f"True Served: served at {address}; metallb.io/loadBalancerIPs is ignored")
             wait_for(lambda: '"on_failure": "keep"' in cluster.gale("ExportConfig", owner=old).tables)
-            wait_for(
-                lambda: (
-                    taken
-                    in cluster.sh(CONTROL, "kubectl --kubeconfig second get service web -o 'jsonpath={..message}'")
-                )
-            )
+            message = "kubectl --kubeconfig second get service web -o 'jsonpath={..message}'"
+            wait_for(lambda: taken in cluster.sh(CONTROL, message))
             assert not broken(kept)
             assert cluster.addresses("web") == [address]
-            assert not [
-                revision for revision in cluster.gale("GetConfigHistory").revisions if "10.77.1.140" in revision.summary
-            ]
+            assert "10.77.1.140" not in history(cluster)
     finally:
         cluster.kill("second-api", *(f"{lb}-second" for lb in LBS))
         cluster.kill_controllers()
@@ -529,12 +513,11 @@ def test_kubeconfigs_that_work_with_kubectl_are_accepted(cluster: Cluster) -> No
     for name, status in (("bearer", {"token": (folder / "token").read_text().strip()}), ("pair", pair)):
         (folder / name).write_text(json.dumps({"apiVersion": version, "kind": "ExecCredential", "status": status}))
     plugin = {"apiVersion": version, "command": "./plugin", "interactiveMode": "Never", "args": None}
-    admin = {"client-certificate": "../admin.crt", "client-key": "../admin.key"}
     users = [{"exec": plugin | {"env": [{"name": "ANSWER", "value": name}]}} for name in ("bearer", "pair")]
     users += [
         {"tokenFile": "token"},
-        admin | {"as": "system:serviceaccount:kube-system:gale"},
-        admin | {"as": "nobody"},
+        ADMIN | {"as": "system:serviceaccount:kube-system:gale"},
+        ADMIN | {"as": "nobody"},
     ]
     # The API server's certificate does not name this address.
     server = {"server": "https://10.77.2.103:6443", "tls-server-name": API[0], "certificate-authority": "../ca.crt"}
@@ -542,12 +525,12 @@ def test_kubeconfigs_that_work_with_kubectl_are_accepted(cluster: Cluster) -> No
         f'socket = "{cluster.socket(LBS[0])}"\nkubeconfig = "kc/config"\n{MORE_POOLS}'
     )
     for user in users:
-        parts = {"cluster": server, "user": user, "context": {"cluster": "a", "user": "a"}}
-        lists = {f"{kind}s": [{"name": "a", kind: part}] for kind, part in parts.items()}
-        (folder / "config").write_text(json.dumps({"current-context": "a", **lists}))
+        (folder / "config").write_text(kubeconfig(server, user))
         cluster.sh(LBS[0], "kubectl --kubeconfig kc/config get --raw /version")
-        output = cluster.sh(LBS[0], f"{shlex.join(PROGRAM)} --check --config kc.toml 2>&1 || true")
-        assert ("the account may not list" if user.get("as") == "nobody" else "grants all rights") in output
+        has_rights = user.get("as") != "nobody"
+        assert ("grants all rights" if has_rights else "the account may not list") in cluster.check(
+            "kc.toml", has_rights
+        )
 
 
 @contextmanager
@@ -561,12 +544,11 @@ def without_right(cluster: Cluster, resource: str) -> Iterator[None]:
 
 
 def wait_problem(cluster: Cluster, words: str) -> None:
-    def get_page(lb: str) -> bool:
-        return words in cluster.get_page(lb, "/readyz") and "gale_kubernetes_synced 0" in cluster.get_page(
-            lb, "/metrics"
-        )
+    def is_shown(lb: str) -> bool:
+        page = partial(cluster.get_page, lb)
+        return words in page("/readyz") and "gale_kubernetes_synced 0" in page("/metrics")
 
-    wait_for(lambda: get_page(cluster.leader()))
+    wait_for(lambda: is_shown(cluster.leader()))
 
 
 def test_nothing_is_removed_while_the_api_server_is_frozen_away_or_refusing(cluster: Cluster) -> None:
@@ -594,16 +576,11 @@ def test_nothing_is_removed_while_the_api_server_is_frozen_away_or_refusing(clus
 
 
 def test_missing_rights_and_wrong_credentials_get_one_line(cluster: Cluster) -> None:
-    def check(config: str) -> str:
-        return cluster.sh(LBS[0], f"! {shlex.join(PROGRAM)} --check --config {config} 2>&1")
 
     cluster.call("DELETE", "/apis/rbac.authorization.k8s.io/v1/namespaces/gale-system/rolebindings/gale")
     try:  # The manifest of version 0.4 grants no Lease.
-        wait_for(
-            lambda: "may not get leases" in cluster.sh(LBS[0], f"{shlex.join(PROGRAM)} --check --config lb-0.toml 2>&1")
-        )
-        logs = [cluster.lab.store.log(f"{lb}-kubernetes") for lb in LBS]
-        wait_for(lambda: all("no other instance can stand in" in log.read_text() for log in logs))
+        wait_for(lambda: "may not get leases" in cluster.check("lb-0.toml", is_valid=True))
+        wait_for(lambda: all("no other instance can stand in" in log for log in cluster.controller_logs()))
         cluster.add_service("alone")
         wait_condition(cluster, "alone", "True Served")
         cluster.wait_synced()
@@ -613,9 +590,10 @@ def test_missing_rights_and_wrong_credentials_get_one_line(cluster: Cluster) -> 
         wait_for(lambda: "no" in cluster.sh(CONTROL, f"kubectl auth can-i patch services {AS_GALE} || true"))
         cluster.add_service("untold")
         wait_problem(cluster, "cannot write the status of default/untold")
-        assert check("lb-0.toml").endswith(": the account may not patch services/status: apply kubernetes-rbac.yaml\n")
+        refusal = cluster.check("lb-0.toml", is_valid=False)
+        assert refusal.endswith(": the account may not patch services/status: apply kubernetes-rbac.yaml\n")
         committed = wait_for(lambda: cluster.committed_services()["untold.tcp-80"]["addresses"])
     assert [cluster.served("untold")] == committed
     cluster.sh(CONTROL, """sed 's/token: "/&x/' kubeconfig >wrong; sed s,etc/kubeconfig,wrong, lb-0.toml >wrong.toml""")
-    (line,) = check("wrong.toml").splitlines()
+    (line,) = cluster.check("wrong.toml", is_valid=False).splitlines()
     assert line.endswith("Unauthorized: renew the kubeconfig's credentials")

@@ -12,7 +12,8 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from e2e.parity.backends import POSTGRESQL
+from tests.support.connections import self_signed
+from tests.support.databases import POSTGRESQL
 from tests.support.timeouts import WAIT_S, is_readable
 from tests.support.waiting import STARTS_WITHIN_S, until
 
@@ -61,7 +62,6 @@ class Server:
 
     protocol = ""
     port = 0
-    rounds = 300  # Each check runs this often in each state.
     ready = ""  # The log says this once the server takes clients.
     stop_signal = signal.SIGTERM
     routine = r"^$"  # The server writes these lines by itself, whatever the checks do.
@@ -71,8 +71,7 @@ class Server:
         self.log = folder / "log"
         self.sessions: list[Session] = []
         self.log.touch()
-        key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key"
-        self.run(*f"openssl req -x509 {key} -subj /CN=gale -out crt".split())
+        self_signed(folder)
         self.prepare()
 
     def prepare(self) -> None:

@@ -19,19 +19,20 @@ from re import search
 
 import pytest
 
-from e2e.parity.backends import POSTGRESQL
 from e2e.servers.programs import ADDRESS, CONDA, MariaDB, MySQL, PgBouncer, Postfix, PostgreSQL, Redis, Server
 from gale.core.config.check import Check
 from gale.core.config.keys import from_table
 from gale.core.health.checks.causes import REFUSED, cause_of, shows_life
 from gale.net.probe import probe
 from gale_lab import netns, processes
+from tests.support.databases import POSTGRESQL
 from tests.support.labs import lab_prefix
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.release
 
+ROUNDS = 300  # MySQL blocks an address after 100 broken handshakes.
 PASSES = "^$"
 DENIED = "Access denied|is not loaded"  # MySQL pretends that an unknown user has one of its plugins.
 REPLICATING = "MASTER|PRIMARY|REPLICA|SYNC"
@@ -49,12 +50,12 @@ def problem_of(server: Server, timeout_s: float = WAIT_S, **keys: object) -> Cal
 
 
 def rounds(
-    server: Server, expected: str, logged: str = "^$", count: int = 0, timeout_s: float = WAIT_S, **keys: object
+    server: Server, expected: str, logged: str = "^$", count: int = ROUNDS, timeout_s: float = WAIT_S, **keys: object
 ) -> None:
     """Run a check many times. Every problem must match `expected`, and every new line of the log `logged`."""
     known = len(server.log.read_text())
     check = problem_of(server, timeout_s, **keys)
-    problems = {check() for _ in range(count or server.rounds)}
+    problems = {check() for _ in range(count)}
     assert not {problem for problem in problems if not search(expected, problem)}, keys
     lines = server.log.read_text()[known:].split("\n")[:-1]
     assert not [line for line in lines if not search(f"{logged}|{server.routine}", line)][:5], keys
@@ -316,8 +317,6 @@ def test_checks_do_no_harm_and_know_a_live_server(name: str, namespace: str) -> 
         with ExitStack() as stack:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
             folder.chmod(0o755)
-            server = kind(program, folder, stack)
-            server.rounds = 300  # MySQL blocks an address after 100 broken handshakes.
-            scenario(server)
+            scenario(kind(program, folder, stack))
 
     netns.inside(namespace, run)
