@@ -18,18 +18,9 @@ def _machine() -> None:
     """These tests change nothing on the machine that runs them. They need only a user whose SSH keys are accepted."""
 
 
-@pytest.fixture(scope="session")
-def inventory_file(request: pytest.FixtureRequest) -> Path:
-    return Path(request.config.getoption("--inventory"))
-
-
-@pytest.fixture(scope="session")
-def machines(inventory_file: Path) -> Inventory:
-    return Inventory.read(inventory_file)
-
-
 @pytest.fixture
-def cluster(machines: Inventory) -> Inventory:
+def cluster(request: pytest.FixtureRequest) -> Inventory:
     """Wait until all machines are up and all nodes receive traffic, whatever the previous test did."""
+    machines = Inventory.read(Path(request.config.getoption("--inventory")))
     until(machines.missing, HEALTHY_WITHIN_S)
     return machines

@@ -22,11 +22,6 @@ class Host:
 
     name: str
     user: str
-    address: str
-    """This is the address on the private network. It is empty for a node that gets it with its invitation."""
-    private_interface: str
-    endpoint: str
-    """This is a load balancer's outer address in a WireGuard network, and is empty otherwise."""
 
     @property
     def short(self) -> str:
@@ -60,6 +55,7 @@ class Host:
 class Inventory:
     """An Inventory is the load balancers and the nodes of one cluster."""
 
+    file: Path
     load_balancers: tuple[Host, ...]
     nodes: tuple[Host, ...]
 
@@ -70,18 +66,9 @@ class Inventory:
         known = groups["_meta"]["hostvars"]
 
         def members(group: str) -> tuple[Host, ...]:
-            return tuple(
-                Host(
-                    name,
-                    known[name]["ansible_user"],
-                    known[name].get("gale_address", ""),
-                    known[name]["gale_private_interface"],
-                    known[name].get("gale_wireguard_endpoint", "").rpartition(":")[0],
-                )
-                for name in groups[group]["hosts"]
-            )
+            return tuple(Host(name, known[name]["ansible_user"]) for name in groups[group]["hosts"])
 
-        return cls(members("load_balancers"), members("nodes"))
+        return cls(file, members("load_balancers"), members("nodes"))
 
     @property
     def units(self) -> dict[Host, str]:
@@ -101,9 +88,3 @@ class Inventory:
             if any(phases.get(node.short) != "routing" for node in self.nodes):
                 return f"{host.name} sees {phases}"
         return None
-
-    def leader(self) -> Host:
-        status = self.load_balancers[0].status()
-        assert status is not None
-        (leader_host,) = (host for host in self.load_balancers if status["leader"].startswith(f"{host.address}:"))
-        return leader_host

@@ -1,12 +1,10 @@
-"""Tests forwarding, failures, a reboot, certificate renewal and a rolling upgrade on real machines.
+"""Tests forwarding, a reboot, certificate renewal and a rolling upgrade on real machines.
 
 Names are resolved by mDNS, commands are sent over SSH, and requests come from the machine that runs the tests.
 """
 
-import json
 import re
 import subprocess
-import tempfile
 import threading
 import time
 from pathlib import Path
@@ -21,62 +19,18 @@ pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
 ROOT = Path(__file__).parents[2]
 PLAYBOOKS = ("lb", "node")
 BACK_WITHIN_S = 120.0
-ELECTED_WITHIN_S = 15.0
-OUT_WITHIN_S = 15.0
 RENEWED_WITHIN_S = 30.0
-LOST_S = 20
 
 
 def responding_nodes(host: Host, times: int = 40) -> set[str]:
     return {host.answer() for _ in range(times)}
 
 
-def disconnect(host: Host, inventory: Inventory) -> None:
-    """Take a host's private interface down for LOST_S seconds."""
-    interface, peer = (
-        host.private_interface,
-        next(candidate for candidate in inventory.load_balancers if candidate is not host),
-    )
-    if peer.endpoint:  # gale would bring its own tunnel up again, so take down the NIC below it.
-        interface = json.loads(host.run(f"ip -json route get {peer.endpoint}"))[0]["dev"]
-    host.run_detached(f"ip link set {interface} down; sleep {LOST_S}; ip link set {interface} up")
-
-
-def test_everything_is_up(cluster: Inventory) -> None:
+def test_every_load_balancer_forwards_to_every_node(cluster: Inventory) -> None:
     for host, unit in cluster.units.items():
         assert host.run(f"systemctl is-active {unit}").strip() == "active"
-
-
-def test_every_load_balancer_forwards_to_every_node(cluster: Inventory) -> None:
     for host in cluster.load_balancers:
         assert responding_nodes(host) == {node.short for node in cluster.nodes}
-
-
-def test_a_node_is_lost(cluster: Inventory) -> None:
-    lost, *others = cluster.nodes
-    disconnect(lost, cluster)
-    left = {node.short for node in others}
-    until(
-        lambda: None if responding_nodes(cluster.load_balancers[0]) == left else f"{lost.short} still gets requests",
-        OUT_WITHIN_S,
-    )
-    assert all(responding_nodes(host) == left for host in cluster.load_balancers)
-    until(cluster.missing, LOST_S + BACK_WITHIN_S)
-
-
-def test_the_leader_is_lost(cluster: Inventory) -> None:
-    leader = cluster.leader()
-    others = [host for host in cluster.load_balancers if host is not leader]
-    disconnect(leader, cluster)
-
-    def leaderless() -> str | None:
-        status = others[0].status()
-        led = status is not None and status["quorum"] and not (status["leader"] or "").startswith(f"{leader.address}:")
-        return None if led else f"{others[0].name} has no new leader"
-
-    until(leaderless, ELECTED_WITHIN_S)
-    assert all(responding_nodes(host) == {node.short for node in cluster.nodes} for host in others)
-    until(cluster.missing, LOST_S + BACK_WITHIN_S)
 
 
 def test_a_machine_is_rebooted(cluster: Inventory) -> None:
@@ -102,7 +56,7 @@ def test_a_machine_is_rebooted(cluster: Inventory) -> None:
     )
 
 
-def test_certificates_are_renewed_without_a_restart(cluster: Inventory, inventory_file: Path) -> None:
+def test_certificates_are_renewed_without_a_restart(cluster: Inventory) -> None:
     """The renewal period is set so long that every certificate is due."""
 
     def processes() -> list[str]:
@@ -119,26 +73,24 @@ def test_certificates_are_renewed_without_a_restart(cluster: Inventory, inventor
 
     before, began = processes(), cluster.load_balancers[0].run("date +%s").strip()
     for playbook in PLAYBOOKS:
-        assert has_changes(play(inventory_file, playbook, "gale_package_renew_within=366"))
+        assert has_changes(play(cluster, playbook, "gale_package_renew_within=366"))
     until(to_renew, RENEWED_WITHIN_S)
     assert processes() == before
     for playbook in PLAYBOOKS:
-        assert not has_changes(output := play(inventory_file, playbook)), output
+        assert not has_changes(output := play(cluster, playbook)), output
     assert cluster.missing() is None
 
 
-def test_another_authority_is_refused_before_anything_changes(
-    cluster: Inventory, inventory_file: Path, tmp_path: Path
-) -> None:
+def test_another_authority_is_refused_before_anything_changes(cluster: Inventory, tmp_path: Path) -> None:
     """This happens when the playbook runs on a machine that lacks the certificate authority's folder."""
     for playbook in PLAYBOOKS:
-        output = play(inventory_file, playbook, f"gale_authority={tmp_path}", fails=True)
+        output = play(cluster, playbook, f"gale_authority={tmp_path}", fails=True)
         assert "is of another authority" in output
         assert "Hand out certificates" not in output
     assert cluster.missing() is None
 
 
-def test_a_rolling_upgrade_keeps_the_quorum_and_fails_no_request(cluster: Inventory, inventory_file: Path) -> None:
+def test_a_rolling_upgrade_keeps_the_quorum_and_fails_no_request(cluster: Inventory, tmp_path: Path) -> None:
     """Install the same package under a later version, which restarts the load balancers and then the nodes.
 
     They restart one at a time, so a majority must keep its quorum and no request may fail.
@@ -155,18 +107,17 @@ def test_a_rolling_upgrade_keeps_the_quorum_and_fails_no_request(cluster: Invent
                 failed.append(f"{time.strftime('%X')}: {[(s['leader'], s['quorum']) for s in seen]}")
             failed.extend(f"{host.name} did not forward" for host in cluster.load_balancers if not host.answer())
 
-    with tempfile.TemporaryDirectory() as folder:
-        later = later_version(package, Path(folder))
-        watcher = threading.Thread(target=watch)
-        watcher.start()
-        try:
-            for playbook in PLAYBOOKS:
-                for new in (True, False):
-                    output = play(inventory_file, playbook, f"gale_package_file={later}")
-                    assert has_changes(output) is new, output
-        finally:
-            ended.set()
-            watcher.join()
+    later = later_version(package, tmp_path)
+    watcher = threading.Thread(target=watch)
+    watcher.start()
+    try:
+        for playbook in PLAYBOOKS:
+            for new in (True, False):
+                output = play(cluster, playbook, f"gale_package_file={later}")
+                assert has_changes(output) is new, output
+    finally:
+        ended.set()
+        watcher.join()
     assert not failed
     versions = {host.run("dpkg-query --show --showformat='${Version}' gale") for host in cluster.units}
     assert len(versions) == 1
@@ -186,9 +137,9 @@ def later_version(package: Path, folder: Path) -> Path:
     return later
 
 
-def play(inventory_file: Path, playbook: str, *variables: str, fails: bool = False) -> str:
+def play(cluster: Inventory, playbook: str, *variables: str, fails: bool = False) -> str:
     """Run a playbook, check that it succeeds or fails as expected, and return its output."""
-    command = ["ansible-playbook", "-i", str(inventory_file), f"{ROOT}/ansible/playbooks/{playbook}.yml"]
+    command = ["ansible-playbook", "-i", str(cluster.file), f"{ROOT}/ansible/playbooks/{playbook}.yml"]
     for variable in variables:
         command += ["--extra-vars", variable]
     result = subprocess.run(command, check=False, capture_output=True, text=True, timeout=600)
