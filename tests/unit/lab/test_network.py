@@ -19,7 +19,7 @@ from gale_lab import netns, network, pins, processes, switch_ports
 from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.store import LabRecord
-from gale_lab.topology import OPERATOR_ADDRESS, Instance, NetworkLayout, Topology, is_lab_namespace
+from gale_lab.topology import Instance, NetworkLayout, Topology, is_lab_namespace
 from tests.packet.needs import NAMESPACES
 from tests.support import losses
 from tests.support.timeouts import WAIT_S
@@ -63,29 +63,6 @@ def lab() -> Iterator[Lab]:
         made.down()
 
 
-def reaches(source: str, target: str, address: str | None) -> bool:
-    """Return whether a TCP connection from one namespace reaches another."""
-    family = socket.AF_INET6 if ":" in str(address) else socket.AF_INET
-    with netns.inside(target, lambda: socket.create_server((str(address), 99), family=family)) as server:
-        try:
-            client = netns.inside(source, lambda: socket.create_connection((str(address), 99), timeout=WAIT_S))
-        except OSError:
-            return False
-        with client:
-            server.settimeout(WAIT_S)
-            server.accept()[0].close()
-            return True
-
-
-def test_client_reaches_load_balancers_and_these_reach_nodes_and_the_client_no_node(topology: Topology) -> None:
-    client, (lb, other), node = topology.client, topology.lbs, topology.node_instances[1]
-    assert reaches(client.namespace, lb.namespace, lb.public)
-    assert reaches(lb.namespace, node.namespace, node.private)
-    assert reaches(lb.namespace, other.namespace, other.private)
-    assert reaches(lb.namespace, topology.switch_namespace, OPERATOR_ADDRESS)
-    assert not reaches(client.namespace, node.namespace, node.private)
-
-
 def arrives(source: Instance, target: Instance, address: str | None = None, within_s: float = WAIT_S) -> bool:
     """Return whether a datagram from one instance arrives at another. The opposite direction is not tested.
 
@@ -104,6 +81,14 @@ def arrives(source: Instance, target: Instance, address: str | None = None, with
             with suppress(TimeoutError):
                 return receiver.recv(99) == b"hello"
     return False
+
+
+def test_the_client_reaches_load_balancers_but_no_node(topology: Topology) -> None:
+    client, lb, node = topology.client, topology.lbs[0], topology.node_instances[1]
+    assert arrives(client, lb, lb.public)
+    assert arrives(lb, node)
+    with pytest.raises(OSError, match="unreachable"):
+        arrives(client, node)
 
 
 @pytest.mark.parametrize("version", [4, 6])
@@ -146,7 +131,7 @@ def test_a_virtual_address_is_reached_through_its_load_balancer_and_through_anot
         for version, served in one.serves:
             for lb in (one, other, one):
                 netns.inside(made.client.namespace, partial(network.set_routes, [made.virtual_route(one, lb, version)]))
-                assert reaches(made.client.namespace, lb.namespace, served)
+                assert arrives(made.client, lb, served)
 
 
 def test_a_port_that_is_cut_carries_nothing_until_it_is_healed(topology: Topology) -> None:

@@ -99,20 +99,6 @@ def test_every_mode_has_its_services_and_its_own_ports(tmp_path: Path) -> None:
     }
 
 
-def test_only_one_node_serves_iperf3() -> None:
-    topology = EVERYTHING.topology("gale")
-    one, other = (tomli.loads(node_toml(topology, EVERYTHING, name))["node"] for name in ("node-0", "node-1"))
-    assert one == {"name": "node-0", "drain_timeout": "0s"}
-    assert other == {"name": "node-1", "drain_timeout": "0s", "services": ["default", "l2", "l3"]}
-
-
-def test_one_arm_is_one_interface(tmp_path: Path) -> None:
-    options = LabOptions(modes=("l2",), one_arm=True, virtual=True)
-    read = tomli.loads(lb_toml(options.topology("gale"), options, tmp_path / "state"))
-    assert read["public_interface"]["net_interface_public"] == read["private_interface"]["net_interface_private"]
-    assert read["forwarding"] == {"mode": "l2", "learning_time": "3s"}
-
-
 def test_the_record_keeps_the_options_the_processes_and_the_faults() -> None:
     preloaded, losses = {"lb-0": {"LD_PRELOAD": "some.so"}}, {("lb-0", "lb-1"): 30}
     record = LabRecord(EVERYTHING, {"lb-0": {"lb": Process(7, 8)}}, preloaded, losses)

@@ -8,15 +8,18 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from types import ModuleType
 
 import pytest
 
+from gale_lab.clients import traffic
 from gale_lab.clients.request_stats import Sample
 from gale_lab.clients.traffic import parse
 from tests.support import flows
 from tests.support.flows import Round
 from tests.support.ports import free_port
 from tests.support.timeouts import WAIT_S
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough("it starts another Python")
 
@@ -26,19 +29,24 @@ def running_server() -> Iterator[tuple[int, "subprocess.Popen[bytes]"]]:
     """Run a server in a process of its own, and yield its port and the process."""
     port = free_port()
     words = f"--name node-7 --address 127.0.0.1 --port {port} --udp".split()
-    process = subprocess.Popen([sys.executable, "-m", "gale_lab.clients.server", *words])
-    try:
-        for _ in range(200):
-            with socket.socket() as client:
-                client.settimeout(0.05)
-                if client.connect_ex(("127.0.0.1", port)) == 0:
-                    break
-            with pytest.raises(subprocess.TimeoutExpired):
-                process.wait(0.05)
-        yield port, process
-    finally:
-        process.kill()
-        process.wait()
+
+    def not_listening() -> str | None:
+        assert process.poll() is None
+        with socket.socket() as client:
+            return "the server" if client.connect_ex(("127.0.0.1", port)) else None
+
+    with subprocess.Popen([sys.executable, "-m", "gale_lab.clients.server", *words]) as process:
+        try:
+            until(not_listening, within_s=10)
+            yield port, process
+        finally:
+            process.kill()
+
+
+def client_program(module: ModuleType, arguments: str) -> "subprocess.Popen[bytes]":
+    """Start one of the clients. It prints a line of JSON ten times a second, and ends with its standard input."""
+    command = [sys.executable, "-m", module.__name__, "--interval", "0.1", *arguments.split()]
+    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
 
 @pytest.fixture(scope="module")
@@ -109,17 +117,15 @@ def test_a_datagram_is_answered_from_its_destination_address(port: int) -> None:
 
 @pytest.mark.parametrize("protocol", ["tcp", "udp"])
 def test_flows_are_probed_repeatedly_and_each_break_is_reported_once(protocol: str) -> None:
-    with running_server() as (port, server):
-        words = ["--at", f"127.0.0.1:{port}", "--flows", "5", "--interval", "0.1", "--protocol", protocol]
-        command = [sys.executable, flows.__file__, *words]
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-            assert process.stdout is not None
-            assert process.stdin is not None
-            before = [Round.from_json(json.loads(process.stdout.readline())) for _ in range(2)]
-            server.kill()
-            after = [Round.from_json(json.loads(process.stdout.readline())) for _ in range(3)]
-            process.stdin.close()
-            assert process.wait(WAIT_S) == 0
+    with (
+        running_server() as (port, server),
+        client_program(flows, f"--at 127.0.0.1:{port} --flows 5 --protocol {protocol}") as client,
+    ):
+        before = [Round.from_json(json.loads(client.stdout.readline())) for _ in range(2)]
+        server.kill()
+        after = [Round.from_json(json.loads(client.stdout.readline())) for _ in range(3)]
+        client.stdin.close()
+        assert client.wait(WAIT_S) == 0
     assert [(r.opened, r.alive, r.crossed, r.moved, r.nodes) for r in before] == [(5, 5, 0, 0, {"node-7": 5})] * 2
     assert after[-1].alive == 0
     broken = [broken for round_ in [*before, *after] for broken in round_.broken]
@@ -140,22 +146,17 @@ def test_sigterm_lets_a_request_that_has_begun_be_answered() -> None:
         assert process.wait(WAIT_S) == 0
 
 
-def generate(*arguments: str, stdin: int | None = None) -> list[Sample]:
+def generate(arguments: str) -> list[Sample]:
     """Run the generator, and return the samples that it prints."""
-    command = [sys.executable, "-m", "gale_lab.clients.traffic", "--interval", "0.1", *arguments]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-        assert process.stdout is not None
-        lines = [process.stdout.readline()]
-        if stdin == subprocess.DEVNULL and process.stdin:
-            process.stdin.close()
-        lines += process.stdout.readlines()
-        assert process.wait(WAIT_S) == 0
+    with client_program(traffic, arguments) as generator:
+        lines = generator.stdout.readlines()
+        assert generator.wait(WAIT_S) == 0
     return [Sample.from_json(json.loads(text)) for text in lines]
 
 
 def test_the_generator_counts_answers_and_failures_per_endpoint(port: int) -> None:
     good, bad = f"127.0.0.1:{port}", "127.0.0.1:1"
-    *samples, final = generate("--endpoints", f"{good},{bad}", "--rate", "200", "--duration", "0.5")
+    *samples, final = generate(f"--endpoints {good},{bad} --rate 200 --duration 0.5")
     assert final.final
     assert final.endpoints[good].nodes.keys() == {"node-7"}
     assert 5 <= final.endpoints[good].ok <= 120
@@ -168,26 +169,19 @@ def test_the_generator_counts_answers_and_failures_per_endpoint(port: int) -> No
 
 def test_kept_connections_lose_no_request_to_a_server_that_ends() -> None:
     """The server announces in its last responses that it closes the connections."""
-    with running_server() as (port, process):
-        words = ["--endpoints", f"127.0.0.1:{port}", "--rate", "100", "--concurrency", "4", "--keep"]
-        command = [sys.executable, "-m", "gale_lab.clients.traffic", "--interval", "0.1", *words]
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as generator:
-            assert generator.stdin is not None
-            assert generator.stdout is not None
-            before = [Sample.from_json(json.loads(generator.stdout.readline())) for _ in range(3)]
-            process.send_signal(signal.SIGTERM)
-            assert process.wait(WAIT_S) == 0
-            generator.stdin.close()
-            final = Sample.from_json(json.loads(generator.stdout.readlines()[-1]))
+    with (
+        running_server() as (port, process),
+        client_program(traffic, f"--endpoints 127.0.0.1:{port} --rate 100 --concurrency 4 --keep") as generator,
+    ):
+        before = [Sample.from_json(json.loads(generator.stdout.readline())) for _ in range(3)]
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(WAIT_S) == 0
+        generator.stdin.close()
+        final = Sample.from_json(json.loads(generator.stdout.readlines()[-1]))
+    assert (generator.returncode, final.final) == (0, True)
     assert before[-1].total.ok
     assert final.total.ok > sum(sample.total.ok for sample in before)
     assert set(final.total.failures) <= {"refused"}, final.total.failures
-
-
-def test_the_generator_ends_with_its_standard_input(port: int) -> None:
-    *samples, final = generate("--endpoints", f"127.0.0.1:{port}", "--duration", "60", stdin=subprocess.DEVNULL)
-    assert len(samples) < 100
-    assert final.final
 
 
 async def test_an_answer_that_never_ends_and_one_that_is_cut_are_failures() -> None:
@@ -198,7 +192,7 @@ async def test_an_answer_that_never_ends_and_one_that_is_cut_are_failures() -> N
 
     server = await asyncio.start_server(cut, "127.0.0.1", 0)
     cut_port = server.sockets[0].getsockname()[1]
-    final = (await asyncio.to_thread(generate, "--endpoints", f"127.0.0.1:{cut_port}", "--duration", "0.3"))[-1]
+    final = (await asyncio.to_thread(generate, f"--endpoints 127.0.0.1:{cut_port} --duration 0.3"))[-1]
     server.close()
     assert final.total.ok == 0
     assert final.total.failures.keys() == {"closed"}
