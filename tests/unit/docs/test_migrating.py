@@ -62,11 +62,19 @@ def run(*arguments: str, stdin: bytes = b"") -> Finished:
     return Ctl().run("import", *arguments, code=None, stdin=stdin)
 
 
-def require_accepted(toml: str, tmp_path: Path) -> None:
-    file = tmp_path / "lb.toml"
-    file.write_text(toml)
-    outcome = CliRunner().invoke(gale_lb, ["--config", str(file), "--check"])
+def require_accepted(toml: str) -> None:
+    with NamedTemporaryFile("w", suffix=".toml") as file:
+        Path(file.name).write_text(toml)
+        outcome = CliRunner().invoke(gale_lb, ["--config", file.name, "--check"])
     assert "valid; hash of" in outcome.stdout, outcome.output
+
+
+def accepted(*arguments: str, stdin: str = "") -> Finished:
+    """Import files, or else the text `stdin`, and require that gale-lb accepts the result."""
+    outcome = run(*arguments or ["-"], stdin=stdin.encode())
+    assert outcome.returncode == 0, outcome
+    require_accepted(outcome.stdout)
+    return outcome
 
 
 def test_there_is_a_sample_of_each_kind() -> None:
@@ -74,10 +82,10 @@ def test_there_is_a_sample_of_each_kind() -> None:
 
 
 @pytest.mark.parametrize("example", EXAMPLES)
-def test_each_sample_becomes_the_expected_file(example: dict[str, str], tmp_path: Path) -> None:
+def test_each_sample_becomes_the_expected_file(example: dict[str, str]) -> None:
     toml, _ = written(recognise("page", example["sample"]), example["sample"])
     assert toml == example["toml"]
-    require_accepted(toml, tmp_path)
+    require_accepted(toml)
 
 
 PAIR = Path(__file__).parents[3] / "docs" / "PAIR.md"
@@ -110,16 +118,14 @@ def test_files_as_people_save_them(kind: str, encoding: str, end: str, tmp_path:
     sample = (SAMPLES[kind]["sample"] + "# Köln\n").replace("    ", "\t").replace("\n", end)
     file = tmp_path / "file"
     file.write_bytes(sample.encode(encoding))
-    outcome = run(str(file))
-    assert outcome.returncode == 0, outcome
-    require_accepted(outcome.stdout, tmp_path)
+    outcome = accepted(str(file))
     from_input = run("-", "--from", kind, stdin=sample.encode(encoding))
     assert from_input.stdout.replace("standard input", str(file)) == outcome.stdout
 
 
-def test_nodes_have_their_weights_backups_and_checks(tmp_path: Path) -> None:
-    file = tmp_path / "haproxy.cfg"
-    file.write_text("""
+def test_nodes_have_their_weights_backups_checks_and_slow_start() -> None:
+    outcome = accepted(
+        stdin="""
 defaults
  default-server check
 listen a
@@ -132,9 +138,9 @@ listen a
 listen b
  bind :53
  option redis-check
- server three 10.0.0.3
-""")
-    outcome = run(str(file))
+ server three 10.0.0.3 slowstart 30s
+"""
+    )
     timing = {"interval": "2s", "rise": 2, "fall": 3}
     asked = {"http": "/well", "status": "200", **timing}
     tables = tomllib.loads(outcome.stdout)
@@ -144,15 +150,7 @@ listen b
         {"node": "four", "check": asked},
     ]
     assert tables["service"][1]["check"] == {"tcp": True, "protocol": "redis", **timing}
-    require_accepted(outcome.stdout, tmp_path)
-
-
-def test_a_slow_start_is_written(tmp_path: Path) -> None:
-    file = tmp_path / "haproxy.cfg"
-    file.write_text("listen a\n bind :80\n server one 10.0.0.1 slowstart 30s\n")
-    outcome = run(str(file))
-    assert 'slow_start = "30s"' in outcome.stdout
-    require_accepted(outcome.stdout, tmp_path)
+    assert tables["service"][1]["slow_start"] == "30s"
 
 
 def test_notes_with_the_same_advice_are_one_line(tmp_path: Path) -> None:
@@ -172,15 +170,11 @@ def test_several_files_become_one(tmp_path: Path) -> None:
     haproxy, keepalived = tmp_path / "haproxy.cfg", tmp_path / "keepalived.conf"
     haproxy.write_text("listen web\n bind 203.0.113.10:80\n server a 10.0.0.1:80\n")
     keepalived.write_text("vrrp_instance web {\n interface eth9\n virtual_ipaddress {\n  203.0.113.10\n }\n}\n")
-    outcome = run(str(haproxy), str(keepalived), "--source", "10.0.0.100")
+    outcome = accepted(str(haproxy), str(keepalived), "--source", "10.0.0.100")
     assert '[[floating_address]]\npublic = ["203.0.113.10"]\nsource = ["10.0.0.100"]' in outcome.stdout
     assert 'net_interface_public = "eth9"' in outcome.stdout
-    require_accepted(outcome.stdout, tmp_path)
-    require_accepted(run(str(haproxy), str(keepalived), "--source", "203.0.113.10").stdout, tmp_path)
-    alone = run(str(keepalived))
-    assert alone.returncode == 0, alone
-    assert tomllib.loads(alone.stdout).keys() == {"public_interface", "floating_address"}
-    require_accepted(alone.stdout, tmp_path)
+    accepted(str(haproxy), str(keepalived), "--source", "203.0.113.10")
+    assert tomllib.loads(accepted(str(keepalived)).stdout).keys() == {"public_interface", "floating_address"}
 
 
 def test_files_with_nothing_to_take_over_give_exit_code_1() -> None:
@@ -195,14 +189,8 @@ def test_keepalived_includes_files_beside_it(tmp_path: Path) -> None:
     assert "203.0.113.10" in run(str(tmp_path / "keepalived.conf")).stdout
 
 
-def test_ports_of_gale_move_where_services_need_them(tmp_path: Path) -> None:
-    file = tmp_path / "haproxy.cfg"
-    file.write_text(
-        "".join(f"listen a{port}\n bind :{port}\n server a 10.0.0.1\n" for port in (5555, 7070, 9090, 5556))
-    )
-    outcome = run(str(file))
-    assert outcome.returncode == 0, outcome
-    require_accepted(outcome.stdout, tmp_path)
+def test_ports_of_gale_move_where_services_need_them() -> None:
+    accepted(stdin="".join(f"listen a{port}\n bind :{port}\n server a 10.0.0.1\n" for port in (5555, 7070, 9090, 5556)))
 
 
 @pytest.mark.parametrize(
@@ -232,15 +220,11 @@ def test_a_source_is_an_address() -> None:
     assert "write an IPv4 address" in outcome.stderr
 
 
-def test_names_of_services_stay_text(tmp_path: Path) -> None:
+def test_names_of_services_stay_text() -> None:
     first = 'listen "a\\n[tls]\\nca=1"\n bind :80\n server "b\\"]" 10.0.0.1\n'
-    file = tmp_path / "haproxy.cfg"
-    file.write_text(f'{first}listen "\x7f\x1b[31m"\n bind :81\n server c 10.0.0.1\n')
-    outcome = run(str(file))
-    assert outcome.returncode == 0, outcome
+    outcome = accepted(stdin=f'{first}listen "\x7f\x1b[31m"\n bind :81\n server c 10.0.0.1\n')
     assert "\n[tls]" not in outcome.stdout
     assert "\x1b" not in outcome.output
-    require_accepted(outcome.stdout, tmp_path)
 
 
 BITS = ("", "{", "}", '"', "'", "\\", "$", ":", "0", "65536", "::", "127.0.0.1", "224.0.0.1", ":80-90", "\0", "#", "-r")
