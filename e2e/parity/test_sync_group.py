@@ -80,11 +80,14 @@ def watch(lab: Lab, product: str) -> dict[str, list[Request]]:
     """Send requests to the service on every network at a steady rate. Each may wait for a second."""
     requests: dict[str, list[Request]] = {network: [] for network in ADDRESSES}
     with ExitStack() as stack:
+        everybody = []
         for network, address in ADDRESSES.items():
             namespace = lab.topology.instance(client_on(network)).namespace
-            clients = stack.enter_context(Clients(product, network, namespace, requests[network]))
+            everybody.append(clients := stack.enter_context(Clients(product, network, namespace, requests[network])))
             clients.keep_requesting(partial(ask_once, partial(HttpSession, (address, SERVICE_PORT), 1)), 1 / RATE)
         time.sleep(WATCH_S)
+        for clients in everybody:  # Otherwise, some would go on while the others wait for their last answers.
+            clients.makes_new_requests = False
     return requests
 
 
