@@ -183,7 +183,7 @@ def test_a_program_without_services_has_its_only_address_on_a_further_interface(
     await_problem(lab, "no address in the subnet of 172.16.0.50")
     lab.stop(holder)
     lab.start(holder)
-    await_problem(lab, "it lacks a subnet")
+    await_problem(lab, "172.16.0.50 is in no local subnet, and may belong on office")
     run(lab, holder, "ip address add 172.16.0.9/24 dev office")
     await_problem(lab)
     lab.kill(standby)
