@@ -21,7 +21,7 @@ WITHOUT_RESTARTS = (
 )
 EVERYTHING = (*WITHOUT_RESTARTS, MAINTENANCE, "death", "standby_death", "standby_group_reboot")
 EVENT_S = 19  # An event takes about this long on average.
-SHORT_MINUTES, MINUTES_PER_ROUND = 4, 20
+SHORT_MINUTES, MINUTES_PER_ROUND = 4, 15
 
 
 def plan(minutes: float, seed: int) -> list[Step]:

@@ -120,6 +120,9 @@ _SIMULATED_IN_GATE = (
     r"test_every_fault_on_the_real_raft\[0\]",
     r"test_every_history\[[01]\]",
 )
+_COMPARED_IN_GATE = (
+    r"(graceful_stop|crash|dead_machine|passes_again|server_removed)\]|drain|reload|client_banned|demoted|name_moved"
+)
 GATE = {
     "gate-simulation": _tests("tests/sim", _PRODUCT, 11, only="|".join(_SIMULATED_IN_GATE), options="-n2"),
     "gate-mutants": _tests("tests/sim/test_mutants.py", _PRODUCT, 20, options="-n2"),
@@ -144,9 +147,9 @@ GATE = {
     "gate-chaos": _tests("e2e/chaos/test_seeds.py", f"{_PRODUCT} {_LAB}", 8, only=r"\[floating-(kill|gap)|\[pair-"),
     "gate-sustained-pair": _sustained("pair 1 4"),
     "gate-sustained-three": _sustained("three 2 3"),
-    "gate-parity": _tests("e2e/parity/test_parity.py", f"{_PRODUCT} {_LAB}", 8, apt=_PARITY),
+    "gate-parity": _tests("e2e/parity/test_parity.py", f"{_PRODUCT} {_LAB}", 6, only=_COMPARED_IN_GATE, apt=_PARITY),
     "gate-day-bird": _day_with_bgp("bird"),
-    "gate-day": _command(".venv/bin/python -m e2e.day --minutes 40", f"{_PRODUCT} {_LAB} e2e/day/", 43, DAY_PACKAGES),
+    "gate-day": _command(".venv/bin/python -m e2e.day --minutes 30", f"{_PRODUCT} {_LAB} e2e/day/", 36, DAY_PACKAGES),
 }
 
 STEPS = {

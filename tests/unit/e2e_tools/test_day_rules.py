@@ -8,6 +8,7 @@ from e2e.day.events import EVENTS
 from e2e.day.records import GALE, LOCAL, ON_BACKUP, PEERS, Move, Partition, Period, Records, Resources, Status
 from e2e.day.rules import Cell
 from e2e.day.schedule import plan
+from tests.support.release_steps import GATE
 
 CALM = Status("lb-0", 15, "none", [])
 
@@ -146,4 +147,6 @@ def test_stored_records_give_a_table_with_the_worse_cell_marked() -> None:
 
 def test_a_long_day_has_every_event_in_an_order_that_depends_on_the_seed() -> None:
     assert {step.event for step in plan(10, 1)} == set(EVENTS)
+    in_gate = plan(float(GATE["gate-day"].command[-1]), 1)
+    assert sum(step.seconds >= 3 * rules.LONG_STRETCH_S for step in in_gate) >= 4, "leaks would not be noticed"
     assert plan(60, 1) == plan(60, 1) != plan(60, 2)
