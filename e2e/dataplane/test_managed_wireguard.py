@@ -137,7 +137,7 @@ def test_a_path_that_drops_large_packets_is_reported(cluster: WireguardLab) -> N
     """The router drops the packets silently, without an ICMP error."""
 
     def has_found_it() -> bool:
-        parts = cluster.ctl("lb-0").json("node show node-0", code=None).get("load_balancers", [])
+        parts = (cluster.ctl("lb-0").json("node show node-0", code=None) or {}).get("load_balancers", [])
         return any(path["small_only"] for part in parts if "10.99.0.1:" in part["address"] for path in part["reached"])
 
     rules = "add table ip holes\nadd chain ip holes large { type filter hook forward priority 0; }\n"
