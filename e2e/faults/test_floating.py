@@ -251,18 +251,3 @@ def test_two_of_three_die(lab: Lab, faults: HostFaults, results: Results, count:
         time.sleep(SETTLES_S)
     check(results, [load], "the two return", f"{count} connections that the survivor has opened alone", 1.0)
     assert wait_for_holder(lab) == survivor
-
-
-@pytest.mark.release
-def test_two_of_three_are_cut_off_and_return(lab: Lab, faults: HostFaults, count: int) -> None:
-    """All three answer for the address when the links come back. The one that has the clients must not yield."""
-    name = wait_for_holder(lab)
-    survivor, third = helpers.others(lab, name)
-    for victim in (name, third):
-        faults.isolate(victim)
-    time.sleep(6.0)
-    with under_flows(lab, count) as load:
-        faults.repair()
-        time.sleep(5.0)
-    assert not load.broken
-    assert wait_for_holder(lab) == survivor

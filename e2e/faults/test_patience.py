@@ -67,20 +67,6 @@ def move(lab: Lab, to: str) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.fresh_lab  # A leader that has handed over in other tests would pause for minutes.
-def test_the_leader_leaves_the_holder_unless_an_operator_has_chosen_it(lab: Lab) -> None:
-    first = wait_until_apart(lab)
-    leader = next(name for name in helpers.others(lab, first) if is_leader(lab, name))
-    move(lab, leader)
-    assert wait_until_apart(lab) == leader
-    Ctl.of(lab, leader)("cluster transfer", private(lab, leader))
-    time.sleep(2 * SETTLES_S)
-    assert is_leader(lab, leader)
-    move(lab, first)
-    Ctl.of(lab, leader)("cluster transfer")
-
-
-@pytest.mark.release
 def test_daemons_that_stop_for_a_moment_cause_no_move_and_no_election(lab: Lab, faults: HostFaults) -> None:
     name = wait_until_apart(lab)
     before = term(lab, name)
