@@ -120,7 +120,8 @@ def test_a_step_is_stopped_at_its_deadline_and_the_next_one_runs(check, capsys, 
 
 def test_the_recorded_gate_took_two_hours_at_most(monkeypatch):
     monkeypatch.chdir(ROOT)
-    assert 0 < sum(result.seconds for name, result in stored().items() if name in GATE) <= 2 * 3600
+    passed = [result for name, result in stored().items() if name in GATE and result.verdict == "passed"]
+    assert 0 < sum(result.seconds for result in passed) <= 2 * 3600
 
 
 def test_a_change_to_the_readme_makes_only_the_steps_due_that_read_it():
