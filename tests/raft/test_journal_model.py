@@ -3,6 +3,7 @@
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
+from unittest import mock
 
 import pytest
 import structlog
@@ -13,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from gale.raft.disk import DiskError
 from gale.raft.journal import Journal
 from gale.raft.journal_format import Entry
-from tests.raft.disks import SeededDisk
+from tests.sim.disk import Drive, SimDisk
 
 pytestmark = pytest.mark.thorough("it tries many generated examples")
 
@@ -23,7 +24,8 @@ class JournalMachine(RuleBasedStateMachine):
 
     @initialize(first=st.integers(1, 1000))
     def begin(self, first: int) -> None:
-        self.disk = SeededDisk()
+        self.drive = Drive(random.Random(1))
+        self.disk = SimDisk(self.drive, "/state")
         self.journal = Journal(self.disk)
         self.first = first
         self.entries: list[Entry] = []
@@ -98,18 +100,19 @@ class JournalMachine(RuleBasedStateMachine):
 
     @rule()
     def second(self) -> None:
+        was_to_break = self.drive.breaks
         self.journal.onOneSecondTimer()
-        if not self.disk.full and not self.disk._sync_failed:
+        if not self.drive.full and not self.disk.sync_failed and self.drive.breaks == was_to_break:
             assert self.journal.healthy
             self.stored = (self.term, self.vote)
 
     @rule(full=st.booleans())
     def fill(self, full: bool) -> None:
-        self.disk.full = full
+        self.drive.full = full
 
     @rule()
     def break_the_next_sync(self) -> None:
-        self.disk.breaks = True
+        self.drive.breaks = True
 
     @rule()
     def kill(self) -> None:
@@ -118,12 +121,13 @@ class JournalMachine(RuleBasedStateMachine):
 
     @rule(rng=st.randoms(use_true_random=False))
     def cut_power(self, rng: random.Random) -> None:
-        self.disk.cut_power(rng)
+        with mock.patch.object(self.drive, "rng", rng):
+            self.drive.cut_power()
         self.reopen()
 
     def reopen(self) -> None:
-        self.disk.full = self.disk.breaks = False
-        self.disk.start_again()
+        self.drive.full = self.drive.breaks = False
+        self.disk = SimDisk(self.drive, "/state")
         before = self.entries
         with structlog.testing.capture_logs():
             self.journal = Journal(self.disk)
@@ -152,13 +156,12 @@ TestModel.settings = settings(max_examples=150, stateful_step_count=40, deadline
 
 
 def test_a_start_syncs_what_was_only_in_the_page_cache() -> None:
-    disk = SeededDisk()
-    journal = Journal(disk)
+    drive = Drive(random.Random(1))
+    journal = Journal(SimDisk(drive, "/state"))
     journal.add(b"command", 1, 0)
-    disk.breaks = True
+    drive.breaks = True
     with pytest.raises(DiskError):
         journal.barrier()
-    disk.start_again()
-    assert Journal(disk)[:] == [(b"command", 1, 0)]
-    disk.cut_power(random.Random(1))
-    assert Journal(disk)[:] == [(b"command", 1, 0)]
+    assert Journal(SimDisk(drive, "/state"))[:] == [(b"command", 1, 0)]
+    drive.cut_power()
+    assert Journal(SimDisk(drive, "/state"))[:] == [(b"command", 1, 0)]

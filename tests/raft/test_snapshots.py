@@ -1,5 +1,6 @@
 """Tests that snapshots are written in steps, and that only a complete one replaces the previous snapshot."""
 
+import random
 from collections.abc import Iterator
 
 import pytest
@@ -11,7 +12,8 @@ from gale.core.state.commands import Passed
 from gale.raft.disk import DiskError
 from gale.raft.journal_format import Entry
 from gale.raft.snapshots import Part, Snapshots
-from tests.raft.disks import SeededDisk
+from tests.raft.disks import flipped
+from tests.sim.disk import Drive, SimDisk
 from tests.unit.states import A, announce, applied, seen
 
 BEFORE_LAST: Entry = (b"\1", 6, 2)
@@ -36,15 +38,25 @@ def state() -> ClusterState:
     return applied(ClusterState(), announce(A, leads=True), seen(A, *observations))
 
 
-def written(disk: SeededDisk, state: ClusterState) -> Snapshots:
-    snapshots = Snapshots(disk, LogCodec(), Owner(state))
-    snapshots.serialize((None, LAST, BEFORE_LAST, ()), 6)
+@pytest.fixture
+def drive() -> Drive:
+    return Drive(random.Random(1))
+
+
+def write(snapshots: Snapshots, drive: Drive) -> tuple[int, int]:
+    """Let the first snapshot be written, which must take several steps and appear only in the last one."""
     steps = 0
     while (status := snapshots.checkSerializing())[0] == SERIALIZER_STATE.SERIALIZING:
         steps += 1
-        assert "snapshot" not in disk.durable
-    assert status == (SERIALIZER_STATE.SUCCESS, 6)
-    assert steps > 1, "more than one step"
+        assert not drive.file("snapshot")
+    assert steps > 1 or drive.full
+    return status
+
+
+def written(drive: Drive, state: ClusterState) -> Snapshots:
+    snapshots = Snapshots(SimDisk(drive, "/state"), LogCodec(), Owner(state))
+    snapshots.serialize((None, LAST, BEFORE_LAST, ()), 6)
+    assert write(snapshots, drive) == (SERIALIZER_STATE.SUCCESS, 6)
     return snapshots
 
 
@@ -57,79 +69,78 @@ def parts(snapshots: Snapshots) -> Iterator[Part]:
             return
 
 
-def test_a_snapshot_that_is_sent_in_parts_arrives(state: ClusterState) -> None:
-    source, disk = written(SeededDisk(), state), SeededDisk()
-    target = Snapshots(disk, LogCodec(), Owner(ClusterState()))
-    sent = list(parts(source))
+@pytest.fixture
+def sent(state: ClusterState) -> list[Part]:
+    """Provide the parts that a peer sends of its snapshot."""
+    return list(parts(written(Drive(random.Random(1)), state)))
+
+
+def test_a_snapshot_that_is_sent_in_parts_arrives(state: ClusterState, drive: Drive, sent: list[Part]) -> None:
+    target = Snapshots(SimDisk(drive, "/state"), LogCodec(), Owner(ClusterState()))
     assert [target.setTransmissionData(part) for part in sent] == [False] * (len(sent) - 1) + [True]
     assert target.loaded == (state, BEFORE_LAST, LAST)
     assert list(parts(target)) == sent, "it can be passed on"
 
 
 @pytest.mark.parametrize("fate", ["a bit flipped", "a part lost", "broken off and begun again", "older than ours"])
-def test_only_a_complete_newer_snapshot_replaces_the_previous_one(state: ClusterState, fate: str) -> None:
-    disk = SeededDisk()
-    written(disk, state)
-    before = disk.durable["snapshot"]
-    owner = Owner(ClusterState())
-    target = Snapshots(disk, LogCodec(), owner)
+def test_only_a_complete_newer_snapshot_replaces_the_previous_one(
+    state: ClusterState, drive: Drive, sent: list[Part], fate: str
+) -> None:
+    written(drive, state)
+    before, owner, received = drive.snapshot()["snapshot"], Owner(ClusterState()), sent[:]
+    target = Snapshots(SimDisk(drive, "/state"), LogCodec(), owner)
     target.load()
     assert target.loaded == (state, BEFORE_LAST, LAST)
-    sent = list(parts(written(SeededDisk(), state)))
     match fate:
         case "a bit flipped":
             content, first, last = sent[1]
-            sent[1] = content[:99] + bytes([content[99] ^ 1]) + content[100:], first, last
+            received[1] = flipped(content, 8 * 99), first, last
         case "a part lost":
-            del sent[1]
+            del received[1]
         case "broken off and begun again":
-            sent = sent[:2]
+            received = sent[:2]
         case "older than ours":
             owner.applied_index = 7
-    assert not any(target.setTransmissionData(part) for part in sent)
-    assert disk.durable["snapshot"] == before
+    assert not any(target.setTransmissionData(part) for part in received)
+    assert drive.file("snapshot").durable == before
     owner.applied_index = 0
-    assert [target.setTransmissionData(part) for part in parts(written(SeededDisk(), state))][-1]
+    assert [target.setTransmissionData(part) for part in sent][-1]
 
 
-def test_a_disk_that_fills_up_during_a_transfer_keeps_the_previous_snapshot(state: ClusterState) -> None:
-    disk = SeededDisk()
-    written(disk, state)
-    before = disk.durable["snapshot"]
+def test_a_disk_that_fills_up_during_a_transfer_keeps_the_previous_snapshot(
+    state: ClusterState, drive: Drive, sent: list[Part]
+) -> None:
+    written(drive, state)
+    before, disk = drive.snapshot()["snapshot"], SimDisk(drive, "/state")
     target = Snapshots(disk, LogCodec(), Owner(ClusterState()))
-    sent = list(parts(written(SeededDisk(), state)))
     target.setTransmissionData(sent[0])
-    disk.full = True
+    drive.full = True
     assert not any(target.setTransmissionData(part) for part in sent[1:-1])
     with pytest.raises(DiskError):
         target.setTransmissionData(sent[-1])
-    disk.full = False
-    assert disk.durable["snapshot"] == before
+    drive.full = False
+    assert drive.file("snapshot").durable == before
     assert [target.setTransmissionData(part) for part in sent][-1]
     assert disk.healthy
 
 
-def test_a_full_disk_costs_a_snapshot_and_nothing_else(state: ClusterState) -> None:
-    disk = SeededDisk()
-    snapshots = Snapshots(disk, LogCodec(), Owner(state))
+def test_a_full_disk_costs_a_snapshot_and_nothing_else(state: ClusterState, drive: Drive) -> None:
+    snapshots = Snapshots(disk := SimDisk(drive, "/state"), LogCodec(), Owner(state))
     snapshots.serialize((None, LAST, BEFORE_LAST, ()), 6)
     snapshots.checkSerializing()
-    disk.full = True
-    while (status := snapshots.checkSerializing()[0]) == SERIALIZER_STATE.SERIALIZING:
-        pass
-    assert status == SERIALIZER_STATE.FAILED
+    drive.full = True
+    assert write(snapshots, drive)[0] == SERIALIZER_STATE.FAILED
     assert disk.healthy
-    assert "snapshot" not in disk.durable
-    disk.full = False
-    written(disk, state)
+    assert not drive.file("snapshot")
+    drive.full = False
+    written(drive, state)
 
 
-def test_an_interrupted_transfer_does_not_prevent_writing_a_snapshot(state: ClusterState) -> None:
-    source, disk = written(SeededDisk(), state), SeededDisk()
-    target = Snapshots(disk, LogCodec(), Owner(state))
-    target.setTransmissionData(next(parts(source)))
+def test_an_interrupted_transfer_does_not_prevent_writing_a_snapshot(
+    state: ClusterState, drive: Drive, sent: list[Part]
+) -> None:
+    target = Snapshots(SimDisk(drive, "/state"), LogCodec(), Owner(state))
+    target.setTransmissionData(sent[0])
     target.serialize((None, LAST, BEFORE_LAST, ()), 6)
-    while (status := target.checkSerializing()[0]) == SERIALIZER_STATE.SERIALIZING:
-        pass
-    assert status == SERIALIZER_STATE.SUCCESS
-    assert disk.durable["snapshot"]
+    assert write(target, drive)[0] == SERIALIZER_STATE.SUCCESS
+    assert drive.file("snapshot").durable

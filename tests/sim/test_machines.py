@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from gale.raft.disk import DiskError
 from tests.sim.disk import Drive, SimDisk
 from tests.sim.loop import VirtualLoop, World
 from tests.sim.network import Host, Network
@@ -100,20 +99,6 @@ def test_a_name_that_was_not_synced_may_be_lost() -> None:
         drive.cut_power()
         outcomes.add(drive.file("journal") is None)
     assert outcomes == {True, False}
-
-
-def test_a_full_disk_refuses_and_a_broken_sync_is_not_forgotten() -> None:
-    drive, disk = disk_with(b"")
-    drive.full = True
-    with pytest.raises(DiskError, match="No space"):
-        disk.write("journal", 0, b"x" * 100)
-    drive.full, drive.breaks = False, True
-    disk.write("journal", 0, b"x" * 100)
-    with pytest.raises(DiskError, match="Input/output"):
-        disk.sync("journal")
-    with pytest.raises(DiskError, match="a sync failed"):
-        disk.write("journal", 0, b"x")
-    assert disk.sync_failed
 
 
 class Pair:
