@@ -43,6 +43,7 @@ class ClockedServer(Server):
         variables = (
             f"LD_PRELOAD={library} FAKETIME_TIMESTAMP_FILE={self.root}/clock FAKETIME_CACHE_DURATION=1"
             f" DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1 PYTHONPATH={self.root}:{ROOT}"
+            " FAKETIME_FORCE_MONOTONIC_FIX=0"  # Otherwise one busy thread stalls the event loop for seconds.
         )
         super().start(re.sub(r"(?m)^  (sudo )?(?=\S)", f"  sudo env {variables} ", instructions))
 
