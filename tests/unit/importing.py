@@ -3,9 +3,12 @@
 import dataclasses
 from collections.abc import Mapping
 from ipaddress import IPv4Network
+from pathlib import Path
 
+from gale.config.lb import LbConfig, parse_lb
 from gale.core.config.check import Check
 from gale.importers import ImportContext, InputFile, read
+from gale.importers.lb_toml import lb_toml
 from gale.importers.machine import Machine
 from gale.importers.model import Effect, Imported
 from gale.importers.plan import ImportPlan, plan
@@ -33,6 +36,11 @@ def imported(
 
 def planned(kind: str, text: str, environment: Mapping[str, str] | None = None, **files: str) -> ImportPlan:
     return plan([imported(kind, text, environment, **files)], ELSEWHERE)
+
+
+def loaded(result: ImportPlan, more: str = "") -> LbConfig:
+    """Return the imported file as gale-lb reads it, with this text appended."""
+    return parse_lb(Path("lb.toml"), lb_toml(result) + more)
 
 
 def lost(result: ImportPlan) -> dict[int, str]:

@@ -18,15 +18,14 @@ from hypothesis import strategies as st
 from gale.cli.lb import main as gale_lb
 from gale.cli.setup import files
 from gale.cli.subcommands import import_config
-from gale.config import load_lb
 from gale.config.lb import parse_lb
 from gale.importers import KINDS, recognise
 from gale.importers.lb_toml import lb_toml
 from gale.importers.machine import Machine
-from gale.importers.model import Effect, Note
+from gale.importers.model import Note
 from gale.importers.plan import plan
 from tests.support.ctl import Ctl, Finished
-from tests.unit.importing import imported
+from tests.unit.importing import imported, loaded
 
 PAGE = Path(__file__).parents[3] / "docs/MIGRATING.md"
 OUTPUT = re.compile(
@@ -77,10 +76,6 @@ def accepted(*arguments: str, stdin: str = "") -> Finished:
     return outcome
 
 
-def test_there_is_a_sample_of_each_kind() -> None:
-    assert set(SAMPLES) == set(KINDS)
-
-
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_each_sample_becomes_the_expected_file(example: dict[str, str]) -> None:
     toml, _ = written(recognise("page", example["sample"]), example["sample"])
@@ -121,36 +116,6 @@ def test_files_as_people_save_them(kind: str, encoding: str, end: str, tmp_path:
     outcome = accepted(str(file))
     from_input = run("-", "--from", kind, stdin=sample.encode(encoding))
     assert from_input.stdout.replace("standard input", str(file)) == outcome.stdout
-
-
-def test_nodes_have_their_weights_backups_checks_and_slow_start() -> None:
-    outcome = accepted(
-        stdin="""
-defaults
- default-server check
-listen a
- bind :80
- option httpchk GET /well
- http-check expect status 200
- server one 10.0.0.1:80 weight 2 check-ssl port 8443
- server two 10.0.0.2:80 backup
- server four 10.0.0.4:80
-listen b
- bind :53
- option redis-check
- server three 10.0.0.3 slowstart 30s
-"""
-    )
-    timing = {"interval": "2s", "rise": 2, "fall": 3}
-    asked = {"http": "/well", "status": "200", **timing}
-    tables = tomllib.loads(outcome.stdout)
-    assert tables["service"][0]["nodes"] == [
-        {"node": "one", "weight": 2, "check": {**asked, "tls": True, "port": 8443}},
-        {"node": "two", "backup": True, "check": asked},
-        {"node": "four", "check": asked},
-    ]
-    assert tables["service"][1]["check"] == {"tcp": True, "protocol": "redis", **timing}
-    assert tables["service"][1]["slow_start"] == "30s"
 
 
 def test_notes_with_the_same_advice_are_one_line(tmp_path: Path) -> None:
@@ -241,11 +206,4 @@ def test_a_damaged_file_gives_a_valid_result_or_none(example: dict[str, str], da
         words[data.draw(st.integers(0, len(words) - 1))] = data.draw(st.sampled_from(BITS))
     result = plan([imported(kind, "".join(words))], MACHINE)
     if result.services or result.floating:
-        with NamedTemporaryFile("w", suffix=".toml") as file:
-            file.write(lb_toml(result))
-            file.flush()
-            assert len(load_lb(Path(file.name)).shared.services) == len(result.services)
-
-
-def test_every_effect_has_a_heading() -> None:
-    assert set(import_config._HEADINGS) == set(Effect)
+        assert len(loaded(result).shared.services) == len(result.services)

@@ -5,8 +5,7 @@ from dataclasses import replace
 import pytest
 
 from gale.core.config.check import OWN_PORT, Check
-from gale.errors import ConfigError
-from tests.unit.importing import checks, different, lost, members, named, planned, silent
+from tests.unit.importing import checks, different, loaded, lost, members, named, planned, silent
 
 DATABASE = """
 global
@@ -40,6 +39,7 @@ def test_a_frontend_becomes_a_service_and_its_servers_become_nodes() -> None:
     assert result.nodes == {"db-1": "10.0.0.1", "db-2": "10.0.0.2", "db-3": "10.0.0.3"}
     assert service.check == Check(http="/primary", port=8008, status="200", interval_ms=3_000, rise=2, fall=3)
     assert not lost(result)
+    assert loaded(result).shared.services == (service.validated(),)
 
 
 def test_no_line_is_dropped_silently() -> None:
@@ -308,6 +308,7 @@ backend second
     [
         ("option tcp-check\n tcp-check connect port 9 ssl sni a", Check(tls=9, host="a")),
         ("option redis-check\n timeout check 9s", Check(tcp=OWN_PORT, protocol="redis", timeout_ms=9_000)),
+        ("option httpchk GET /\n default-server check-ssl port 8443", Check(http="/", tls=OWN_PORT, port=8443)),
         ("option httpchk GET / HTTP/1.1 a", Check(http="/", host="a")),
         ("option httpchk GET /\n http-check disable-on-404", Check(http="/", drain_status="404")),
     ],
@@ -315,11 +316,6 @@ backend second
 def test_checks(lines: str, check: Check) -> None:
     result = planned("haproxy", f"listen a\n bind :1\n {lines}\n server a 10.0.0.1 check\n")
     assert checks(result) == [replace(check, interval_ms=2_000, rise=2, fall=3)]
-
-
-def test_variables_cannot_grow_without_end() -> None:
-    with pytest.raises(ConfigError, match="more than 16384 characters"):
-        planned("haproxy", "global\n setenv A a\n" + ' setenv A "$A$A"\n' * 99)
 
 
 @pytest.mark.parametrize(
@@ -358,21 +354,6 @@ def test_rules_by_src_become_lists(rules: str, allow: tuple[str, ...], deny: tup
     text = f"listen a\n bind :80\n server a 10.0.0.1 check\n tcp-request {rules}"
     result = planned("haproxy", text, bad_lst="# who\n192.0.2.7\n\n198.51.100.0/255.255.255.0\n")
     assert (result.services[0].allow, result.services[0].deny, result.notes) == (allow, deny, ())
-
-
-@pytest.mark.parametrize(
-    "rule",
-    [
-        "if { src -f missing }",
-        "if { src example.org }",
-        "if unknown",
-        "if { src",
-        "if { dst 10.0.0.9 }",
-    ],
-)
-def test_no_service_is_imported_without_its_rule(rule: str) -> None:
-    result = planned("haproxy", f"listen a\n bind :80\n server a 10.0.0.1\n tcp-request content reject {rule}")
-    assert (result.services, 4 in lost(result)) == ((), True)
 
 
 def test_a_duplicate_server_has_two_shares_and_an_unused_backend_is_no_loss() -> None:

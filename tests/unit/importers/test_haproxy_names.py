@@ -10,16 +10,14 @@ from random import Random
 
 import pytest
 
-from gale.config.lb import parse_lb
 from gale.core.config.server_names import patterns_for
 from gale.core.config.service import Service
-from gale.importers.lb_toml import lb_toml
 from gale.importers.model import Effect
 from gale.importers.plan import ImportPlan
 from tests.support import haproxy
 from tests.support.client_hello import client_hello
 from tests.support.timeouts import WAIT_S
-from tests.unit.importing import lost, members, planned
+from tests.unit.importing import loaded, lost, members, planned
 
 WAITS = "tcp-request inspect-delay 5s\n tcp-request content accept if { req.ssl_hello_type 1 }"
 BACKENDS = "".join(
@@ -30,7 +28,7 @@ BACKENDS = "".join(
 def imported(rules: str, more: str = "", **files: str) -> ImportPlan:
     result = planned("haproxy", f"frontend tls\n bind 192.0.2.1:443\n {WAITS}\n {rules}\n{BACKENDS}{more}", **files)
     if result.services:
-        assert len(parse_lb(Path("lb.toml"), lb_toml(result)).shared.services) == len(result.services)
+        assert len(loaded(result).shared.services) == len(result.services)
     return result
 
 

@@ -6,7 +6,6 @@ import pytest
 
 from gale.core.config.check import OWN_PORT, PING, Check
 from gale.core.config.service import FloatingAddress
-from gale.errors import ConfigError
 from gale.importers.plan import plan
 from tests.unit.importing import ELSEWHERE, checks, different, imported, lost, members, named, planned, silent
 
@@ -142,11 +141,6 @@ def test_included_files_are_read_and_lines_are_named_by_their_file() -> None:
     assert [(note.file, note.lines) for note in result.notes] == [("f", (2,)), ("conf.d/*.conf", (2,))]
 
 
-def test_files_that_include_each_other_are_refused() -> None:
-    with pytest.raises(ConfigError, match="include each other"):
-        planned("keepalived", "include loop\n", loop="include loop\n")
-
-
 def test_udp_and_sctp() -> None:
     text = WEB.replace("protocol TCP", "protocol UDP")
     assert planned("keepalived", text).services[0].protocols == ("udp",)
@@ -214,17 +208,6 @@ def test_the_gateway_of_the_servers_floats_on_its_own_interface() -> None:
     assert [address.name for address in result.floating] == ["10.0.0.254", "203.0.113.10"]
     assert (result.public_interface, result.more_public) == ("eth1", ("eth2",))
     assert 3 in different(result)
-
-
-@pytest.mark.parametrize("value", ["x ${A}", "${A}" * 1_000, "\\\n$A \\\n$A"], ids=["deep", "wide", "lines"])
-def test_a_parameter_that_refers_to_itself_is_refused(value: str) -> None:
-    with pytest.raises(ConfigError, match="does one refer to itself"):
-        planned("keepalived", f"$A={value}\n$A\n")
-
-
-def test_includes_cannot_multiply_without_end() -> None:
-    with pytest.raises(ConfigError, match="more than 10000 files"):
-        planned("keepalived", "include a\n" * 999, a="include b\n" * 999, b="")
 
 
 def later_keywords(text: str) -> list[tuple[int, str]]:

@@ -10,7 +10,7 @@ from gale.core.config.check import Check
 from gale.core.config.service import Service
 from gale.importers.model import BoundAddress, ForeignServer, ForeignService, Imported
 from gale.importers.plan import ImportPlan, plan
-from tests.unit.importing import ELSEWHERE, TWO_CARDS, checks, different, imported, lost, members, planned
+from tests.unit.importing import ELSEWHERE, TWO_CARDS, checks, different, imported, loaded, lost, members, planned
 
 
 def server(line: int, host: str, port: int | None = 80, check: Check | None = None, **more: int) -> ForeignServer:
@@ -36,6 +36,7 @@ def test_a_node_can_have_different_settings_in_each_service() -> None:
     result = of(first, second)
     assert members(result) == [["s2 weight 2", "s3"], ["s2 backup", "s2:82"]]
     assert checks(result) == [primary, primary, replica, None]
+    assert loaded(result).shared.services == tuple(each.validated() for each in result.services)
     assert not result.notes
 
 

@@ -7,14 +7,12 @@ from pathlib import Path
 import pytest
 
 from gale.cli.subcommands import import_config
-from gale.config.lb import LbConfig, parse_lb
 from gale.core.config.service import Service
 from gale.importers import ImportContext, InputFile, read
-from gale.importers.lb_toml import lb_toml
 from gale.importers.plan import ImportPlan, plan
 from gale.lb.network.addresses import api_listen_addresses, node_listen_addresses
 from tests.support.ctl import Ctl
-from tests.unit.importing import ELSEWHERE, TWO_CARDS, checks, different, imported, lost, members, planned
+from tests.unit.importing import ELSEWHERE, TWO_CARDS, checks, different, imported, loaded, lost, members, planned
 
 SERVER = "server a 10.0.0.1:80 check"
 DAY_MS = 86_400_000
@@ -153,6 +151,11 @@ def test_rules_that_read_no_content_are_kept(rules: str, bind: str, served: list
         "use_backend y if { nbsrv(z) eq 0 }",
         "use_backend y if { dst 192.0.2.1 }",
         "tcp-request connection reject if { nbsrv(z) eq 0 }",
+        "tcp-request content reject if { src -f missing }",
+        "tcp-request content reject if { src example.org }",
+        "tcp-request content reject if unknown",
+        "tcp-request content reject if { src",
+        "tcp-request content reject if { dst 10.0.0.9 }",
     ],
 )
 def test_a_rule_that_gale_cannot_keep_is_refused_for_its_own_reason(rule: str) -> None:
@@ -281,10 +284,6 @@ def test_host_names_stay_names() -> None:
     assert (members(result), result.nodes) == ([["dns+db-1.example.com backup", "dns+db-2.example.com:80"]], {})
     assert different(result) == {3, 4}
     assert set(lost(listen(f"server-template a 5 _db._tcp.example.com\nserver b localhost\n{SERVER}"))) == {3, 4}
-
-
-def loaded(result: ImportPlan) -> LbConfig:
-    return parse_lb(Path("lb.toml"), lb_toml(result))
 
 
 def test_the_control_plane_stays_closed_on_the_interface_of_the_clients() -> None:

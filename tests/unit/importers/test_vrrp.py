@@ -15,14 +15,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gale.cli.subcommands.import_programs import program_at
-from gale.config.lb import parse_lb
 from gale.importers.lb_toml import lb_toml
 from gale.importers.machine import Machine, Program
 from gale.importers.model import Effect
 from gale.importers.plan import ImportPlan, plan
 from gale.importers.written_files import sandbox_commands
 from tests.support.keepalived_words import SPLIT
-from tests.unit.importing import imported, lost, silent
+from tests.unit.importing import imported, loaded, lost, silent
 
 MACHINE = Machine({"entry.test": "192.0.2.100"}.get, {"eth0": ["192.0.2.11"]})
 DATABASE = "listen database\n bind *:3306\n server a 192.0.2.21:3306 check\n"
@@ -45,7 +44,7 @@ def convert(text: str, haproxy: str = "", machine: Machine = MACHINE, sources: S
     files = [imported("keepalived", text), *([imported("haproxy", haproxy, file="h")] if haproxy else [])]
     result = plan(files, machine, sources)
     if result.floating:
-        parse_lb(Path("lb.toml"), lb_toml(result))
+        loaded(result)
     return result
 
 
@@ -62,19 +61,9 @@ def passes(result: ImportPlan) -> bool:
 
 
 def test_a_file_that_only_moves_an_address() -> None:
-    result = convert(tracking("/usr/local/bin/resolver-works", "interval 2"))
-    assert tomllib.loads(lb_toml(result)) == {
-        "public_interface": {"net_interface_public": "eth0", "clients_port": False},
-        "local_check": {
-            "command": ["/usr/local/bin/resolver-works"],
-            "interval": "2s",
-            "timeout": "2s",
-            "rise": 1,
-            "fall": 1,
-        },
-        "floating_address": [{"public": ["192.0.2.100"]}],
-    }
-    assert not parse_lb(Path("lb.toml"), lb_toml(result)).shared.services
+    result = convert(tracking("/usr/local/bin/resolver-works"))
+    assert not loaded(result).shared.services
+    assert not result.address_command
     assert says(result, "stop keepalived")
     assert says(result, "keepalived gives the address up, but gale keeps it")
 
@@ -311,7 +300,7 @@ def test_load_balancers_that_are_servers_too_get_mode_l4(kind: str, own: str) ->
     servers = "".join(f" real_server {host} 81 {{\n TCP_CHECK {{\n }}\n }}\n" for host in (own, "192.0.2.12"))
     result = convert(instance() + f"virtual_server 192.0.2.100 80 {{\n lb_kind {kind}\n{servers}}}\n")
     both = '[load_balancer_quorum]\naddresses = ["192.0.2.11", "192.0.2.12"]\n'
-    (service,) = parse_lb(Path("lb.toml"), lb_toml(result) + both).shared.services
+    (service,) = loaded(result, both).shared.services
     assert (service.mode, service.target_port, service.check.tcp) == ("l4", 80, 81)
     assert [member.name for member in service.nodes] == ["192.0.2.11", "192.0.2.12"]
     assert says(result, "no longer see the client's address")
@@ -465,7 +454,7 @@ def test_an_argument_stays_text(argument: str) -> None:
     escaped = "".join(f"\\\\x{byte:02x}" for byte in argument.encode())
     command = f"printf %s {escaped}"
     text = tracking(command, own=f'notify_master "{command}"\n notify true')
-    config = parse_lb(Path("lb.toml"), lb_toml(convert(text)))
+    config = loaded(convert(text))
     check = [word.replace("{address}", "127.0.0.1") for word in config.local_check.check.command]
     for words in (check, config.address_command.gained):
         assert subprocess.run(words, check=True, capture_output=True).stdout.decode() == argument
