@@ -11,7 +11,7 @@ from gale.codec.changes import decode_loaded, encode_loaded, parts
 from gale.codec.commands import decode, encode
 from gale.core.changes.file_edits import FileVersion
 from gale.core.changes.validation import Reserved, validate_config
-from gale.core.config.config_change import Change, change_of, joined
+from gale.core.config.config_change import Change, joined
 from gale.core.config.keys import InvalidKeyError
 from gale.core.config.service import Service, read_service
 from gale.core.config.shared_config import SharedConfig, label
@@ -22,7 +22,7 @@ from gale.core.state.commands import Configure, Proposal, ProposalId
 from gale.core.steps import at_once
 from tests.rpc.box import ADDRESS, Box
 from tests.rpc.box import configured_box as configured_box
-from tests.rpc.ctl import ctl, run_ctl
+from tests.rpc.ctl import ctl
 
 A, B = "10.0.0.5", "10.0.0.6"
 OFFICES = [f"2001:db80:1234:{0x1000 + number:x}:9abc:def0:1234:5678" for number in range(1_000)]
@@ -87,23 +87,6 @@ def test_each_address_of_a_host_name_gets_the_maximum() -> None:
     assert [(member.node, member.max_connections) for member in shared.services[0].members] == [(A, 7), (B, 7)]
 
 
-async def test_a_cluster_with_an_older_load_balancer_refuses_each_key(box: Box) -> None:
-    await box.add_peer("0.8.0")
-    await ctl(box, f"service set db --port 5432 --node {A}")
-    before = box.consensus.state.revision
-    for edit in (
-        "service change db max_connections=5",
-        "service change db client_max_connections=5",
-        "service change db client_max_rate=30/3s",
-        "service change db exempt_clients=10.1.0.0/16",
-        "service change db on_limit=report",
-        f"member add db {A} --set max_connections=5",
-    ):
-        (line,) = (await run_ctl(box, edit, code=1)).stderr.splitlines()
-        assert line.endswith("runs gale 0.8.0, which does not know this key: upgrade it first")
-    assert box.consensus.state.revision == before
-
-
 def test_only_a_service_that_uses_a_key_gets_another_hash() -> None:
     def hash_of(keys: dict[str, object]) -> str:
         return SharedConfig(services=(read_service(PLAIN | keys),)).hash
@@ -138,11 +121,6 @@ def test_a_mistake_is_explained_in_one_line(keys: dict[str, object], error: str)
         read_service(PLAIN | keys)
     (line,) = str(raised.value).splitlines()
     assert line.startswith(error)
-
-
-def test_a_maximum_in_a_node_entry_is_directed_to_the_service() -> None:
-    with pytest.raises(InvalidKeyError, match=r"maxconn: unknown key: set max_connections in a \[\[service\]\]"):
-        change_of({"node": [{"address": A, "maxconn": 5}]}, "team", whole=True)
 
 
 def test_exempt_clients_count_towards_the_networks_of_all_services() -> None:

@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from gale.cli import preflight
 from gale.cli.config_check import check_lb_config
 from gale.cli.lb import main as gale_lb
+from gale.cli.node import main as gale_node
 from gale.cli.preflight import lb_obstacles, node_obstacles
 from gale.config import LbConfig, NodeConfig, TlsFiles, load_lb
 from gale.core.config.check import Check
@@ -21,6 +22,8 @@ from gale.linux.bpf import compiler
 from gale.net.certificates import issue, make_ca, write
 from gale.net.identities import Identity, Role
 from gale.net.wireguard_keys import new_private_key, public_key
+from tests.rpc.certificates import Folder
+from tests.unit.config.files import MINIMAL_LB, MINIMAL_NODE
 
 LB = """
 [private_interface]
@@ -86,6 +89,14 @@ def test_a_missing_bcc_is_an_obstacle(tmp_path: Path, monkeypatch: pytest.Monkey
     assert first.endswith("(libbcc.so.0 cannot be opened)")
 
 
+def tls_table(folder: Path, holder: str) -> str:
+    """Return a table [tls] with the certificate of a holder such as "node web-1", or else with missing files."""
+    certificates, (role, _, name) = Folder(folder), holder.partition(" ")
+    if holder:
+        certificates.issue(Role(role), name)
+    return f'[tls]\nca = "{folder}/ca.crt"\ncert = "{folder}/{name}.crt"\nkey = "{folder}/{name}.key"\n'
+
+
 @pytest.mark.parametrize(
     ("interface", "listed", "holder", "refusal"),
     [
@@ -93,7 +104,8 @@ def test_a_missing_bcc_is_an_obstacle(tmp_path: Path, monkeypatch: pytest.Monkey
         ("lo", True, "lb 192.0.2.2", "is for lb 192.0.2.2, and this is lb 127.0.0.1"),
         ("lo", False, "lb 192.0.2.2", "is for lb 192.0.2.2, and this is lb 127.0.0.1"),
         ("eth77", True, "lb 192.0.2.2", ""),  # the file is for another machine
-        ("eth77", True, "lb 192.0.2.9", "is for lb 192.0.2.9"),
+        ("eth77", True, "lb 192.0.2.9", "is for lb 192.0.2.9, and this is lb 127.0.0.1 or lb 192.0.2.2"),
+        ("eth77", True, "operator anna", "is for operator anna, and this is lb 127.0.0.1 or"),
         ("eth77", False, "lb 192.0.2.2", ""),
         ("eth77", False, "node web-1", "is for node web-1, and this is a load balancer"),
     ],
@@ -101,17 +113,26 @@ def test_a_missing_bcc_is_an_obstacle(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_the_certificate_must_be_that_of_this_machine(
     tmp_path: Path, interface: str, listed: bool, holder: str, refusal: str
 ) -> None:
-    ca, (role, name) = make_ca(datetime.now(UTC)), holder.split()
-    write(tmp_path, "ca", ca)
-    write(tmp_path, "own", issue(ca, Identity(Role(role), name), datetime.now(UTC)))
-    (tmp_path / "lb.toml").write_text(
-        f'[public_interface]\nnet_interface_public = "{interface}"\n'
-        f'[tls]\nca = "{tmp_path}/ca.crt"\ncert = "{tmp_path}/own.crt"\nkey = "{tmp_path}/own.key"\n'
-        + '[load_balancer_quorum]\naddresses = ["127.0.0.1", "192.0.2.2", "192.0.2.3"]'
-        * listed
-    )
-    result = CliRunner().invoke(gale_lb, ["--config", str(tmp_path / "lb.toml"), "--check"])
-    assert (result.exit_code, refusal in result.output) == (1 if refusal else 0, True)
+    quorum = '[load_balancer_quorum]\naddresses = ["127.0.0.1", "192.0.2.2", "192.0.2.3"]' * listed
+    file = tmp_path / "lb.toml"
+    file.write_text(MINIMAL_LB.replace("eth0", interface) + tls_table(tmp_path, holder) + quorum)
+    result = CliRunner().invoke(gale_lb, ["--config", str(file), "--check"])
+    assert (result.exit_code, (refusal or "valid; hash") in result.output) == (1 if refusal else 0, True)
+
+
+@pytest.mark.parametrize(
+    ("holder", "words"),
+    [
+        ("node web-1", "valid; node web-1"),
+        ("node web-2", "is for node web-2, and this is node web-1: gale-ctl tls issue node NAME makes"),
+        ("lb 192.168.1.2", "is for lb 192.168.1.2, and this is node web-1"),
+        ("", "/.crt: cannot be read: No such file"),
+    ],
+)
+def test_the_certificate_must_be_that_of_this_node(tmp_path: Path, holder: str, words: str) -> None:
+    (file := tmp_path / "node.toml").write_text(f'{MINIMAL_NODE}[node]\nname = "web-1"\n{tls_table(tmp_path, holder)}')
+    result = CliRunner().invoke(gale_node, ["--config", str(file), "--check"])
+    assert (result.exit_code == 0, words in result.output) == ("valid" in words, True)
 
 
 def test_the_wireguard_key_must_be_on_the_list(tmp_path: Path) -> None:

@@ -4,7 +4,6 @@ import pytest
 
 from gale.cli.overview import overview
 from gale.cli.status_tables import load_balancer_table, status_screen
-from gale.core.status.events import describe_event
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
 from tests.support.terminal import on_terminal
@@ -157,23 +156,3 @@ def test_failed_members_of_older_load_balancers_are_found_among_the_nodes(node) 
     judged = status(service={"states": {}, "routing": 1}, nodes=nodes)
     assert [problem["text"] for problem in judged["problems"]] == ["Member db has failed in web-0: tcp 25: refused."]
     assert "1 healthy, 1 failed" in on_terminal(status_screen(judged, details=True))
-
-
-@pytest.mark.parametrize(
-    ("event", "sentence"),
-    [
-        (f"load balancer {A}|dead|alive|the leader found it", "is reachable again: the leader has contact with it."),
-        (
-            f"address {VIP}|{A}|{B}|it stops",
-            f"moved from {A} to {B}: gale-lb is stopping on the previously active machine.",
-        ),
-        (
-            "service web|none|added|revision 8, of operator: launch",
-            "web was added: an operator made revision 8: launch.",
-        ),
-        ("node db|routing|draining|an operator drains it: \\1", "Node db is draining: an operator drained it: \\1."),
-        ("widget 7|cold|hot|a later version says so", "Widget 7 changed from cold to hot: a later version says so."),
-    ],
-)
-def test_events_read_as_sentences(event: str, sentence: str) -> None:
-    assert describe_event(*event.split("|")).endswith(sentence)

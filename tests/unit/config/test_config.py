@@ -1,22 +1,16 @@
 """Tests which lb.toml and node.toml files load, and the message with which each invalid one is refused."""
 
-from collections.abc import Callable
-from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
-from gale.cli.lb import main as gale_lb
 from gale.cli.node import main as gale_node
-from gale.config import TlsFiles, load_lb, load_node
+from gale.config import load_lb, load_node
 from gale.core.config.check import Check
 from gale.core.config.shared_config import FloatingAddress, Service
-from gale.errors import ConfigError, HostError
+from gale.errors import HostError
 from gale.lb.network.addresses import api_listen_addresses, node_listen_addresses, own_address
-from gale.net.certificates import issue, make_ca, write
-from gale.net.identities import Identity, Role
 from tests.unit.config.files import MINIMAL_LB, MINIMAL_NODE, loaded, refusal
 
 SAMPLES = Path(__file__).parents[1] / "samples"
@@ -473,41 +467,6 @@ def test_impossible_combinations_are_refused(before: str, after: str, words: str
     assert words in refusal(LB.replace(before, after))
 
 
-@pytest.mark.parametrize(("load", "rest"), [(load_lb, LB), (load_node, MINIMAL_NODE)])
-def test_certificates_are_three_files_or_none(load: Callable[[Path], Any], rest: str) -> None:
-    assert loaded(rest, load).tls is None
-    tls = '[tls]\nca = "/etc/gale/ca.crt"\ncert = "/etc/gale/own.crt"\nkey = "/etc/gale/own.key"\n'
-    expected = TlsFiles(Path("/etc/gale/ca.crt"), Path("/etc/gale/own.crt"), Path("/etc/gale/own.key"))
-    files = loaded(rest + tls, load).tls
-    assert TlsFiles(files.ca, files.cert, files.key) == expected
-
-
-@pytest.mark.parametrize(
-    ("who", "certificate", "words"),
-    [
-        ("lb", "lb 192.168.1.3", "valid; hash"),
-        ("lb", "lb 192.168.1.9", "is for lb 192.168.1.9, and this is lb 192.168.1.2 or lb 192.168.1.3"),
-        ("lb", "operator anna", "is for operator anna, and this is lb 192.168.1.2 or"),
-        ("node", "node web-1", "valid; node web-1"),
-        ("node", "node web-2", "is for node web-2, and this is node web-1: gale-ctl tls issue node NAME makes"),
-        ("node", "lb 192.168.1.2", "is for lb 192.168.1.2, and this is node web-1"),
-        ("node", "", "own.crt: cannot be read: No such file"),
-    ],
-)
-def test_check_reads_the_certificates_too(tmp_path: Path, who: str, certificate: str, words: str) -> None:
-    ca = make_ca(datetime.now(UTC))
-    write(tmp_path, "ca", ca)
-    if certificate:
-        role, name = certificate.split()
-        write(tmp_path, "own", issue(ca, Identity(Role(role), name), datetime.now(UTC)))
-    tls = f'[tls]\nca = "{tmp_path}/ca.crt"\ncert = "{tmp_path}/own.crt"\nkey = "{tmp_path}/own.key"\n'
-    file = tmp_path / "given.toml"
-    file.write_text((LB if who == "lb" else MINIMAL_NODE + '[node]\nname = "web-1"\n') + tls)
-    result = CliRunner().invoke(gale_lb if who == "lb" else gale_node, ["--config", str(file), "--check"])
-    assert words in result.output
-    assert (result.exit_code == 0) is ("valid" in words)
-
-
 def test_a_node_needs_an_address_for_each_load_balancer() -> None:
     for wrong in ("{ port = 1 }", '{ ip = "10.0.0.1", hostname = "lb" }'):
         assert "needs either ip or hostname" in refusal(f"[load_balancer]\naddresses = [{wrong}]\n", load_node)
@@ -558,11 +517,6 @@ def test_only_undoing_works_without_a_configuration(tmp_path: Path, monkeypatch:
 )
 def test_how_a_node_probes_its_service(table: str, probe: Check | None) -> None:
     assert loaded(MINIMAL_NODE + table, load_node).probe == probe
-
-
-def test_a_missing_file_is_reported_in_one_line(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="cannot be read: No such file"):
-        load_lb(tmp_path / "none.toml")
 
 
 def test_an_interface_is_enough_for_a_load_balancer_by_itself() -> None:

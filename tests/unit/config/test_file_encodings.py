@@ -1,17 +1,10 @@
 """Tests that files saved by Windows, word processors or web pages are either read, or refused with the cause."""
 
-import base64
 import codecs
-from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 
 from gale.config import load_node
-from gale.errors import HostError
-from gale.net.certificates import issue, make_ca, write
-from gale.net.identities import Identity, Role
-from gale.net.tls import Credentials
 from tests.unit.config.files import loaded, refusal
 
 LB = """\
@@ -76,22 +69,3 @@ def test_an_encoding_with_a_byte_order_mark_is_read(ends: str, mark: bytes, enco
 )
 def test_other_encodings_are_refused_with_their_cause(data: bytes, words: str) -> None:
     assert words in refusal(data)
-
-
-@pytest.mark.parametrize("which", ["ca.crt", "web-1.crt", "web-1.key"])
-def test_certificates_in_another_form_are_refused_with_their_cause(tmp_path: Path, which: str) -> None:
-    now = datetime.now(UTC)
-    authority = make_ca(now)
-    write(tmp_path, "ca", authority)
-    write(tmp_path, "web-1", issue(authority, Identity(Role.NODE, "web-1"), now))
-    files = [tmp_path / name for name in ("ca.crt", "web-1.crt", "web-1.key")]
-    file = tmp_path / which
-    plain = file.read_bytes()
-    file.write_bytes(plain.replace(b"\n", b"\r\n"))
-    assert Credentials(*files).who.name == "web-1"
-    file.write_bytes(codecs.BOM_UTF16_LE + plain.decode().encode("utf-16-le"))
-    with pytest.raises(HostError, match=f"{which}: not in PEM form: it begins with a byte-order mark"):
-        Credentials(*files)
-    file.write_bytes(base64.b64decode(b"".join(plain.splitlines()[1:-1])))
-    with pytest.raises(HostError, match=f"{which}: not in PEM form but in DER"):
-        Credentials(*files)

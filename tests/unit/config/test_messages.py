@@ -32,6 +32,7 @@ SERVICE = f'{LB}[[service]]\nname = "web"\nport = 80\n'
         (load_lb, f"{LB}[[node]]\nadress = '10.0.0.5'", "node[0].adress: unknown key: did you mean address?"),
         (load_lb, f"{LB}target_port = 80", "did you mean target_port in [forwarding]?"),
         (load_lb, f"{LISTED}clients_port = 80", "did you mean clients_port in [public_interface]?"),
+        (load_lb, f"{LISTED}maxconn = 5", "maxconn: unknown key: set max_connections in a [[service]]"),
         (load_lb, f"{LISTED}colour = 1", "unknown key: the keys here are name, address, weight"),
         (load_lb, f"{SERVICE}slowstart = '30s'", "service[0].slowstart: unknown key: did you mean slow_start?"),
         (load_lb, f"{SERVICE}check = {{ htpp = '/' }}", "check.htpp: unknown key: did you mean http?"),

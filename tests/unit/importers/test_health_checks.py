@@ -1,8 +1,6 @@
 """Tests that the importer keeps the timing of checks, and what a failed check does to open connections."""
 
-import asyncio
 import tomllib
-from contextlib import closing
 
 import pytest
 
@@ -14,6 +12,7 @@ from gale.importers.plan import ImportPlan
 from gale.net.probe import probe
 from tests.support.timeouts import WAIT_S
 from tests.unit.importing import checks, different, planned
+from tests.unit.net.scripted_server import server as scripted
 
 SHUTDOWN = "on-marked-down shutdown-sessions"
 PATRONI = f"""
@@ -241,15 +240,11 @@ def test_a_udp_check_without_a_reply_gets_an_interval_and_a_note() -> None:
     ],
 )
 async def test_an_ldap_check_needs_a_successful_anonymous_bind(answer: str, passes: bool) -> None:
-    async def directory(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer):
-            if await reader.read(14) == bytes.fromhex("300c 020101 6007 020103 0400 8000"):
-                writer.write(bytes.fromhex(answer))
-
     result = haproxy("option ldap-check\nserver a 10.0.0.1:389 check")
     (check,) = checks(result)
     assert check
     assert not different(result)
-    async with await asyncio.start_server(directory, "127.0.0.1", 0) as server:
-        outcome = await probe(check.on(server.sockets[0].getsockname()[1]), WAIT_S, "127.0.0.1")
+    async with scripted(bytes.fromhex(answer), requests=(requests := [])) as port:
+        outcome = await probe(check.on(port), WAIT_S, "127.0.0.1")
+    assert requests == [bytes.fromhex("300c 020101 6007 020103 0400 8000")]
     assert (not outcome.problem) == passes

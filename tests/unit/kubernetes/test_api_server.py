@@ -23,6 +23,7 @@ from gale.kubernetes.config import KubernetesConfig
 from gale.kubernetes.loop import KubernetesLoop, ServerRotation
 from gale.web.kubernetes_site import KubernetesSite
 from tests.support.timeouts import eventually
+from tests.unit.net.scripted_server import server as scripted
 
 SECRET = "hunter2hunter2"
 PLUGIN = {"apiVersion": "client.authentication.k8s.io/v1", "command": "sh"}
@@ -42,15 +43,9 @@ def kubeconfig(folder: Path, user: dict[str, Any], **cluster: str) -> str:
 @asynccontextmanager
 async def mock_api(folder: Path, head: str, body: str = "") -> AsyncIterator[tuple[KubeApi, list[bytes]]]:
     """Yield a client of a server that gives one answer to every request, and the list of these requests."""
-    requests = list[bytes]()
-
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        requests.append(await reader.readuntil(b"\r\n\r\n"))
-        writer.write(f"HTTP/1.1 {head}\r\nConnection: close\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
-        writer.close()
-
-    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
-        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    answer = f"HTTP/1.1 {head}\r\nConnection: close\r\nContent-Length: {len(body)}\r\n\r\n{body}"
+    async with scripted(answer.encode(), requests=(requests := [])) as port:
+        url = f"http://127.0.0.1:{port}"
         async with aclosing(await KubeApi.open(kubeconfig(folder, {"token": f"{SECRET}\n"}, server=url))) as api:
             yield api, requests
 

@@ -16,12 +16,11 @@ from hypothesis import strategies as st
 from gale.cli.kubernetes import main
 from gale.core.apply import apply_in_steps
 from gale.core.changes.validation import Reserved, validate_config
-from gale.core.config.config_change import FILE, Change, change_of
+from gale.core.config.config_change import change_of
 from gale.core.config.keys import from_table, keys_of, newest_addition
-from gale.core.health.member_health import checks_to_run, next_report
-from gale.core.state.cluster_state import UP, ClusterState
-from gale.core.state.commands import Configure, NotServing, Passed
-from gale.core.state.listed_nodes import info_of
+from gale.core.health.member_health import checks_to_run
+from gale.core.state.cluster_state import UP
+from gale.core.state.commands import NotServing
 from gale.core.steps import at_once
 from gale.errors import ConfigError
 from gale.kubernetes.config import AddressPool, KubernetesConfig, MetricsPort, load_kubernetes
@@ -29,7 +28,8 @@ from gale.kubernetes.identity import cluster_mark, entries_belong_to_cluster
 from gale.kubernetes.objects import EXCLUDED, EndpointSlice, Json, KubeNode, KubeObjects, KubeService
 from gale.kubernetes.status import Observations, apply_observations, new_status, released_status
 from gale.kubernetes.translate import SOURCE_RANGES, ServiceLedger, Translation, translate
-from tests.unit.states import SHARED, A, announce, applied, seen
+from tests.unit.service_log import Log, file_of
+from tests.unit.states import A, seen
 from tests.unit.strategies import proposed
 
 SAMPLE = Path(__file__).parents[3] / "cmd/kubernetes.toml"
@@ -373,14 +373,14 @@ def test_a_status_is_written_once_and_keeps_the_conditions_of_others() -> None:
 def test_a_node_of_200_services_has_one_check_and_fails_in_steps_between_which_leases_are_renewed() -> None:
     rounds = Rounds()
     rounds(*(service(f"s{number}", {"gale/pool": "wide"}, 1 + number) for number in range(200)))
-    begin = replace(announce(A, leads=True), version="0.4.0"), Configure(0, Change.to(FILE, SHARED), file="a")
-    state = applied(ClusterState(), *begin, Configure(0, rounds.change))
-    infos = [info_of(listed_node, 1) for listed_node in state.shared.listed.values()]
-    state = applied(state, seen(A, *(Passed(info, 3) for info in infos)))
-    checks = {(name, key): UP for name, planned in checks_to_run(state, SHARED).items() for key in planned.members}
-    assert len(checks) == 3
-    state = applied(state, next_report(state, A, checks, 0))
-    assert sum(1 for _ in apply_in_steps(state, proposed(seen(A, NotServing(infos[0].id)), 1 << 40, A), 99, 1)) >= 200
+    log = Log(file_of())
+    assert not log.change(rounds.change)
+    log.admit()
+    checks = checks_to_run(log.state, log.file)
+    assert [len(planned.members) for planned in checks.values()] == [1, 1, 1]
+    for name in checks:
+        log.report(name, "", UP)
+    assert sum(1 for _ in apply_in_steps(log.state, proposed(seen(A, NotServing(name)), 1 << 40, A), 99, 1)) >= 200
 
 
 def test_the_sample_has_every_key_with_its_default(tmp_path: Path) -> None:

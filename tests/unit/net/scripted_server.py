@@ -1,4 +1,4 @@
-"""Provides a TCP server that answers every health check in the same way."""
+"""Provides a TCP server that answers every request in the same way."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -11,12 +11,17 @@ ECHO, ENDLESS, DRIP = b"echo", b"endless", b"drip"
 
 
 @asynccontextmanager
-async def server(*pieces: bytes, closes: bool = True) -> AsyncIterator[int]:
-    """Run a server that waits for a request, and then sends these pieces one by one. Yields its port."""
+async def server(*pieces: bytes, closes: bool = True, requests: list[bytes] | None = None) -> AsyncIterator[int]:
+    """Run a server that waits for a request, and then sends these pieces one by one. Yields its port.
+
+    Each request is appended to `requests`.
+    """
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError):
             request = await reader.read(4_096)
+            if requests is not None:
+                requests.append(request)
             for piece in pieces:
                 while piece in (ENDLESS, DRIP):
                     writer.write(b"x" if piece is DRIP else b"x" * 10_000)

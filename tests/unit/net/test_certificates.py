@@ -1,5 +1,6 @@
 """Tests how gale issues and loads certificates, with real files, real keys and real handshakes in memory."""
 
+import base64
 import os
 import ssl
 import stat
@@ -213,6 +214,19 @@ def test_text_around_the_blocks_is_ignored(ca: Pair, tmp_path: Path, text: bytes
         assert own.pem() == before
     assert [line["event"] for line in lines] == ["certificate renewed"]
     assert shake(own.client_context(), own.server_context(), LB.name) == ("TLSv1.3", LB, LB)
+
+
+@pytest.mark.parametrize("name", ["ca.crt", "own.crt", "own.key"])
+def test_files_in_another_form_are_refused_with_their_cause(ca: Pair, tmp_path: Path, name: str) -> None:
+    credentials(tmp_path, ca, NODE)
+    plain = (tmp_path / name).read_text()
+    for content, cause in (
+        (plain.encode("utf-16"), ": it begins with a byte-order mark"),
+        (base64.b64decode("".join(plain.splitlines()[1:-1])), " but in DER"),
+    ):
+        (tmp_path / name).write_bytes(content)
+        with pytest.raises(HostError, match=f"{name}: not in PEM form{cause}"):
+            Credentials(tmp_path / "ca.crt", tmp_path / "own.crt", tmp_path / "own.key")
 
 
 def locked(ca: Pair) -> bytes:

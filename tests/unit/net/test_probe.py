@@ -11,7 +11,7 @@ import pytest
 import uvloop
 
 from gale.core.config.check import Check
-from gale.core.config.keys import InvalidKeyError, from_table, to_table
+from gale.core.config.keys import from_table, to_table
 from gale.net.probe import Result, _verifying_context, probe
 from gale.net.prober import Prober
 from tests.support.timeouts import WAIT_S, eventually
@@ -128,15 +128,7 @@ async def test_a_program_never_sees_a_tcp_check() -> None:
 
 async def exchange(keys: dict[str, object], answer: bytes) -> tuple[bytes, Result]:
     """Run a check against a server that sends this response, and return the request and the result."""
-    requests = []
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        requests.append(await reader.readuntil(b"\r\n\r\n"))
-        writer.write(answer)
-        writer.close()
-
-    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
-        port = server.sockets[0].getsockname()[1]
+    async with scripted(answer, requests=(requests := [])) as port:
         check = from_table(Check, keys | {"http": str(keys["http"]).replace("PORT", str(port))})
         assert from_table(Check, to_table(check)) == check
         assert "secret" not in f"{check} {check.at('10.0.0.5')}"
@@ -168,26 +160,6 @@ async def test_the_request_has_the_checks_settings() -> None:
 )
 async def test_the_status_line_decides_and_stays_text(answer: bytes, result: Result) -> None:
     assert (await exchange({"http": "/", "status": "200-299, 401", "drain_status": 299}, answer))[1] == result
-
-
-@pytest.mark.parametrize(
-    ("keys", "words"),
-    [
-        ({"http": "http://me:secret/@a b/"}, 'write e.g. "/healthz"'),
-        ({"http": "http://me:secret@a/", "tcp": 80}, "write one of"),
-        ({"http": "http://me:secret@a/", "port": 80}, "write it into the URL"),
-        ({"http": "/", "headers": {"A": "secret\r\nB: c"}}, "headers.A: must be one line"),
-        ({"http": "/", "headers": {"Content-Length": "5"}}, "sends no body"),
-        ({"http": "/", "method": "GET /"}, "not a method"),
-        ({"http": "/", "status": "399-200"}, "write one status or a range"),
-        ({"tcp": 80, "host": "a"}, "applies only to a check by http or tls"),
-        ({"ping": False}, "write one of"),
-    ],
-)
-def test_errors_reveal_no_password(keys: dict[str, object], words: str) -> None:
-    with pytest.raises(InvalidKeyError, match=words) as refused:
-        from_table(Check, keys)
-    assert "secret" not in str(refused.value)
 
 
 async def test_gale_node_reports_why_its_server_was_never_healthy_and_drains_on_request() -> None:

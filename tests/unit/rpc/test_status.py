@@ -20,9 +20,10 @@ SHARED = SharedConfig(HealthPolicy(3), (Service("default", 8080, 80),))
 LOCAL_VIEW, REMOTE_VIEW = "checks_timeout: 5s here, 9s there", "checks_timeout: 9s here, 5s there"
 
 
-def status_of(address: str, leader: str | None = A, degraded: tuple[str, ...] = (), **more: Any) -> pb.LocalStatus:
-    consensus = ConsensusStatus(leader, 3, leader is not None, 41, frozenset({address}), **more)
-    return local_status(LocalStatus(address, "0.1.0", SHARED.hash, 7, consensus, {}, {}, degraded))
+def status_of(address: str, leader: str | None = A, own: dict[str, Any] | None = None, **raft: Any) -> pb.LocalStatus:
+    """Return the status of a load balancer. `own` has further fields of LocalStatus."""
+    consensus = ConsensusStatus(leader, 3, leader is not None, 41, frozenset({address}), **raft)
+    return local_status(LocalStatus(address, "0.1.0", SHARED.hash, 7, consensus, {}, {}, **own or {}))
 
 
 def rows(
@@ -78,7 +79,7 @@ def test_a_load_balancer_that_the_state_ignores_is_shown_as_ignored() -> None:
 
 def test_without_a_quorum_the_summary_names_the_locally_removed_nodes() -> None:
     def summary_with(*degraded: str) -> str:
-        status = asyncio.run(cluster_status(ClusterState(), status_of(A, None, degraded), {}))
+        status = asyncio.run(cluster_status(ClusterState(), status_of(A, None, {"degraded": degraded}), {}))
         names = MessageToDict(status, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
         return summary({"leader": None, **names})
 
@@ -90,13 +91,8 @@ def test_without_a_quorum_the_summary_names_the_locally_removed_nodes() -> None:
 def test_every_load_balancer_gives_the_same_reason_for_a_node() -> None:
     web = NodeInfo("web", "10.1.0.1")
     state = ClusterState(nodes={"web": Node(web, 1)}, reference=Reference(SHARED, False))
-    answers = {}
-    for address, why in ((A, "no answer"), (B, "port 80: refused"), (C, "")):
-        consensus = ConsensusStatus(A, 3, True, 41, frozenset({address}))
-        not_serving = {"web": why, "gone": "x"} if why else {}
-        answers[address] = local_status(
-            LocalStatus(address, "0.1.0", SHARED.hash, 7, consensus, {}, {}, not_serving=not_serving)
-        )
+    seen = {A: {"web": "no answer", "gone": "x"}, B: {"web": "port 80: refused", "gone": "x"}, C: {}}
+    answers = {address: status_of(address, own={"not_serving": why}) for address, why in seen.items()}
     reasons = set()
     for asked in answers:
         others = {address: answer for address, answer in answers.items() if address != asked}
@@ -106,7 +102,6 @@ def test_every_load_balancer_gives_the_same_reason_for_a_node() -> None:
 
 
 def test_the_reasons_of_nodes_are_limited_in_number_and_length() -> None:
-    consensus = ConsensusStatus(A, 3, True, 41, frozenset({A}))
     why = {f"n{number}": "x" * 10_000 for number in range(2_000)}
-    reasons = local_status(LocalStatus(A, "0.1.0", "", 7, consensus, {}, {}, not_serving=why)).not_serving
+    reasons = status_of(A, own={"not_serving": why}).not_serving
     assert (len(reasons), {len(words) for words in reasons.values()}) == (REASONS_MAX, {REASON_MAX})

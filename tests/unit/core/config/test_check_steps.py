@@ -1,4 +1,4 @@
-"""Tests the keys of checks that send and expect: their rules, their secrets, and their way through the log."""
+"""Tests the keys of checks: their rules, their secrets, and their way through the log."""
 
 import msgspec
 import pytest
@@ -73,6 +73,15 @@ def test_another_password_is_another_check() -> None:
         ({"tcp": 1, "body": "up"}, "applies only to a check by http"),
         ({"http": "/", "method": "HEAD", "body": "up"}, "the answer to HEAD has none"),
         ({"http": "/", "body": [{"send": "Sesame"}]}, "no send"),
+        ({"http": "http://me:Sesame/@a b/"}, 'write e.g. "/healthz"'),
+        ({"http": "http://me:Sesame@a/", "tcp": 80}, "write one of"),
+        ({"http": "http://me:Sesame@a/", "port": 80}, "write it into the URL"),
+        ({"http": "/", "headers": {"A": "Sesame\r\nB: c"}}, "headers.A: must be one line"),
+        ({"http": "/", "headers": {"Content-Length": "5"}}, "sends no body"),
+        ({"http": "/", "method": "GET /"}, "not a method"),
+        ({"http": "/", "status": "399-200"}, "write one status or a range"),
+        ({"tcp": 80, "host": "a"}, "applies only to a check by http or tls"),
+        ({"ping": False}, "write one of"),
     ],
 )
 def test_what_cannot_work_is_refused_without_its_secret(keys: dict[str, object], message: str) -> None:

@@ -14,19 +14,12 @@ from gale.core.state.listed_nodes import info_of, is_delisted
 from gale.net.probe import probe as run
 from gale.net.source_ports import HIGHEST, LOWEST, SourcePorts
 from tests.support.timeouts import WAIT_S
-from tests.unit.config.files import loaded, refusal
+from tests.unit.config.files import MINIMAL_LB, loaded, refusal
 from tests.unit.strategies import put
 
-FILE = """
-[private_interface]
-net_interface_private = "eth0"
-[public_interface]
-net_interface_public = "eth1"
-clients_port = 80
+FILE = f"""{MINIMAL_LB}clients_port = 80
 [forwarding]
 target_port = 8080
-[load_balancer_quorum]
-addresses = [{ ip = "192.168.1.2" }]
 [[service]]
 name = "dns"
 port = 53

@@ -22,6 +22,20 @@ FAILS, RETURNS = f"node db|routing|failed|checks missed at {A}", f"node db|joini
             "client 192.0.2.7/32|packets with verdict banned|captured|an operator runs gale-ctl capture",
             "Packets of client 192.0.2.7/32 with verdict banned were captured: an operator ran gale-ctl capture.",
         ),
+        (
+            f"load balancer {A}|dead|alive|the leader found it",
+            "Load balancer lb-0 is reachable again: the leader has contact with it.",
+        ),
+        (
+            f"address 192.0.2.5|{A}|{B}|it stops",
+            "Floating address 192.0.2.5 moved from lb-0 to lb-1: gale-lb is stopping on the previously active machine.",
+        ),
+        (
+            "service web|none|added|revision 8, of operator: launch",
+            "Service web was added: an operator made revision 8: launch.",
+        ),
+        ("node db|routing|draining|an operator drains it: \\1", "Node db is draining: an operator drained it: \\1."),
+        ("widget 7|cold|hot|a later version says so", "Widget 7 changed from cold to hot: a later version says so."),
         ("traffic|packets of service web|captured|", "Packets of service web were captured."),
         ("token ab|none|valid|an operator creates it for nodes", "Token ab was created by an operator for nodes."),
         (f"token ab|valid|revoked|an operator revokes it: {A}", f"Token ab was revoked by an operator: {A}."),
@@ -35,7 +49,7 @@ FAILS, RETURNS = f"node db|routing|failed|checks missed at {A}", f"node db|joini
         ),
     ],
 )
-def test_only_gales_own_words_are_replaced(event: str, sentence: str) -> None:
+def test_events_read_as_sentences_in_which_only_gales_own_words_are_replaced(event: str, sentence: str) -> None:
     subject, before, after, cause = event.split("|")
     assert describe_event(subject, before, after, cause, NAMES) == sentence
 
