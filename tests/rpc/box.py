@@ -15,6 +15,7 @@ import structlog
 
 import gale
 from gale.config import EffectiveConfig, NodeConfig
+from gale.config.node import NodeTls
 from gale.contracts import FlowSource
 from gale.core.changes.validation import Reserved
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
@@ -160,14 +161,21 @@ async def load_balancer(
 
 @asynccontextmanager
 async def node(
-    server: str, prober: Prober | None = None, leaving: asyncio.Event | None = None, source: str = ""
+    server: str,
+    prober: Prober | None = None,
+    leaving: asyncio.Event | None = None,
+    tls: NodeTls | None = None,
+    **connection: Any,
 ) -> AsyncIterator[LoadBalancerSession]:
-    """Run the session of a node called "web" with one load balancer, and stop it at the end of the block."""
+    """Run the session of a node called "web" with one load balancer, and stop it at the end of the block.
+
+    `connection` has further fields of Server.
+    """
     leaving, stop = leaving or asyncio.Event(), asyncio.Event()
-    config = NodeConfig("web", (server,), weight=2)
+    config = NodeConfig("web", (server,), weight=2, tls=tls)
     preparation = PreparationLoop(Preparer(UndoFile(), 1, "2001:db8::11"))
     session = LoadBalancerSession(
-        config, Server(server, source=source), prober or Prober(None, 1, 1), preparation, leaving, stop
+        config, Server(server, **connection), prober or Prober(None, 1, 1), preparation, leaving, stop
     )
     task = asyncio.create_task(session.run())
     try:

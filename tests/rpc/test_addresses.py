@@ -45,14 +45,6 @@ async def test_address_list_has_the_documented_fields_and_fails_without_a_lease(
     assert (json.loads(without.stdout)[0]["lease_ms"] or 0) == 0
 
 
-async def test_a_move_returns_when_the_new_holder_has_the_address(box: Box) -> None:
-    moving = asyncio.create_task(run_ctl(box, "address", "move", PUBLIC, OTHER))
-    await eventually(lambda: holding(box).holder == OTHER)  # the controller releases it, as it does without a lease
-    moved = await moving
-    assert moved.returncode == 0
-    assert f"address {PUBLIC}: held by {OTHER}\n" in moved.stdout
-
-
 async def test_a_move_is_not_refused_because_the_targets_start_has_used_up_the_time(
     box: Box, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,6 +66,7 @@ async def test_a_move_is_not_refused_because_the_targets_start_has_used_up_the_t
     monkeypatch.setattr(box.operator, "confirm_flows", late_at_first)
     moved = await run_ctl(box, "address", "move", PUBLIC, OTHER)
     assert (moved.returncode, moved.stderr, holding(box).holder, confirmations) == (0, "", OTHER, [])
+    assert f"address {PUBLIC}: held by {OTHER}\n" in moved.stdout
 
 
 @pytest.mark.parametrize("alive", [True, False])

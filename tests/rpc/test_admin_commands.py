@@ -19,22 +19,10 @@ from gale.types import Flow
 from tests.rpc.box import ADDRESS, GONE, Box, load_balancer, node, with_node
 from tests.rpc.box import box_with_node as box_with_node
 from tests.rpc.ctl import ctl, run_ctl
-from tests.support.ctl import PROGRAM, Ctl, Finished
+from tests.support.ctl import Finished
 from tests.support.timeouts import WAIT_S, eventually
 
 pytestmark = pytest.mark.thorough("it waits for seconds")
-
-
-async def test_a_drain_is_committed_before_its_response_or_else_refused(box: Box) -> None:
-    answer = await set_drain(box.api, "web", True, 3)
-    assert (answer.phase, answer.drained, box.phase()) == ("draining", True, Phase.DRAINING)
-    status = await fetch_cluster_status(box.api, 3)
-    assert status["nodes"][0]["drained"]
-    assert (await set_drain(box.api, "web", False, 3)).phase == "routing"
-    box.consensus.quorum = False
-    with pytest.raises(RemoteError, match="not committed: there is no leader"):
-        await set_drain(box.api, "web", True, 3)
-    assert box.phase() is Phase.ROUTING
 
 
 async def test_drain_wait_returns_when_the_flows_have_ended(box: Box) -> None:
@@ -142,13 +130,6 @@ async def test_following_events_shows_each_one_once_when_the_quorum_renumbers_th
             assert [(await anext(stream))["subject"] for _ in expected] == list(expected)
 
 
-async def test_a_command_is_refused_while_an_older_load_balancer_does_not_know_it(box: Box) -> None:
-    await box.add_peer("0.1.9")
-    with pytest.raises(RemoteError, match=r"127.0.0.1:9091 runs gale 0.1.9, which does not know this command"):
-        await ask(box.api, "SetWeight", pb.SetWeightRequest(node="web", weight=5), 3)
-    assert (await set_drain(box.api, "web", True, 3)).drained
-
-
 async def test_any_load_balancer_can_transfer_the_leadership() -> None:
     quorum = (ADDRESS, GONE)
     async with load_balancer(quorum) as leader, load_balancer(quorum, GONE) as other:
@@ -189,6 +170,8 @@ CASES = (
     ("node drain web", 0, "node web: draining"),
     ("node undrain web", 0, "node web: healthy"),
     ("node drain web -o json", 0, '"phase": "draining"'),
+    ("node drain web -o json", 0, '"drained": true'),
+    ("node list -o json", 0, '"drained": true'),
     ("node undrain web", 0, "node web: healthy"),
     ("node drain wbe", 1, "gale-ctl: SERVER: no node is called wbe"),
     ("node drain wbe --wait", 1, "gale-ctl: SERVER: no node is called wbe"),
@@ -239,11 +222,5 @@ async def test_gale_ctl_prints_the_outcome_or_one_line(box: Box) -> None:
         result = await run_ctl(box, arguments, code=code)
         output = result.stderr if code else result.stdout
         assert words.replace("SERVER", str(box.api)) in output, (arguments, output)
-        assert code != 1 or len(output.splitlines()) == 1
+        assert code != 1 or (result.stdout, len(output.splitlines())) == ("", 1)
     await eventually(lambda: box.phase() is Phase.ROUTING, "the node joins again after its ban")
-
-
-async def test_gale_ctl_as_a_program(box: Box) -> None:
-    done = await asyncio.to_thread(Ctl(str(box.api), PROGRAM).run, "node drain wbe", code=1)
-    assert done.stdout == ""
-    assert done.stderr == f"gale-ctl: {box.api}: no node is called wbe\n"

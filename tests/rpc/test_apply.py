@@ -47,21 +47,18 @@ async def test_an_unchanged_apply_at_the_present_revision_adds_no_entry(box):
     assert not [call for call in propose.call_args_list if isinstance(call.args[0], Barrier | Configure)]
 
 
-@pytest.mark.parametrize(
-    ("keys", "shown"),
-    [
-        ("--set balance=round_robin", "round_robin"),
-        ("--set proxy_protocol=true --set proxy_version=1", "v1"),
-        ("""--set 'server_names=["DB.example", "a", "b", "c"]'""", "server names: a, b, c, db.example"),
-    ],
-)
-async def test_new_keys_and_values_wait_for_the_last_upgrade(box, keys, shown):
+async def test_new_keys_and_values_wait_for_the_last_upgrade(box):
+    line = "service set db --port 5432 --set balance=round_robin --set proxy_protocol=true --set proxy_version=1"
+    line += " --set server_names=DB.example,a,b,c"
     await box.add_peer("0.4.0", shared=box.consensus.state.shared)
     await ctl(box, "service set web --port 443 --set balance=least_connections --set proxy_protocol=true")
-    assert "runs gale 0.4.0, which does not know" in await ctl(box, f"service set db --port 5432 {keys}", code=1)
+    assert "runs gale 0.4.0, which does not know" in await ctl(box, line, code=1)
     await box.add_peer("0.5.0", shared=box.consensus.state.shared)
-    await ctl(box, f"service set db --port 5432 {keys}")
-    assert shown in await ctl(box, "service show db", code=1)
+    await ctl(box, line)
+    shown = await ctl(box, "service show db", code=1)
+    assert all(words in shown for words in ("round_robin", "v1", "server names: a, b, c, db.example"))
+    assert "does not know this key" in await ctl(box, "member add db 10.0.0.5 --set max_connections=5", code=1)
+    assert box.consensus.state.revision == 3
 
 
 async def test_a_service_is_set_changed_removed_and_brought_back(box):

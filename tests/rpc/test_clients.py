@@ -8,7 +8,6 @@ from gale.cli.subcommands import ban_lists
 from gale.codec.changes import PART_BYTES, parts
 from gale.codec.commands import decode, encode
 from gale.codec.fields import to_message
-from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core.admin import bans
 from gale.core.changes import validation
 from gale.core.config.config_change import Change
@@ -20,24 +19,18 @@ from gale.rpc.v1 import state_pb2
 from tests.rpc.box import configured_box as configured_box
 from tests.rpc.ctl import ctl
 from tests.support.timeouts import eventually
+from tests.unit.states import from_snapshot
 
 MANY = [f"2001:db8:aaaa:bbbb:cccc:dddd:{number:x}:1000/120" for number in range(0x1000, 0x1000 + 700)]
 
 
-def restored(state):
-    reader = SnapshotReader()
-    for piece in encode_snapshot(state, (b"", 1, 1), (b"", 2, 1)):
-        reader.feed(piece)
-    return reader.finish()[0]
-
-
 async def test_a_ban_is_listed_until_it_is_lifted_or_ends(box):
     assert await ctl(box, "client ban 203.0.113.0/24") == "client 203.0.113.0/24: banned until unban\n"
-    assert "client 203.0.113.7: banned until 20" in await ctl(box, "client ban 203.0.113.7/32 --for 1h --why [/b]guess")
+    assert "client 203.0.113.7: banned until 20" in await ctl(box, "client ban 203.0.113.7/32 --for 2d --why [/b]guess")
     await eventually(lambda: len(box.dataplane.view.bans) == 2)
     assert "[/b]guess" in await ctl(box, "client list")
     event = box.consensus.state.transitions[-1]
-    assert (event.subject, event.cause) == ("client 203.0.113.7", "an operator's ban, for 3600 s: [/b]guess")
+    assert (event.subject, event.cause) == ("client 203.0.113.7", "an operator's ban, for 172800 s: [/b]guess")
     listed = json.loads(await ctl(box, "client list 203.0.113.8 -o json"))
     assert [(ban["network"], ban["until"]) for ban in listed["bans"]] == [("203.0.113.0/24", None)]
     assert "ban lifted\nstill banned as part of 203.0.113.0/24" in await ctl(box, "client unban 203.0.113.7")
@@ -57,8 +50,8 @@ async def test_a_file_of_bans_is_accepted_up_to_the_limit(box, tmp_path, monkeyp
     assert len(box.consensus.state.bans) == 1
     await ctl(box, "client unban 192.0.2.1")
     await ctl(box, f"client ban --file {file}")
-    assert sorted(dict(restored(box.consensus.state).bans.items())) == MANY
-    assert restored(box.consensus.state) == box.consensus.state
+    assert sorted(dict(from_snapshot(box.consensus.state).bans.items())) == MANY
+    assert from_snapshot(box.consensus.state) == box.consensus.state
     assert "2 of 700 bans" in await ctl(box, "client list --limit 2")
     assert "bans lifted: 700" in await ctl(box, f"client unban --file {file}")
 
@@ -73,7 +66,7 @@ async def test_a_client_stays_banned_until_the_ban_of_its_last_owner_has_ended(b
     await eventually(lambda: box.consensus.state.transitions[-1].cause == "the ban has ended")
     assert classify_stored_subject(box.consensus.state.transitions[-1])[0] == "client ban expired"
     assert "also banned by owner long" in await ctl(box, "client ban 192.0.2.1 --owner short --for 1h")
-    assert restored(box.consensus.state) == box.consensus.state
+    assert from_snapshot(box.consensus.state) == box.consensus.state
     assert "ban lifted\nstill banned by owner long" in await ctl(box, "client unban 192.0.2.1 --owner short")
     assert "no such ban" in await ctl(box, "client unban 192.0.2.1 --owner short")
     assert owners(box) == [("192.0.2.1", "long"), ("192.0.2.2", "long")]
@@ -147,7 +140,7 @@ async def test_long_lists_pass_the_log_in_parts(box, monkeypatch):
     await ctl(box, f"service set db --port 5432 --set 'deny={json.dumps(MANY)}' --set 'allow=[\"::/0\"]'")
     state = box.consensus.state
     assert (state.shared.by_name["db"].allow, state.shared.by_name["db"].deny) == (("::/0",), tuple(MANY))
-    assert restored(state) == state
+    assert from_snapshot(state) == state
     sizes = [to_message(part, state_pb2.Change).ByteSize() for part in parts(Change.to("x", state.shared))]
     assert max(sizes) <= PART_BYTES < sum(sizes)
     assert {"allow ::/0", "deny 700 networks"} <= set(

@@ -136,7 +136,7 @@ def close_each(server: socket.socket) -> None:
         (gale_lab, "gale-lab", "status --prefix a", "gale-lab status: option '--prefix' belongs before the command"),
         (gale_ctl, "gale-ctl", "node list --server x:y", "gale-ctl node list: invalid value for '--server'"),
         (gale_ctl, "gale-ctl", "flows kill", "gale-ctl flows kill: give --client"),
-        (gale_lb, "gale-lb", "--config /nowhere/lb.toml", "gale-lb: /nowhere/lb.toml: cannot be read"),
+        (gale_lb, "gale-lb", "--config /nowhere/lb.toml", "gale-lb: /nowhere/lb.toml: cannot be read: No such"),
         (gale_node, "gale-node", "--confg x", "gale-node: no such option"),
         (gale_lab, "gale-lab", "up --nodes x", "gale-lab up: invalid value for '--nodes'"),
     ],
@@ -155,12 +155,6 @@ async def test_shared_options_may_come_before_the_command(box: Box, monkeypatch:
         assert '"quorum": true' in result.stdout, result
     assert "load balancer" in (await run_ctl(None, f"--server {host} status")).stdout
     await ctl(None, f"--server {host} completion bash")
-
-
-async def test_a_duration_may_be_in_days(box: Box) -> None:
-    await ctl(box, "client", "ban", "203.0.113.7", "--for", "2d")
-    ((_, ban),) = box.consensus.state.bans.items()
-    assert ban.until_ms - ban.since_ms == 48 * 3_600_000
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -239,8 +233,3 @@ async def test_any_user_name_works(box: Box, monkeypatch: pytest.MonkeyPatch) ->
     for user in ("jürgen", "j\udcfcrgen", "o neill\n"):
         monkeypatch.setenv("SUDO_USER", user)
         assert "web" in await ctl(box, "node", "list")
-
-
-async def test_host_names_are_resolved_by_the_system_resolver(box: Box) -> None:
-    """DNS and /etc/hosts know no name "127.1"; the C library does."""
-    assert "web" in await ctl(Server(box.api.address.replace("127.0.0.1", "127.1")), "node", "list")

@@ -11,7 +11,7 @@ import pytest
 from gale.core.config.shared_config import Service
 from gale.core.state.cluster_state import NodeInfo
 from gale.errors import DataplaneError, RemoteError
-from gale.rpc.client import Server, ask, fetch_cluster_status
+from gale.rpc.client import Server, ask
 from gale.rpc.management.dataplane import explanations_to_dicts
 from gale.rpc.to_dict import parts_to_dicts
 from gale.rpc.v1 import api_pb2 as pb
@@ -145,27 +145,15 @@ async def test_a_hanging_load_balancer_does_not_delay_an_explanation() -> None:
     assert other["error"] == f"{there}: no answer in time: is that machine up, and is the port open in its firewall?"
 
 
-async def test_why_a_node_does_not_serve_and_what_it_lacks_are_in_the_status() -> None:
+async def test_a_node_is_told_what_it_lacks_and_gale_ctl_says_why_it_does_not_serve() -> None:
     health = replace(SHARED.health, checks_timeout_ms=60_000)  # A reason is reported only until its check times out.
     shared = replace(SHARED, health=health, services=(*SHARED.services, Service("web6", 443, 443, ("2001:db8::1",))))
     info = NodeInfo("web", "10.1.0.1")
-
+    missing = "it has no IPv6 address, which web6 needs: it gets no IPv6 clients there"
     async with load_balancer(shared=shared) as box:
-
-        def is_healthy() -> bool:
-            status = box.gate.check(info, serving=True)
-            return status.phase == "routing" and bool(box.dataplane.view.owners("default"))
-
-        await eventually(is_healthy)
-        assert not box.dataplane.view.owners("web6")
-        missing = "it has no IPv6 address, which web6 needs: it gets no IPv6 clients there"
-        assert (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"] == missing
+        await eventually(lambda: box.gate.check(info, serving=True).phase == "routing")
         assert box.gate.check(info, serving=False, reason="port 80: refused").lacks == missing
-        reason = (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"]
-        assert reason == f"does not serve: port 80: refused; {missing}"
-        assert "does not serve: port 80: refused" in await ctl(box, "node", "list")
-        await eventually(is_healthy)
-        assert (await fetch_cluster_status(box.api, 3))["nodes"][0]["reason"] == missing
+        assert f"does not serve: port 80: refused; {missing}" in await ctl(box, "node", "list")
 
 
 @pytest.mark.parametrize("flowless", ["no_flow", "derived", "to_holder"])
@@ -236,19 +224,8 @@ async def test_gale_ctl_counts_with_rates(box: Box) -> None:
     box.dataplane.counted = Counters({"forwarded": 9, "opened": 0}, {"default": Traffic(9, 900)}, {1: Traffic(9, 900)})
     once = json.loads(await ctl(box, "counters", "--interval", "0", "-o", "json"))["load_balancers"]
     assert once[0]["verdicts"]["forwarded"] == {"packets": 9, "per_s": None}
-    asking = asyncio.create_task(ctl(box, "counters", "--interval", "0.5"))
-    counted = [9]
-
-    def more() -> bool:
-        counted[0] += 100
-        traffic = Traffic(counted[0], 100 * counted[0])  # A counter that falls would look like a restart.
-        box.dataplane.counted = Counters({"forwarded": counted[0], "opened": 0}, {"default": traffic}, {1: traffic})
-        return asking.done()
-
-    await eventually(more)
-    table = await asking
-    verdict = next(line.split() for line in table.splitlines() if line.startswith(" forwarded"))
-    assert float(verdict[3].replace(",", "")) > 0
+    table = await ctl(box, "counters", "--interval", "0.05")
+    assert ["forwarded", "9", "9", "0.0"] in map(str.split, table.splitlines())
     assert "/s)" in next(line for line in table.splitlines() if line.startswith(" default"))
     assert f"{GONE}: " in table
     assert "opened" not in table

@@ -1,12 +1,11 @@
 """Tests that every command which can do harm has a dry run, and that taking out a last healthy server warns first."""
 
 import json
-from collections.abc import Iterator
 from dataclasses import replace
 
-import click
 import pytest
 
+from docgen.commands import leaves
 from gale.cli.ctl import main
 from gale.core.cluster.roster import VOTER, Roster, RosterEntry
 from gale.core.state.commands import AddJoinToken, Admit, NotServing, Report, SetRoster
@@ -63,19 +62,9 @@ DRY_RUNS = {
 }
 
 
-def commands(group: click.Group, path: str = "") -> Iterator[tuple[str, set[str]]]:
-    """Yield every command with its options."""
-    context = click.Context(group)
-    for name in group.list_commands(context):
-        command = group.get_command(context, name)
-        if isinstance(command, click.Group):
-            yield from commands(command, f"{path}{name} ")
-        else:
-            yield path + name, {option for parameter in command.params for option in parameter.opts}
-
-
 def test_every_command_is_a_query_or_harmless_or_has_a_dry_run():
-    changing = {name: options for name, options in commands(main) if "--watch" not in options}
+    commands = {name: {option for each in command.params for option in each.opts} for name, command in leaves(main)}
+    changing = {name: options for name, options in commands.items() if "--watch" not in options}
     assert {name for name, options in changing.items() if "--dry-run" not in options} == HARMLESS
     assert changing.keys() - HARMLESS == DRY_RUNS.keys() | TESTED_APART
 

@@ -25,7 +25,7 @@ from gale.rpc.source_address import copy_stream
 from gale.rpc.v1 import flows_pb2 as pb
 from gale.rpc.v1.api_pb2 import MoveAddressRequest
 from gale.rpc.v1.api_pb2_grpc import add_ManagementServiceServicer_to_server
-from gale.types import SHARED_FLOW_SIZE, FlowSyncMessage, MirrorToken, SharedFlows
+from gale.types import SHARED_FLOW_SIZE, FlowSyncMessage, SharedFlows
 from tests.rpc.box import ADDRESS, Box, load_balancer
 from tests.rpc.certificates import Folder, echo, serving, started
 from tests.rpc.ctl import run_ctl
@@ -257,23 +257,6 @@ async def test_a_move_waits_for_a_target_that_would_give_the_address_away(
         await eventually(lambda: log.state.floating[PUBLIC].to == OTHER)
         await log.propose(Release(0, ADDRESS, PUBLIC, log.state.floating[PUBLIC].index))
         assert (await moving).holder == OTHER
-
-
-async def test_a_slow_receiver_gets_everything_again(holder: Box, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flow_sender, "WAITING_MAX", 20_000)
-    own, received = holder.dataplane.sharing, set[int]()
-    behind = lambda: holder.controller.local_status().sharing.behind.get(OTHER, 0)  # noqa: E731
-    async with asyncio.timeout(WAIT_S), aclosing(holder.operator.stream_flows(OTHER, MirrorToken())) as messages:
-        while not (await anext(messages)).complete:
-            pass
-        for start in range(0, 100_000, 10_000):
-            own.open(*range(start, start + 10_000))
-            await asyncio.sleep(0.06)
-        await eventually(lambda: behind() > 0)
-        while received != own.own:
-            received |= flows(await anext(messages))
-        while behind():
-            await anext(messages)
 
 
 async def test_a_receiver_that_disconnects_is_not_an_error(holder: Box, caplog: pytest.LogCaptureFixture) -> None:

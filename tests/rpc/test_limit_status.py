@@ -24,6 +24,7 @@ from gale.web.http import Request
 from gale.web.site import Site
 from tests.rpc.box import ADDRESS, GONE, Box, configured
 from tests.rpc.ctl import ctl
+from tests.unit.service_log import Log, file_of
 
 A, B = "10.0.0.5", "10.0.0.6"
 GREEDY, MODEST, NETWORK = "198.51.100.1", "198.51.100.2", "2001:db8:1:2::/64"
@@ -185,9 +186,8 @@ async def test_top_marks_limited_clients_and_lists_those_without_traffic() -> No
         ({}, "opened", {}, f"the slot's owner {B} takes no connections now"),
     ],
 )
-async def test_explain_names_the_limit(keys: dict, verdict: str, fields: dict, remark: str) -> None:
-    async with pair(**keys) as (box, _):
-        state = box.consensus.state
+def test_explain_names_the_limit(keys: dict, verdict: str, fields: dict, remark: str) -> None:
+    state = Log(file_of(DB | keys)).state
     passed_over = 0 if "limit" in fields else state.nodes[B].number
     answer = Explanation(verdict, "", "new flow", service="db", passed_over=passed_over, **fields)
     message = explanation_message(ADDRESS, PacketQuery(GREEDY, 1, A, 5432, "udp"), answer, state)

@@ -4,7 +4,6 @@ import asyncio
 import sys
 import time
 from collections.abc import AsyncIterator
-from pathlib import Path
 
 import grpc
 import pytest
@@ -14,13 +13,10 @@ from gale.net.rate_limit import CHECKS_BURST, CHECKS_PER_S, NODE_LIMITS, Limits
 from gale.rpc.client import Server, fetch_local_status, node_link
 from gale.rpc.v1 import node_pb2
 from tests.rpc.certificates import HeartbeatReceiver, echo, heartbeat, serving
+from tests.rpc.listening import resident
 from tests.support.timeouts import WAIT_S, eventually
 
 FLOOD_S = 3.0
-
-
-def resident_mib() -> float:
-    return int(Path("/proc/self/statm").read_text().split()[1]) * 4 / 1024
 
 
 @pytest.mark.release
@@ -45,7 +41,7 @@ async def test_a_flood_of_checks_is_held_back_at_its_sender(streams: int) -> Non
             async with asyncio.timeout(WAIT_S):
                 while not gate.checks.get("flood"):
                     await anext(replies)
-                began_s, memory = time.monotonic(), resident_mib()
+                began_s, memory = time.monotonic(), resident()
                 before = gate.checks["flood"]
                 while time.monotonic() - began_s < FLOOD_S:
                     await anext(replies)
@@ -58,7 +54,7 @@ async def test_a_flood_of_checks_is_held_back_at_its_sender(streams: int) -> Non
     assert len(between) >= 3
     assert max(between) <= streams * CHECKS_BURST, "too many checks of the flood came before the other node's check"
     assert taken <= streams * (CHECKS_BURST + took_s * CHECKS_PER_S)
-    assert resident_mib() - memory < 32
+    assert resident() - memory < 32 << 20
 
 
 async def test_an_address_cannot_have_more_open_calls_than_its_limit() -> None:

@@ -16,14 +16,10 @@ from gale.errors import HostError
 from gale.net.certificate_files import why_unusable
 from gale.net.certificates import extend_ca, issue, make_ca
 from gale.net.identities import Role
-from gale.net.prober import Prober
 from gale.net.tls import credentials
 from gale.node.load_balancers import LoadBalancerList
-from gale.node.prepare.preparer import PreparationLoop, Preparer
-from gale.node.prepare.undo_log import UndoFile
-from gale.node.session import LoadBalancerSession
 from gale.node.status_line import has_joined, status_line
-from gale.rpc.client import Server
+from tests.rpc.box import node
 from tests.rpc.certificates import Folder, serving
 from tests.rpc.ctl import run_ctl
 from tests.rpc.joining import WEB, Cluster, ago
@@ -122,18 +118,13 @@ def test_a_node_has_joined_once_it_is_known_and_not_refused(phase: str, refusal:
 @pytest.mark.thorough("it waits for the agent's next attempts")
 async def test_an_agent_of_a_former_authority_says_what_to_do(systemd: SimpleNamespace, tmp_path: Path) -> None:
     former, present = Folder(tmp_path / "former"), Folder(tmp_path / "present")
-    stop, config = asyncio.Event(), load_node(NODE.config)
-    preparation = PreparationLoop(Preparer(UndoFile(), 1, ""))
-    server = Server(free_addresses(1)[0], former.issue(Role.NODE, "web-1"))
-    session = LoadBalancerSession(config, server, Prober(None, 1, 1), preparation, asyncio.Event(), stop)
+    tls, own = load_node(NODE.config).tls, former.issue(Role.NODE, "web")
     with capture_logs() as lines:
-        running = asyncio.create_task(session.run())
-        await eventually(lambda: session.failure)  # The old cluster is gone, and the new one is not up yet.
-        async with serving(present.load_balancer()) as address:
-            session._server = replace(server, address=address)
-            await eventually(lambda: "run gale-ctl node join" in status_line("web-1", [session]))
-        stop.set()
-        await running
+        async with node(free_addresses(1)[0], tls=tls, credentials=own) as session:
+            await eventually(lambda: session.failure)  # The old cluster is gone, and the new one is not up yet.
+            async with serving(present.load_balancer()) as address:
+                session._server = replace(session._server, address=address)
+                await eventually(lambda: "run gale-ctl node join" in status_line("web", [session]))
     assert any("not issued by our CA" in line.get("reason", "") for line in lines)
 
 

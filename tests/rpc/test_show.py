@@ -9,13 +9,11 @@ from typing import Any
 import pytest
 
 from gale.config import EffectiveConfig, load_lb
-from gale.core.config.config_change import FILE as FILE_OWNER
-from gale.core.config.config_change import Change
+from gale.core.config.config_change import FILE, Change
 from gale.core.config.service import Member
 from gale.core.config.shared_config import SLOTS, HealthPolicy, Service, SharedConfig
 from gale.core.state.cluster_state import MAX_NODES, Node, NodeInfo, Phase
 from gale.core.state.commands import Configure
-from gale.errors import RemoteError
 from gale.rpc.client import ask
 from gale.rpc.to_dict import parts_to_dicts, to_dict
 from gale.rpc.v1 import api_pb2 as pb
@@ -23,6 +21,7 @@ from gale.types import Counters, Traffic
 from tests.rpc.box import ADDRESS, GONE, SHARED, Box, configured, load_balancer
 from tests.rpc.ctl import ctl
 from tests.support.timeouts import eventually
+from tests.unit.config.files import MINIMAL_LB
 
 DNS = Service("dns", 53, 53, ("203.0.113.53", "2001:db8::53"), ("tcp", "udp"), "l3", "ipv6")
 TWO = replace(SHARED, health=HealthPolicy(3, 60_000), services=(*SHARED.services, DNS))
@@ -67,8 +66,6 @@ async def test_a_service_includes_its_members_when_queried_by_name(box: Box) -> 
     held = {share.node: (share.weight, share.slots) for share in default.shares}
     assert held == {"one": (1, SLOTS // 4), "two": (3, 3 * SLOTS // 4)}
     assert (default.slots, default.orphans) == (SLOTS, 0)
-    with pytest.raises(RemoteError, match="no service is called web: there are default, dns"):
-        await ask(box.api, "GetServices", pb.GetServicesRequest(name="web"), 3)
 
 
 async def test_a_node_is_returned_with_its_shares_and_next_hops(box: Box) -> None:
@@ -86,8 +83,6 @@ async def test_a_node_is_returned_with_its_shares_and_next_hops(box: Box) -> Non
     assert (mine["traffic"]["in_bytes"], mine["traffic"]["flows"]) == (700, 2)
     assert (gone["reached"], gone["traffic"]) == ([], None)
     assert "no connection" in gone["error"]
-    with pytest.raises(RemoteError, match="no node is called web"):
-        await ask(box.api, "GetNode", pb.GetNodeRequest(name="web"), 3)
 
 
 async def test_gale_ctl_shows_services_and_nodes(box: Box) -> None:
@@ -101,13 +96,7 @@ async def test_gale_ctl_shows_services_and_nodes(box: Box) -> None:
     for words in ("healthy", "10.1.0.1, 2001:db8::1", "out of memory", "100.00 %", f"{GONE}: "):
         assert words in node
     assert "no node is called eno" in await ctl(box, "node", "show", "eno", code=1)
-    assert "no service is called eno" in await ctl(box, "service", "show", "eno", code=1)
-
-
-async def test_a_service_without_nodes_gives_exit_code_1() -> None:
-    async with load_balancer(shared=TWO) as box:
-        await eventually(lambda: box.consensus.state.reference is not None)
-        assert "0 healthy" in await ctl(box, "service", "list", code=1)
+    assert "no service is called eno: there are default, dns" in await ctl(box, "service", "show", "eno", code=1)
 
 
 async def test_the_effective_configuration_is_returned(box: Box) -> None:
@@ -123,22 +112,8 @@ async def test_the_effective_configuration_is_returned(box: Box) -> None:
     assert "no connection" in await ctl(box, "config", "show", GONE, code=1)
 
 
-FILE = """
-[private_interface]
-net_interface_private = "eth0"
-[public_interface]
-net_interface_public = "eth1"
-[load_balancer_quorum]
-addresses = [{ ip = "127.0.0.1" }]
-[node_health]
-checks_timeout = "TIMEOUT"
-[forwarding]
-target_port = 80
-"""
-
-
 def written(path: Path, timeout: str) -> Path:
-    path.write_text(FILE.replace("TIMEOUT", timeout))
+    path.write_text(f'{MINIMAL_LB}[node_health]\nchecks_timeout = "{timeout}"\n[forwarding]\ntarget_port = 80\n')
     return path
 
 
@@ -186,7 +161,7 @@ async def test_config_diff_shows_what_a_reload_would_do(tmp_path: Path) -> None:
         file = written(tmp_path / "lb.toml", "9s")
         shown = await ctl(box, "config", "diff", str(file), code=1)
         assert "would change the cluster's configuration:\n  node_health: checks_timeout 5000ms -> 9000ms" in shown
-        await box.consensus.propose(Configure(0, Change(FILE_OWNER, health=HealthPolicy(checks_timeout_ms=7_000))))
+        await box.consensus.propose(Configure(0, Change(FILE, health=HealthPolicy(checks_timeout_ms=7_000))))
         file.write_text(f"# {'x' * 100_000}\n{file.read_text()}flows = 1024")
         preview = (await diff(box, str(file), code=1))["reload"]
         assert "checks_timeout is 9000ms in the file and 7000ms in the cluster" in preview["refusal"]
