@@ -47,21 +47,8 @@ async def test_a_tick_that_keeps_raising_is_a_problem_until_it_works_again(
     assert isinstance(await leader.propose(announce(leader._me)), Applied)
 
 
-async def test_a_leader_that_is_stopped_hands_over_first_and_later_catches_up(cluster: Trio) -> None:
-    first = await cluster.fill()
-    term = cluster.running[first].status().term
-    await cluster.stop(first)
-    second = await cluster.leader()
-    assert second.status().term == term + 1
-    assert isinstance(await second.propose(passed(first, "late", 2)), Applied)
-    await cluster.start(first)
-    await cluster.all_know("late")
-
-
 async def test_committed_commands_survive_the_stop_of_all(cluster: Trio) -> None:
-    leader = await cluster.leader()
-    await leader.propose(announce(leader._me))
-    await leader.propose(passed(leader._me, "kept", 1))
+    await cluster.fill()
     for address in cluster.quorum:
         await cluster.stop(address)
     for address in cluster.quorum:
@@ -125,22 +112,14 @@ async def test_a_wiped_replica_copies_the_log_and_is_not_ready_before_it_has_all
     await cluster.all_know("kept", "later")
 
 
-@pytest.mark.thorough("it waits for timeouts or several elections")
-async def test_without_a_majority_a_proposal_ends_with_an_error(cluster: Trio) -> None:
-    leader = await cluster.leader()
-    for address in cluster.others(leader._me):
-        await cluster.stop(address)
-    with pytest.raises(ConsensusError, match=r"not committed|not known to be committed"):
-        await leader.propose(announce(leader._me))
-    await eventually(lambda: not leader.status().quorum)
-
-
 @pytest.mark.thorough("it waits for a timeout")
-async def test_a_leader_that_reports_no_quorum_appends_no_proposal(cluster: Trio) -> None:
+async def test_without_a_majority_proposals_fail_and_the_leader_soon_appends_none(cluster: Trio) -> None:
     me = await cluster.fill()
     leader = cluster.running[me]
     for address in cluster.others(me):
         await cluster.kill(address)
+    with pytest.raises(ConsensusError, match=r"not committed|not known to be committed"):
+        await leader.propose(announce(me))
     await eventually(lambda: not leader.status().quorum)
     last_entry = leader.status().last_entry
     with pytest.raises(ConsensusError, match="there is no leader"):

@@ -167,9 +167,6 @@ async def test_the_kernel_drops_datagrams_from_unknown_senders() -> None:
         await eventually(lambda: bool(received))
     assert received == [(peer, b"from a peer")]
     remote.close()
-    local.send(peer, b"to nobody")  # The kernel's error for this must not close the socket.
-    local.send(peer, b"to nobody")
-    await asyncio.sleep(0.05)
     local.close()
 
 
@@ -181,7 +178,8 @@ def test_datagrams_arrive_again_after_a_peer_was_down(run: Callable[[Coroutine[N
         received: list[bytes] = []
         local = Datagrams(me, [peer])
         await local.serve(lambda sender, datagram: received.append(datagram))
-        local.send(peer, b"to nobody")  # the kernel answers with an error
+        local.send(peer, b"to nobody")  # The kernel's error for this must not close the socket.
+        local.send(peer, b"to nobody")
         await asyncio.sleep(0.05)
         remote = Datagrams(peer, [me])
         remote.send(me, b"back")

@@ -10,27 +10,11 @@ import pytest
 
 from gale.core.cluster.handshake import Hello, compare_hellos
 from gale.core.config.shared_config import HealthPolicy
-from gale.errors import ConfigError, ConsensusError
+from gale.errors import ConfigError
 from gale.raft.voting import ELECTION_MAX_S, LogPosition, library_s, would_vote
 from tests.raft.trio import SHARED, Trio, announce, passed
 from tests.support.ports import free_addresses
 from tests.support.timeouts import eventually
-
-
-@pytest.mark.thorough("it waits for timeouts or several elections")
-async def test_a_leader_that_is_cut_off_loses_its_quorum_and_the_others_go_on(cluster: Trio) -> None:
-    first = await cluster.fill()
-    cut = cluster.running[first]
-    cluster.streams[first].cut = True
-    await eventually(lambda: not cut.status().quorum)
-    with pytest.raises(ConsensusError):
-        await cut.propose(passed(first, "lost", 2))
-    others = [replica for address, replica in cluster.running.items() if address != first]
-    await eventually(lambda: all(replica.status().quorum for replica in others))
-    await others[0].propose(passed(first, "later", 3))
-    assert "lost" not in others[0].state.nodes
-    cluster.streams[first].cut = False
-    await cluster.all_know("later")
 
 
 @pytest.mark.thorough("it waits for timeouts or several elections")

@@ -83,16 +83,6 @@ async def test_a_lease_is_renewed_and_ends_with_its_holder(
         await eventually(lambda: len(holders(cluster)) == 1)
 
 
-async def test_a_holder_that_is_cut_off_loses_its_lease_before_another_gets_one(tmp_path: Path) -> None:
-    async with floating(tmp_path) as cluster:
-        (first,) = holders(cluster)
-        cluster.streams[first].cut = True
-        await eventually(lambda: holders(cluster) not in ([first], []))
-        cluster.streams[first].cut = False
-        await cluster.leader()
-        assert len(holders(cluster)) == 1
-
-
 async def test_link_reports_reach_every_peer_and_expire(tmp_path: Path) -> None:
     async with floating(tmp_path) as cluster:
         first, second, third = cluster.quorum

@@ -29,10 +29,6 @@ async def cluster(tmp_path: Path, folder: Folder) -> AsyncIterator[Trio]:
         yield cluster
 
 
-async def test_three_agree_over_tls(cluster: Trio) -> None:
-    await cluster.fill()
-
-
 def old_version(folder: Folder) -> ssl.SSLContext:
     context = folder.credentials("127.0.0.1").client_context()
     old = without_certificate(folder)

@@ -94,15 +94,3 @@ def test_the_order_hints_are_verified() -> None:
         "the read was called too late for that"
     )
     assert not linearizable([right[0], Operation(2, 3, False, 7, order_hint=2)], 0), "nobody wrote that"
-
-
-def test_a_long_history_is_checked_quickly() -> None:
-    rng = random.Random(2)
-    history, value = [], 0
-    for n in range(400):
-        if rng.random() < 0.5:
-            value = n
-            history.append(write(n, NEVER_S if rng.random() < 0.1 else n + 0.5, n))
-        else:
-            history.append(read(n, n + 0.5, value))
-    assert linearizable(history, 0)

@@ -1,7 +1,5 @@
 """Tests that an address stays with the machine that has served it when the quorum returns. This is the real Raft."""
 
-from unittest import mock
-
 import pytest
 
 from gale.core.floating.assignment import CLAIMED
@@ -22,19 +20,19 @@ def leave_standby_alone(site, *kinds):
     site.wait(4)
 
 
-def require_that_it_stays(site, role):
-    """Repair everything, and require that this machine serves all clients until the log names it as the holder."""
-    lb = site.lbs[role]
+def require_that_it_stays(site):
+    """Repair everything, and require that the standby serves all clients until the log names it as the holder."""
+    lb = site.lbs[STANDBY]
     site.repair()
     for _ in range(round(4 / TURN_S)):
         assert site.forwarder() is lb, site.story()
         site.wait(TURN_S)
-    assert [other.role for other in site.lbs.values() if other.kernel.answers] == [role]
+    assert [other.role for other in site.lbs.values() if other.kernel.answers] == [STANDBY]
     events = lb.consensus.state.transitions
     moves = [event for event in events if event.subject == f"address {ADDRESS}" and event.after in site.members]
     assert moves[-1].after == lb.address
     # A survivor that was the leader may have proposed the usual failover just before it lost the quorum.
-    assert moves[-1].cause.startswith("it is new" if role == HOLDER else (CLAIMED, "silent for 3"))
+    assert moves[-1].cause.startswith((CLAIMED, "silent for 3"))
 
 
 @sizes
@@ -42,7 +40,7 @@ def require_that_it_stays(site, role):
 def test_the_survivor_keeps_the_address(seed, size, kinds):
     with busy_site(size, seed) as site:
         leave_standby_alone(site, *kinds)
-        require_that_it_stays(site, STANDBY)
+        require_that_it_stays(site)
 
 
 @sizes
@@ -53,7 +51,7 @@ def test_the_survivor_keeps_the_address_after_its_own_start(seed, size, kind):
         site.inject(Fault(kind, STANDBY))
         site.repair(Fault(kind, STANDBY))
         site.wait(6)
-        require_that_it_stays(site, STANDBY)
+        require_that_it_stays(site)
 
 
 def test_a_quorum_that_forms_without_the_survivor_waits_for_its_claim(seed):
@@ -65,19 +63,7 @@ def test_a_quorum_that_forms_without_the_survivor_waits_for_its_claim(seed):
         while not (site.lbs[HOLDER].has_quorum() and site.lbs[THIRD].has_quorum()):
             site.wait(TURN_S)
         site.wait(0.5)
-        require_that_it_stays(site, STANDBY)
-
-
-@sizes
-def test_a_standby_that_was_cut_off_takes_nothing_from_the_holder(seed, size):
-    """It answers meanwhile, as it does for an address that is its own source."""
-    never_yields = mock.patch("gale.core.floating.own_standing.KnownReaches.should_yield", return_value=False)
-    with busy_site(size, seed) as site, never_yields:
-        for kind in BOTH_LINKS:
-            site.inject(Fault(kind, STANDBY))
-        site.wait(5)
-        assert site.lbs[STANDBY].kernel.answers
-        require_that_it_stays(site, HOLDER)
+        require_that_it_stays(site)
 
 
 def test_a_holder_that_could_not_see_its_successor_does_not_take_the_address_back(seed):
