@@ -14,10 +14,10 @@ HOST, THREE = "web.example.com", "10.1.0.3"
 NODE = {"name": "pool", "hostname": HOST}
 
 
-def cluster(*services: dict[str, Any], node: object = ()) -> Log:
+def cluster(*services: dict[str, Any], node: object = (), version: str = "0.5.0") -> Log:
     log = Log(file_of())
     for address in (A, B, C):
-        log.put(Announce(0, address, "", "0.5.0", SharedConfig(), False, address == A, (A, B, C)))
+        log.put(Announce(0, address, "", version, SharedConfig(), False, address == A, (A, B, C)))
     assert not log.change(Change.to(FILE, file_of(*services, node=node)))
     return log
 

@@ -62,11 +62,6 @@ def test_one_load_balancer_with_a_broken_link_removes_nothing_and_two_do() -> No
     assert owners(state) == set()
 
 
-def test_a_restarted_load_balancer_does_not_remove_a_node() -> None:
-    state = applied(routing(WEB), seen(C, Missed("web")), seen(C, Passed(WEB, 1)))
-    assert node(state).phase is Phase.ROUTING
-
-
 def test_a_dead_load_balancer_has_no_vote() -> None:
     state = applied(routing(WEB), seen(C, Missed("web")), SetAlive(0, C, False), seen(B, Missed("web")))
     assert node(state).phase is Phase.FAILED  # One of the two live load balancers has missed it.

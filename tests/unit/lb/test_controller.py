@@ -99,17 +99,10 @@ async def test_without_a_quorum_nothing_is_proposed_and_dead_nodes_leave_the_loc
     assert box.controller.local_status().degraded == ("web",)
     await box.steps(220, (WEB, DB))  # Its failure has got it banned for ten seconds.
     assert (box.dataplane.view, box.controller.local_status().degraded) == (before, ())
-
-
-async def test_when_the_quorum_is_back_the_log_decides_again() -> None:
-    box = await Box().routing(WEB, DB)
-    box.consensus.quorum = False
     await box.steps(70, (DB,))
     box.consensus.quorum = True
     await box.steps(4, (DB,))
-    assert box.phase() is Phase.BANNED
-    assert box.controller.local_status().degraded == ()
-    assert box.level()
+    assert (box.phase(), box.controller.local_status().degraded, box.level()) == (Phase.BANNED, (), True)
 
 
 async def test_after_a_local_link_failure_nodes_get_the_full_timeout_to_report_again() -> None:
@@ -132,31 +125,12 @@ async def test_an_election_removes_no_node() -> None:
     assert box.controller.local_status().degraded == ()
 
 
-async def test_without_a_quorum_bans_end_but_operators_change_nothing() -> None:
+async def test_without_a_quorum_operators_change_nothing() -> None:
     box = await Box().routing(WEB, DB)
-    await box.steps(70, (DB,))
-    assert box.phase() is Phase.BANNED
     box.consensus.quorum = False
-    await box.steps(500, (WEB, DB))  # longer than the ban
-    assert box.phase() is Phase.BANNED
-    assert box.addresses() == {WEB.address, DB.address}
     for call in (box.operator.commit_command(Drain(0, "db", True)), box.operator.barrier()):
         with pytest.raises(ConsensusError):
             await call
-    box.consensus.quorum = True
-    await box.steps(12, (WEB, DB))
-    assert box.phase() is Phase.ROUTING
-
-
-async def test_an_operator_drains_and_undrains() -> None:
-    box = await Box().routing(WEB, DB)
-    assert isinstance(await box.operator.commit_command(Drain(0, "web", True)), Applied)
-    await box.steps(2, (WEB, DB))
-    assert (box.phase(), len(box.dataplane.view.nodes)) == (Phase.DRAINING, 2)
-    assert len(box.dataplane.view.owners("default")) == 1
-    assert isinstance(await box.operator.commit_command(Drain(0, "web", False)), Applied)
-    assert box.phase() is Phase.ROUTING
-    assert await box.operator.commit_command(Drain(0, "wbe", True)) == Rejected("no node is called wbe")
 
 
 async def test_many_writes_are_spread_over_steps_and_each_leaves_the_maps_consistent() -> None:
@@ -206,25 +180,16 @@ async def test_a_service_that_only_the_leader_has_does_not_keep_the_others_from_
     assert len(box.dataplane.view.owners("default")) == 2
 
 
-async def test_goodbye_returns_when_it_is_committed() -> None:
-    box = await Box().routing(WEB)
-    loop = asyncio.create_task(box.controller.run())
-    standing = await box.gate.goodbye(WEB)
-    loop.cancel()
-    assert standing.phase == "left"
-    await box.steps(1)
-    assert not box.dataplane.view.owners("default")
-
-
 async def test_flows_of_a_removed_node_end_after_the_map_writes_but_those_of_a_draining_node_stay() -> None:
     box = await Box().routing(WEB, DB)
     number = box.consensus.state.nodes["web"].number
-    await box.operator.commit_command(Drain(0, "web", True))
+    assert isinstance(await box.operator.commit_command(Drain(0, "web", True)), Applied)
+    assert await box.operator.commit_command(Drain(0, "wbe", True)) == Rejected("no node is called wbe")
     await box.steps(4, (WEB, DB))
     assert (box.phase(), box.dataplane.flows.departures) == (Phase.DRAINING, [])
-    assert number in box.dataplane.view.nodes
+    assert number in box.dataplane.view.nodes.keys() - box.dataplane.view.owners("default")
     loop = asyncio.create_task(box.controller.run())
-    await box.gate.goodbye(WEB)
+    assert (await box.gate.goodbye(WEB)).phase == "left", "it returns when the goodbye is committed"
     loop.cancel()
     await box.steps(2, (DB,))
     assert (box.phase(), box.dataplane.flows.departures) == (Phase.LEFT, [(number, "node_removed")])

@@ -4,14 +4,18 @@ import asyncio
 from pathlib import Path
 
 import gale
+from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.core.state.commands import Announce, Ban, BanClients, Drain, Missed, Passed, Report, SetAlive
 from gale.lb.loop.verdict_file import VerdictFile
 from gale.types import Counters
 from tests.support.control_loop import ControlLoop
 from tests.unit.lb.box import Box
-from tests.unit.minority import EVERY_MS, ME, NODES, OTHER, SHARED, THIRD, TIMEOUT_MS
 
+ME, OTHER, THIRD = "10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090"
+TIMEOUT_MS, EVERY_MS = 3_000, 1_000
+SHARED = SharedConfig(HealthPolicy(3, TIMEOUT_MS), (Service("default", 8080, 80),))
+NODES = tuple(NodeInfo(name, f"10.1.0.{number}", reports_to=3) for number, name in enumerate("abcd", 1))
 INFOS = {info.id: info for info in (*NODES, NodeInfo("e", "10.1.0.5", reports_to=3), NodeInfo("f", "10.1.0.6"))}
 
 

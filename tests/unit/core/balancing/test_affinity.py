@@ -8,17 +8,16 @@ import pytest
 from gale.core.balancing.affinity import with_sticky_members
 from gale.core.forwarding.plan import SetSlots, SetSticky, WrittenView, plan
 from gale.core.forwarding.view import View
-from gale.core.state.commands import Announce, Drain
-from tests.unit.service_log import NODES, WEB, Log, file_of
-from tests.unit.states import A, B, C
+from gale.core.state.commands import Drain
+from tests.unit.hostnames import cluster
+from tests.unit.service_log import NODES, WEB, Log
 
 FTP = {"name": "ftp", "port": 21, "affinity": "client", "nodes": ["one", "two"], "check": {"http": "/ftp"}}
 
 
 def serving(**keys: Any) -> Log:
-    log = Log(file_of(WEB, node=NODES))
-    for address in (A, B, C):
-        log.put(Announce(0, address, "", "0.7.0", log.file.as_of((0, 3)), False, address == A, (A, B, C)))
+    log = cluster(WEB, node=NODES, version="0.7.0")
+    log.admit()
     assert not log.set({**FTP, **keys})
     for node in ("one", "two"):
         log.report(node, "/ftp", "up")

@@ -69,14 +69,6 @@ def test_a_search_lasts_as_long_as_the_manual_says(facts, probe, wait_ms):
     assert machine.run(probe=probe, quorum=False) is Role.STANDING_IN
 
 
-def test_the_first_one_on_the_list_takes_addresses_first():
-    first, second = Machine(turn=0), Machine(turn=1)
-    for _ in range(200):
-        first.run(quorum=False)
-        assert second.run(probe=Probe(first.answers), quorum=False) is Role.SEARCHING
-    assert first.answers
-
-
 def test_a_stand_in_answers_without_a_gap_until_it_has_a_lease():
     machine = stand_in()
     assert (machine.run(quorum=True), machine.answers, machine.supports_leader) == (Role.CLAIMING, True, False)

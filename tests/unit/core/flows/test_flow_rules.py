@@ -8,8 +8,9 @@ import pytest
 
 from gale.core.flows.flow_rules import COPY_AGE_MAX_S, FlowRules, Reason, idle_limit_s
 from gale.core.state.cluster_state import NodeInfo
-from gale.core.state.commands import Announce, Ban, Drain, Goodbye, NotServing, Passed, Report
-from tests.unit.service_log import NODES, ONE, TWO, WEB, Log, file_of
+from gale.core.state.commands import Ban, Drain, Goodbye, NotServing, Passed, Report
+from tests.unit.hostnames import cluster
+from tests.unit.service_log import NODES, ONE, TWO, WEB, Log
 from tests.unit.states import A, B, C
 
 DNS = {"name": "dns", "port": 53, "protocols": ["tcp", "udp"], "nodes": ["one", "two"], "check": {"http": "/dns"}}
@@ -17,9 +18,8 @@ DNS = {"name": "dns", "port": 53, "protocols": ["tcp", "udp"], "nodes": ["one", 
 
 def serving(**keys: Any) -> Log:
     """Return a cluster in which both nodes serve DNS."""
-    log = Log(file_of(WEB, node=NODES))
-    for address in (A, B, C):
-        log.put(Announce(0, address, "", "0.5.0", log.file.as_of((0, 3)), False, address == A, (A, B, C)))
+    log = cluster(WEB, node=NODES)
+    log.admit()
     assert not log.set({**DNS, **keys})
     for node in ("one", "two"):
         log.report(node, "/dns", "up")
@@ -88,12 +88,6 @@ def test_udp_stays_on_a_draining_member_until_it_is_removed_and_tcp_for_good() -
     assert rules(log).may_move_udp(before, staying), "although no slot has changed"
 
 
-def test_udp_stays_on_a_backup_when_the_primary_is_back() -> None:
-    log = serving()
-    log.set({**DNS, "nodes": [{"node": "one", "backup": True}, "two"]})
-    assert (log.serving("dns"), reasons(log)) == ([TWO], (None, None))
-
-
 def test_udp_leaves_a_node_that_was_taken_out_of_the_file() -> None:
     log = serving()
     log.set({key: value for key, value in DNS.items() if key != "nodes"})
@@ -143,6 +137,7 @@ def test_backups_take_over_in_the_order_of_their_priority() -> None:
     for node, result, expected in steps:
         log.report(node, "/dns", result)
         assert (log.serving("dns"), replaced(log)) == ([expected], [])
+    assert reasons(log, "two") == (None, None), "flows stay on a backup when the primary is back"
     assert log.restored() == log.state
 
 

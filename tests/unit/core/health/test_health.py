@@ -15,6 +15,7 @@ RISES, FALLS, STAYS = HealthChange.RISES, HealthChange.FALLS, HealthChange.STAYS
         ({A: 3, B: 3, C: 3}, 3, ALL, RISES),
         ({A: 3, B: 3}, 3, ALL, RISES),
         ({A: 3, B: 3, C: 0}, 3, ALL, RISES),
+        ({A: 3, B: 3, C: 1}, 3, ALL, RISES),  # one has restarted
         ({A: 3}, 3, ALL, STAYS),  # two have not seen it yet
         ({A: 3}, 1, ALL, RISES),  # it reports to one only
         ({A: 3, B: 1}, 3, ALL, STAYS),

@@ -13,7 +13,6 @@ from gale.net.probe import Result
 from gale.net.prober import Prober
 from tests.unit.check_rig import (
     BOTH,
-    FAIL_OPEN,
     LONG,
     ME,
     PASSING,
@@ -281,17 +280,6 @@ def test_a_check_falls_and_rises_by_its_own_counts(
         assert len(asked) == count
         assert asked[-1] - asked[0] == pytest.approx((count - 1) * interval_s, abs=0.1)
         assert rig.loop.time() - asked[-1] < 0.2
-
-
-@LONG
-def test_fail_open_holds_with_a_single_failure(rig: Rig) -> None:
-    rig.load(WEB + BOTH + FAIL_OPEN + 'node_health.check = { http = "/", port = 81, fall = 1 }', 2)
-    rig.answer = lambda _, check: not_ready(check)
-    rig.wait(12)
-    assert rig.failures() == []
-    rig.answer = only_a(not_ready)
-    rig.wait(14)
-    assert rig.serving() == {B}
 
 
 def test_a_short_timeout_does_not_delay_a_failure(rig: Rig) -> None:

@@ -7,7 +7,7 @@ import pytest
 from gale.core.conditions import problems_by_code
 from gale.core.state.cluster_state import NodeInfo
 from gale.net.probe import Result
-from tests.unit.check_rig import BOTH, BY_HTTP, FAIL_OPEN, FAILING, MAIL_TOO, PASSING, WEB, A, B, Rig, named
+from tests.unit.check_rig import BOTH, BY_HTTP, FAIL_OPEN, FAILING, MAIL_TOO, PASSING, WEB, A, B, Rig, named, web
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
 
@@ -106,7 +106,7 @@ def test_equal_checks_run_once_and_may_say_drain(rig: Rig) -> None:
     assert (rig.serving("web"), rig.serving("mail"), rig.failures()) == ({B}, {B}, [])
 
 
-@pytest.mark.parametrize("text", [WEB + BY_HTTP, WEB.replace("80", '80, check = { http = "/" }')])
+@pytest.mark.parametrize("text", [WEB + BY_HTTP, WEB + BY_HTTP.replace("81", "81, fall = 1"), web('check.http = "/"')])
 def test_fail_open_keeps_nodes_that_accept_connections_while_all_fail(rig: Rig, text: str) -> None:
     rig.load(text + BOTH + FAIL_OPEN)
     rig.answer = lambda _, check: FAILING if check.http else PASSING
@@ -144,7 +144,7 @@ def test_fail_open_with_gale_node(rig: Rig, policy: str, reason: str, ill: set[s
 @pytest.mark.parametrize(("addresses", "left"), [('"2001:db8::1"', set()), ('"2001:db8::1", "192.0.2.1"', {A})])
 def test_a_node_that_ipv6_does_not_reach_is_named(rig: Rig, addresses: str, left: set[str]) -> None:
     rig.answer = lambda address, _: FAILING if ":" in address else PASSING
-    rig.load(WEB.replace("80", f"80, addresses = [{addresses}]") + named(db=A) + 'address6 = "fd00::5"', 12)
+    rig.load(web(f"addresses = [{addresses}]") + named(db=A) + 'address6 = "fd00::5"', 12)
     assert "fd00::5 port 80 from fd00::1" in problems_by_code(rig.lb.conditions)["ways to nodes"]
     assert rig.serving() == left
     rig.answer = lambda *_: PASSING
@@ -152,7 +152,7 @@ def test_a_node_that_ipv6_does_not_reach_is_named(rig: Rig, addresses: str, left
     assert (rig.serving(), problems_by_code(rig.lb.conditions)) == ({A}, {})
 
 
-BY_ADDRESS = WEB.replace("80", f'80, nodes = ["{A}"]')
+BY_ADDRESS = web(f'nodes = ["{A}"]')
 
 
 @pytest.mark.parametrize(("old", "new"), [(WEB + named(db=A), WEB), (BY_ADDRESS, BY_ADDRESS)])
