@@ -434,6 +434,7 @@ class DisasterRun(Cluster):
             and all(machine.consensus.state == state for machine in self.participants)
             and (state.roster.voters if self.setting.managed else state.members) == addresses
             and len(answering) == 1
+            and answering == {held.holder for held in state.floating.values()}  # A stand-in may outlast a planned move.
             and answering <= set(addresses)
             and all(other.status().learner for other in self._others(self.participants) if other.replica)
         )

@@ -102,6 +102,7 @@ def test_a_seed_gives_the_same_run_twice() -> None:
 @pytest.mark.release
 def test_seeds_that_once_found_defects_pass() -> None:
     require_no_violation(REGRESSION_SEEDS)
+    require_no_violation([76047741], "disasters")  # A stand-in contests the address while an operator moves it.
 
 
 @pytest.mark.parametrize("seeds", first_seeds(range(1, 13), 2))
