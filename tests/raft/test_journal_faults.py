@@ -65,36 +65,24 @@ def test_death_at_every_step_leaves_the_old_or_the_new(
     assert seen == sorted(seen), "once new, it stays new"
 
 
-def test_death_at_every_step_of_a_start_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    journal = filled(tmp_path)
-    expected = outcome(journal)
-    close_as_if_killed(journal)
-    with open(tmp_path / "journal", "ab") as file:
-        file.write(b"torn" * 30)
-    torn = (tmp_path / "journal").read_bytes()
-    for step in range(30):
-        (tmp_path / "journal").write_bytes(torn)
-        with dying_at(step, monkeypatch) as made:
-            close_as_if_killed(Journal(Disk(tmp_path)))
-        again = Journal(Disk(tmp_path))
-        assert outcome(again) == expected
-        close_as_if_killed(again)
-    assert len(made) < 30
-
-
-def test_death_at_every_step_of_the_very_first_start_leaves_a_fresh_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_first", [True, False], ids=["the very first", "with a torn end"])
+def test_death_at_every_step_of_a_start_loses_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_first: bool
 ) -> None:
-    for step in range(20):
-        directory = tmp_path / str(step)
+    for step in range(30):
+        directory, expected = tmp_path / str(step), ([], 0, None)
         directory.mkdir()
+        if not is_first:
+            expected = outcome(journal := filled(directory))
+            close_as_if_killed(journal)
+            with open(directory / "journal", "ab") as file:
+                file.write(b"torn" * 30)
         with dying_at(step, monkeypatch) as made:
             close_as_if_killed(Journal(Disk(directory)))
         again = Journal(Disk(directory))
-        assert outcome(again) == ([], 0, None)
-        assert again.getRaftCommitIndex() == 1
+        assert (outcome(again), again.getRaftCommitIndex()) == (expected, 1)
         again._destroy()
-    assert len(made) < 20
+    assert len(made) < 30
 
 
 @pytest.mark.thorough("it tries every position of a fault")

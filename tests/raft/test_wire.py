@@ -65,9 +65,9 @@ def append(**fields: Any) -> bytes:
     return frame(append_entries=pb.AppendEntries(term=1, sequence=1, **fields))
 
 
-def attacks(mark: Path, me: str) -> dict[str, list[bytes]]:
+def attacks(mark: Path, me: str, members: tuple[str, ...] = ()) -> dict[str, list[bytes]]:
     """Return the frames of each attack by its name. Some attacks begin with the hello of a listed peer."""
-    hello = framed(raft_messages.encode_hello(Hello(me)))
+    hello = framed(raft_messages.encode_hello(Hello(me, members)))
     gadget = pickle.dumps(Gadget(os.mkdir, str(mark)))
     entry = pb.Entry(kind=0, command=gadget, index=2, term=1)
     membership = pb.Entry(kind=2, command=gadget, index=2)
@@ -84,6 +84,8 @@ def attacks(mark: Path, me: str) -> dict[str, list[bytes]]:
         "a pickle as an entry": [hello, append(previous=pb.Position(index=1, term=0), entries=[entry])],
         "a pickle as a snapshot": [hello, append(part=pb.SnapshotPart(data=gadget, first=True, last=True))],
         "a pickle to forward": [hello, frame(forward=pb.Forward(command=gadget))],
+        "a pickle as a forwarded entry": [hello, frame(forward=pb.Forward(command=b"\0" + gadget))],
+        "a pickle as a frame": [hello, framed(gadget)],
         "a membership entry": [hello, append(previous=pb.Position(index=1), entries=[membership])],
         "a term beyond all bounds": [hello, frame(request_vote=pb.RequestVote(term=(1 << 64) - 1))],
         "a term far ahead": [hello, frame(request_vote=pb.RequestVote(term=1 << 40))],
@@ -105,7 +107,7 @@ async def test_an_attack_runs_nothing_and_changes_nothing(cluster: Trio, tmp_pat
     victim, absent = cluster.others(leader._me)
     await cluster.stop(absent)
     reader, writer = await asyncio.open_connection(*victim.split(":"))
-    for part in attacks(mark, absent)[name]:
+    for part in attacks(mark, absent, tuple(sorted(cluster.quorum)))[name]:
         writer.write(part)
     await closed(reader)
     writer.close()
@@ -152,31 +154,6 @@ def test_the_librarys_loaders_refuse(tmp_path: Path) -> None:
         with pytest.raises(ValueError, match="unpickles nothing"):
             pysyncobj.pickle.load(io.BytesIO(gadget))
     assert not (tmp_path / "executed").exists()
-
-
-@pytest.mark.thorough("it waits for timeouts or several elections")
-async def test_no_gadget_runs_wherever_a_peer_can_put_bytes(cluster: Trio, tmp_path: Path) -> None:
-    """A listed peer sends each gadget as an entry, as a snapshot, as a forwarded command and as a bare frame."""
-    leader = cluster.running[await cluster.fill()]
-    victim, absent = cluster.others(leader._me)
-    await cluster.stop(absent)
-    mark = tmp_path / "executed"
-    hello = framed(raft_messages.encode_hello(Hello(absent, tuple(sorted(cluster.quorum)))))
-    for gadget in gadgets(mark):
-        entry = pb.Entry(kind=0, command=gadget, index=2, term=1)
-        for sent in (
-            append(previous=pb.Position(index=1, term=0), entries=[entry]),
-            append(part=pb.SnapshotPart(data=gadget, first=True, last=True)),
-            frame(forward=pb.Forward(command=b"\0" + gadget)),
-            framed(gadget),
-        ):
-            _, writer = await asyncio.open_connection(*victim.split(":"))
-            writer.write(hello + sent)
-            await writer.drain()
-            writer.close()
-    await asyncio.sleep(0.3)
-    assert not mark.exists()
-    assert (await leader.propose(announce(str(leader.status().leader)))) is not None
 
 
 def test_the_names_we_rely_on_exist() -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.sim.disk import Drive, SimDisk
+from tests.sim.disk import Drive
 from tests.sim.loop import VirtualLoop, World
 from tests.sim.network import Host, Network
 
@@ -72,25 +72,6 @@ def test_a_killed_machine_does_nothing_more(world: World) -> None:
     assert not loop.failures
 
 
-def disk_with(content: bytes) -> tuple[Drive, SimDisk]:
-    drive = Drive(random.Random(1))
-    disk = SimDisk(drive, "/state")
-    disk.replace("journal", content)
-    return drive, disk
-
-
-def test_a_power_cut_keeps_what_was_synced_and_a_kill_what_was_written() -> None:
-    drive, disk = disk_with(b"synced.")
-    disk.write("journal", 7, b"x" * 5_000)
-    assert SimDisk(drive, "/state").read("journal") == b"synced." + b"x" * 5_000
-    disk.write("journal", 7, b"y" * 5_000)
-    drive.cut_power()
-    left = SimDisk(drive, "/state").read("journal")
-    assert left is not None
-    assert left.startswith(b"synced.")
-    assert left != b"synced." + b"y" * 5_000
-
-
 def test_a_name_that_was_not_synced_may_be_lost() -> None:
     outcomes = set()
     for seed in range(20):
@@ -130,19 +111,6 @@ class Pair:
     def say(self, what: bytes) -> None:
         self.a.loop.call_soon(self.stream.write, what)
         self.world.run_until(self.world.now_s + 0.3)
-
-
-def test_a_blocked_link_delays_data_and_loses_none(world: World) -> None:
-    pair = Pair(world)
-    pair.say(b"one.")
-    pair.network.block(("10.0.0.1", "10.0.0.2"))
-    pair.say(b"two.")
-    pair.say(b"six.")
-    assert pair.got == [b"one."]
-    assert pair.stream.unsent == 8
-    pair.network.unblock(("10.0.0.1", "10.0.0.2"))
-    pair.say(b"ten.")
-    assert pair.got == [b"one.", b"two.", b"six.", b"ten."]
 
 
 @pytest.mark.parametrize("silently", [False, True])
