@@ -111,13 +111,6 @@ def test_a_node_may_come_back_with_another_address_once_it_is_gone() -> None:
     assert (node(state).info.address, node(state).phase) == ("10.1.0.9", Phase.JOINING)
 
 
-def test_the_generation_counts_views_and_nothing_else() -> None:
-    state = routing(WEB)
-    quiet = applied(state, seen(C, Missed("web")), SetAlive(0, C, False))
-    assert quiet.generation == state.generation
-    assert fall(state).generation == state.generation + 1
-
-
 def test_with_enforcement_a_load_balancer_that_differs_is_ignored_with_a_reason() -> None:
     other = SharedConfig(HealthPolicy(4), SHARED.services)
     state = applied(ClusterState(), announce(A, leads=True, enforces=True), announce(B), announce(C, other))

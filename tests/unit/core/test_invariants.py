@@ -40,16 +40,7 @@ def takes_part(info: NodeInfo, service: str) -> bool:
 
 @slow
 @given(logs)
-def test_no_slot_names_a_node_that_is_not_routing(log: list[Command]) -> None:
-    for state in run(log):
-        phases = {node.number: node.phase for node in state.nodes.values()}
-        for service in state.tables:
-            assert {phases[number] for number in state.view().owners(service)} <= {Phase.ROUTING}
-
-
-@slow
-@given(logs)
-def test_every_routing_node_of_a_service_has_its_share(log: list[Command]) -> None:
+def test_every_routing_node_of_a_service_has_its_share_and_no_other_node_has_a_slot(log: list[Command]) -> None:
     for state in run(log):
         for name, table in state.tables.items():
             held = Counter(memoryview(table.owners).cast("H"))
@@ -58,6 +49,7 @@ def test_every_routing_node_of_a_service_has_its_share(log: list[Command]) -> No
                 for node in state.nodes.values()
                 if node.phase is Phase.ROUTING and takes_part(node.info, name)
             }
+            assert state.view().owners(name) <= weights.keys()
             total, slots = sum(weights.values()), held.total()
             assert all(abs(held[number] * total - slots * weight) < total for number, weight in weights.items())
 

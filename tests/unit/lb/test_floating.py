@@ -247,24 +247,15 @@ async def test_routed_addresses_are_not_taken_over_while_the_private_link_is_sil
     assert answers(box) == {0, 1}
 
 
-async def test_a_new_cluster_is_ready_with_its_first_holder() -> None:
-    box = Box()
-    await box.consensus.propose(announce(ME))
-    await box.turn()
-    assert not_ready_reasons(box.floating.conditions()) == ("no load balancer holds a floating address yet",)
-    await box.begin()
-    assert not_ready_reasons(box.floating.conditions()) == ()
-
-
-@pytest.mark.parametrize(("mode", "waits"), [("l4", True), ("l3", False)])
-async def test_a_new_routed_cluster_is_not_ready_while_its_flows_have_no_source(mode: str, waits: bool) -> None:
-    address = replace(ONE, routed=True)
+@pytest.mark.parametrize(("routed", "mode", "waits"), [(False, "l3", True), (True, "l4", True), (True, "l3", False)])
+async def test_a_new_cluster_is_not_ready_while_it_needs_a_first_holder(routed: bool, mode: str, waits: bool) -> None:
+    address = replace(ONE, routed=routed)
     shared = SharedConfig(services=(Service("web", 80, mode=mode, addresses=address.public),), floating=(address,))
     box = Box()
     box.start(shared)
     await box.consensus.propose(announce(ME, shared))
     await box.turn()
-    assert bool(not_ready_reasons(box.floating.conditions())) == waits
+    assert not_ready_reasons(box.floating.conditions()) == ("no load balancer holds a floating address yet",) * waits
     await box.consensus.propose(Assign(0, address.name, box.index(address), ME, 0, True, "it is new"))
     assert not_ready_reasons(box.floating.conditions()) == ()
 
@@ -338,17 +329,8 @@ async def test_a_target_confirms_only_with_the_flows_from_before_the_move_and_wi
     assert (confirmations.is_waiting, list(confirmations.conditions)) == (False, [])
 
 
-async def test_a_stop_goes_ahead_without_a_confirmation_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("CONFIRMATION_TIMEOUT_S", "HAND_OVER_S"):
-        monkeypatch.setattr(f"gale.lb.floating.floating.{name}", 0.01)
-    box = await Box().begin()
-    await box.floating.leave()
-    await box.turn()
-    assert box.leases.ineligible_reason == STOPS_UNCONFIRMED
-
-
 @pytest.mark.parametrize("is_confirmed", [True, False])
-async def test_a_stop_keeps_its_routes_while_it_waits_for_a_confirmation(
+async def test_a_stop_keeps_its_routes_until_it_is_confirmed_or_says_that_it_is_not(
     monkeypatch: pytest.MonkeyPatch, is_confirmed: bool
 ) -> None:
     monkeypatch.setattr("gale.lb.floating.floating.CONFIRMATION_TIMEOUT_S", 60 if is_confirmed else 0.01)
@@ -359,6 +341,8 @@ async def test_a_stop_keeps_its_routes_while_it_waits_for_a_confirmation(
     assert (box.floating.stopping, box.floating.stops_now) == (True, False)
     await (box.consensus.propose(MoveAddress(0, TWO.name, OTHER)) if is_confirmed else leaving)
     assert box.floating.stops_now
+    await box.turn()
+    assert (box.leases.ineligible_reason == STOPS_UNCONFIRMED) != is_confirmed
     leaving.cancel()
 
 

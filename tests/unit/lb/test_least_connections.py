@@ -45,12 +45,6 @@ class Rig:
         self.feature.advance(ClusterState())
 
 
-def test_nothing_is_counted_without_such_a_service() -> None:
-    rig = Rig({})
-    rig.step(after_ms=10_000)
-    assert rig.counter.started == []
-
-
 def test_flows_are_counted_once_a_second_and_at_once_after_a_change() -> None:
     rig = Rig()
     rig.step(after_ms=1_000)

@@ -4,15 +4,11 @@ import pytest
 
 from gale.core.forwarding.view import NO_NODE, View
 from tests.support.fakes import after
-from tests.unit.check_rig import WEB, A, B, Rig, named
+from tests.unit.check_rig import WEB, A, B, Rig, named, web
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
 Server = tuple[str, int, bool, str]
 """A Server has an address, a port, whether it gets a PROXY header, and the mode."""
-
-
-def web(keys: str, rest: str = "") -> str:
-    return WEB.replace("80", f"80, {keys}" if keys else "80") + rest
 
 
 def servers(view: View) -> set[Server]:
@@ -32,9 +28,9 @@ CHANGES = {
     "on the same machine": (web(f"{ONLY_A}, target_port = 81"), web(f'nodes = ["{A}:82"]')),
     "with a header": (web(ONLY_A), web(f"{ONLY_B}, proxy_protocol = true")),
     "without a header": (web(f'nodes = ["{A}:81"], proxy_protocol = true'), web(ONLY_B)),
-    "listed nodes": (web("", named(a=A)), web("target_port = 81", named(b=B))),
-    "listed under one name": (web("", named(a=A)), web("target_port = 81", named(a=B))),
-    "from all nodes to some": (web("", named(a=A)), web(f"{ONLY_B}, target_port = 81", named(a=A))),
+    "listed nodes": (WEB + named(a=A), web("target_port = 81") + named(b=B)),
+    "listed under one name": (WEB + named(a=A), web("target_port = 81") + named(a=B)),
+    "from all nodes to some": (WEB + named(a=A), web(f"{ONLY_B}, target_port = 81") + named(a=A)),
     "mode": (web(f'{ONLY_A}, mode = "l3"'), web(f"{ONLY_B}, target_port = 81")),
 }
 
@@ -64,7 +60,7 @@ def test_each_member_is_addressed_as_it_expects_after_every_write(rig: Rig, old:
 
 def test_an_earlier_change_of_the_target_port_does_not_come_back(rig: Rig) -> None:
     rig.takes_s = 0.2
-    rig.load(web("", named(a=A)), 2)
-    rig.load(web("target_port = 81", named(a=A)), 2)
-    rig.load(web("target_port = 81", named(b=B)), 0.3)
+    rig.load(WEB + named(a=A), 2)
+    rig.load(web("target_port = 81") + named(a=A), 2)
+    rig.load(web("target_port = 81") + named(b=B), 0.3)
     assert servers(rig.dataplane.view) == {(A, 81, False, "l4")}

@@ -250,7 +250,7 @@ def test_new_keys_are_not_announced_while_an_older_version_runs() -> None:
     assert proposal_of(state, shared).shared.services == shared.services
 
 
-def test_the_leader_chooses_one_secret_before_it_gives_addresses_away() -> None:
+def test_the_leader_chooses_one_secret_before_it_gives_addresses_away_and_never_shows_it() -> None:
     log = Log()
     log.state = replace(log.state, secret=b"")
     readiness = ready(*ALL, ended_ms={ONE.name: REPORTS_MS, TWO.name: REPORTS_MS})
@@ -259,9 +259,11 @@ def test_the_leader_chooses_one_secret_before_it_gives_addresses_away() -> None:
     command = proposal_of(log.state, secret=SECRET)
     assert command == ShareSecret(5, SECRET)
     assert isinstance(log.put(ShareSecret(5, b"short")), Rejected)
-    assert isinstance(log.put(command), Applied)
-    assert isinstance(log.put(ShareSecret(6, SECRET[::-1])), Rejected)
-    assert log.state.secret == SECRET
+    outcomes = [log.put(ShareSecret(5, secret)) for secret in (SECRET, SECRET, SECRET[::-1])]
+    assert ([type(outcome) for outcome in outcomes], log.state.secret) == ([Applied, Rejected, Rejected], SECRET)
+    shown = repr((command, log.state, log.state.transitions, outcomes))
+    assert repr(SECRET)[2:-1] not in shown
+    assert SECRET.hex() not in shown
     assert proposal_of(log.state, secret=SECRET[::-1]) is None
     assert log.decide(readiness) is not None
 
@@ -269,16 +271,6 @@ def test_the_leader_chooses_one_secret_before_it_gives_addresses_away() -> None:
 def test_no_secret_is_proposed_without_floating_addresses_or_beside_version_0_2() -> None:
     for state, shared in ((beside_0_2(Log().state), SHARED), (Log(SharedConfig()).state, SharedConfig())):
         assert proposal_of(replace(state, secret=b""), shared, SECRET) is None
-
-
-def test_the_secret_is_not_shown() -> None:
-    log = Log()
-    log.state = replace(log.state, secret=b"")
-    outcome = log.put(ShareSecret(5, SECRET))
-    again = log.put(ShareSecret(6, SECRET))
-    for text in (repr(ShareSecret(5, SECRET)), repr(log.state), repr(log.state.transitions), repr((outcome, again))):
-        assert repr(SECRET)[2:-1] not in text
-        assert SECRET.hex() not in text
 
 
 def one_address() -> Log:

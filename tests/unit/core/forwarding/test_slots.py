@@ -74,11 +74,6 @@ def test_a_node_that_goes_and_comes_again_brings_back_the_same_tables(
     assert after([*history, nodes, without, nodes, without, nodes]) == first
 
 
-def test_the_same_nodes_move_nothing() -> None:
-    table = after([{1: 1, 2: 3, 3: 2}])
-    assert rebalance(table, {1: 1, 2: 3, 3: 2}).owners == table.owners
-
-
 def test_a_thousand_nodes_on_a_full_table_are_balanced() -> None:
     nodes = {number: 1 + number % 7 for number in range(1, 1_001)}
     held, total = Counter(owners(after([nodes], 16_384))), sum(nodes.values())

@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from gale.core.config.check import Check
-from gale.core.health.checks.causes import ALIVE, shows_life
+from gale.core.health.checks.causes import ALIVE, cause_of, shows_life
 from gale.core.state.cluster_state import NodeInfo
 from gale.net.probe import Result
 from gale.net.prober import Prober
@@ -15,6 +15,7 @@ from tests.unit.check_rig import BOTH, LONG, PASSING, SILENT, UNAVAILABLE, WEB, 
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
 HUNG_UP = Result("not an HTTP answer: ''")
+FULL = Result(f'{ALIVE}: unexpected answer: "-ERR max number of clients reached"')
 PAGE = web('check = { http = "/" }') + BOTH
 PATRONI = web(f'nodes = ["{A}", "{B}"], check = {{ http = "/primary", port = 8008 }}')
 
@@ -108,9 +109,10 @@ def test_a_busy_server_loses_its_connections_with_its_first_wrong_answer(rig: Ri
     assert until_s(rig, lambda: A not in rig.open_flows()) < 2
 
 
-def test_on_failure_reset_also_applies_to_a_busy_server(rig: Rig) -> None:
-    rig.load(web('on_failure = "reset"') + BOTH, 2)
-    answer(rig, SILENT)
+@pytest.mark.parametrize(("keys", "busy"), [("", SILENT), (', check.http = "/"', FULL)], ids=["silent", "full"])
+def test_on_failure_reset_also_applies_to_a_busy_server(rig: Rig, keys: str, busy: Result) -> None:
+    rig.load(web(f'on_failure = "reset"{keys}') + BOTH, 2)
+    answer(rig, busy)
     assert until_s(rig, lambda: A not in rig.open_flows()) < 5.1
 
 
@@ -139,33 +141,24 @@ def check_in(rig: Rig, agent: Prober, result: Result | None, seconds: int) -> No
         rig.wait(0.5)
 
 
+@pytest.mark.parametrize("busy", [[SILENT] * 8, [FULL, FULL, SILENT, FULL, FULL]], ids=["silent", "full and once late"])
 @pytest.mark.parametrize("end", [(UNAVAILABLE, 2), (None, 6)], ids=["demoted", "dead"])
-def test_the_heartbeats_of_gale_node_show_that_its_machine_is_alive(rig: Rig, end: tuple[Result | None, int]) -> None:
+def test_the_heartbeats_of_gale_node_show_that_its_machine_is_alive(rig: Rig, busy: list[Result], end: tuple) -> None:
     agent = Prober(None, 1, 1)
     rig.load(WEB)
     answer(rig, SILENT, pings=False)
     check_in(rig, agent, PASSING, 3)
-    check_in(rig, agent, SILENT, 8)
+    for result in busy:
+        check_in(rig, agent, result, 1)
     assert (rig.serving(), rig.open_flows(), rig.cut) == ({B}, {A, B}, False)
     check_in(rig, agent, *end)
     assert rig.open_flows() == {B}
 
 
-def test_a_server_that_gale_node_finds_full_keeps_its_connections_until_it_is_demoted(rig: Rig) -> None:
-    agent, full = Prober(None, 1, 1), Result(f'{ALIVE}: unexpected answer: "-ERR max number of clients reached"')
-    rig.load(WEB)
-    check_in(rig, agent, PASSING, 3)
-    check_in(rig, agent, full, 2)
-    agent.record_result(SILENT.problem)  # One late answer changes nothing.
-    check_in(rig, agent, full, 2)
-    assert (rig.serving(), rig.open_flows(), rig.cut) == ({B}, {A, B}, False)
-    check_in(rig, agent, Result('unexpected answer: "role:slave"'), 2)
-    assert rig.open_flows() == {B}
-
-
-def test_a_server_that_hangs_up_without_a_word_is_alive() -> None:
+def test_a_server_that_is_full_or_hangs_up_is_alive_but_cannot_claim_that_in_its_answer() -> None:
     closed = "the connection was closed"
-    for problem in (HUNG_UP.problem, "Connection reset by peer", closed, f"unexpected answer in step 1: {closed}"):
-        assert shows_life(f"tcp 80: {problem}")
-        assert not shows_life(f'unexpected answer: "{problem}"')
-        assert not shows_life(f"the answer is 503 {problem}")
+    hung_up = HUNG_UP.problem, "Connection reset by peer", closed, f"unexpected answer in step 1: {closed}"
+    assert all(shows_life(f"redis tcp 80: {problem}") for problem in (*hung_up, FULL.problem))
+    assert cause_of(FULL.problem) == "unexpected answer"
+    for quoted in ('unexpected answer: "{}"', "the answer is 503 {}", "not an HTTP answer: '{}'"):
+        assert not any(shows_life(quoted.format(words)) for words in (*hung_up, ALIVE))

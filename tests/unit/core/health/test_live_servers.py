@@ -2,7 +2,7 @@
 
 import pytest
 
-from gale.core.health.checks.causes import ALIVE, cause_of, shows_life
+from gale.core.health.checks.causes import ALIVE
 from gale.net.probe import Result
 from tests.unit.check_rig import FAIL_OPEN, LONG, PASSING, REFUSED, SILENT, A, B, Rig
 from tests.unit.check_rig import rig_fixture as rig_fixture
@@ -40,22 +40,6 @@ def test_a_full_server_keeps_its_connections_until_it_fails_in_another_way(rig: 
     answer(rig, later, PASSING)
     rig.wait(8)
     assert rig.serving() == rig.open_flows() == {B}
-
-
-@LONG
-def test_on_failure_reset_also_applies_to_a_full_server(rig: Rig) -> None:
-    answer(rig, PASSING, REPLICA)
-    rig.load(redis('on_failure = "reset"'), 2)
-    answer(rig, FULL, REPLICA)
-    rig.wait(8)
-    assert A not in rig.open_flows()
-
-
-def test_only_gale_can_say_that_a_server_is_alive() -> None:
-    assert shows_life(f"redis tcp 6379: {FULL.problem}")
-    assert cause_of(FULL.problem) == "unexpected answer"
-    for quoted in (f'unexpected answer: "{ALIVE}"', f"the answer is 503 {ALIVE}", f"not an HTTP answer: '{ALIVE}'"):
-        assert not shows_life(quoted)
 
 
 @LONG

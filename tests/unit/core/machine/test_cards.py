@@ -62,6 +62,24 @@ def test_no_program_is_attached_where_it_would_not_help() -> None:
         assert not needs_program(replace(card, program=False)), card
 
 
+@pytest.mark.parametrize(
+    ("setting", "kind", "present", "modes"),
+    [
+        ("auto", "", None, "native tc generic"),
+        ("auto", "bond", "native", "native tc generic"),
+        ("auto", "", "tc", "native tc generic"),
+        ("auto", "", "generic", "tc native generic"),
+        ("auto", "veth", "native", "tc native generic"),
+        ("auto", "vlan", None, "tc native generic"),
+        ("auto", "bridge", None, "tc native generic"),
+        ("xdp", "veth", "tc", "native generic"),
+        ("tc", "", "native", "tc"),
+    ],
+)
+def test_the_order_of_hooks(setting: str, kind: str, present: str | None, modes: str) -> None:
+    assert choose_hook(setting, Card("eth0", kind, bond_mode="802.3ad"), present).modes == tuple(modes.split())
+
+
 @pytest.mark.parametrize("driver", ["igc", "bnxt_en", "qede", "mana", "atlantic"])
 @pytest.mark.parametrize("present", [None, "native", "tc"])
 def test_cards_that_cannot_replace_a_program_get_tc(driver: str, present: str | None) -> None:

@@ -28,7 +28,7 @@ from tests.unit.check_rig import rig_fixture as rig_fixture
 
 FORBIDDEN = Result("the answer is 403 Forbidden")
 NO_ENTRY = Result(refusal='the login is refused: "no pg_hba.conf entry"')
-HTTP = '{ http = "/" }'
+HTTP, MYSQL = '{ http = "/" }', '{ protocol = "mysql", user = "check" }'
 
 
 class Site:
@@ -124,23 +124,21 @@ def test_a_difference_is_reported_until_its_repair_and_takes_nothing_out(rig: Ri
     assert (site.problem(), rig.lb.local_status().member_faults) == ("", {})
 
 
-@pytest.mark.parametrize(("closed", "codes"), [({"/health"}, []), ({"/health", "/"}, ["source check"])])
-def test_a_health_page_for_the_load_balancers_alone_is_not_reported(rig: Rig, closed: set, codes: list) -> None:
-    site = Site(rig, '{ http = "/health" }')
-    rig.answer = lambda address, check: FORBIDDEN if ":" in address and check.http in closed else PASSING
+@pytest.mark.parametrize(
+    ("check", "answer", "codes"),
+    [
+        ('{ http = "/health" }', lambda check: FORBIDDEN if check.http == "/health" else PASSING, []),
+        ('{ http = "/health" }', lambda check: FORBIDDEN, ["source check"]),
+        (MYSQL, lambda check: Result("Access denied for user 'check'"), ["source hint"]),
+        (MYSQL, lambda check: Result("Host is not allowed to connect"), ["source check"]),
+    ],
+    ids=["the health page", "every page", "the check's account", "every account"],
+)
+def test_a_refusal_that_concerns_only_the_check_casts_no_doubt_on_clients(rig: Rig, check, answer, codes) -> None:
+    site = Site(rig, check)
+    rig.answer = lambda address, check: answer(check) if ":" in address and not check.is_bare else PASSING
     rig.wait(60)
     assert list(problems_by_code(site.feature.conditions())) == codes
-
-
-@pytest.mark.parametrize(
-    ("answer", "code"),
-    [("Access denied for user 'check'", "source hint"), ("Host is not allowed to connect", "source check")],
-)
-def test_a_refused_account_of_the_check_casts_no_doubt_on_clients(rig: Rig, answer: str, code: str) -> None:
-    site = Site(rig, '{ protocol = "mysql", user = "check" }')
-    site.to_source = lambda: Result(answer)
-    rig.wait(60)
-    assert list(problems_by_code(site.feature.conditions())) == [code]
 
 
 def test_the_report_ends_when_the_member_fails_or_goes(rig: Rig) -> None:
