@@ -49,8 +49,7 @@ async def test_a_tick_that_keeps_raising_is_a_problem_until_it_works_again(
 
 async def test_committed_commands_survive_the_stop_of_all(cluster: Trio) -> None:
     await cluster.fill()
-    for address in cluster.quorum:
-        await cluster.stop(address)
+    await cluster.stop(*cluster.quorum)
     for address in cluster.quorum:
         await cluster.start(address)
     await cluster.all_know("kept")

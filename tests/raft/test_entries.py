@@ -90,8 +90,7 @@ async def test_a_command_that_is_too_long_is_refused_at_once_and_stops_nothing(c
 async def test_a_long_entry_of_an_earlier_build_stops_nothing(cluster: Trio) -> None:
     await (await cluster.leader()).propose(announce(cluster.quorum[0]))
     await cluster.all_know()
-    for address in cluster.quorum:
-        await cluster.stop(address)
+    await cluster.stop(*cluster.quorum)
     holder = cluster.quorum[0]
     journal = Journal(Disk(cluster.directory_of(holder)))
     command = LogCodec.encode_command(
@@ -108,8 +107,7 @@ async def test_a_long_entry_of_an_earlier_build_stops_nothing(cluster: Trio) -> 
 
 async def test_a_replica_that_missed_very_many_elections_rejoins(cluster: Trio) -> None:
     await (await cluster.leader()).propose(announce(cluster.quorum[0]))
-    for address in cluster.quorum:
-        await cluster.stop(address)
+    await cluster.stop(*cluster.quorum)
     for address in cluster.quorum[1:]:
         journal = Journal(Disk(cluster.directory_of(address)))
         journal.setCurrentTerm(1_000_000, None)

@@ -101,8 +101,7 @@ async def test_a_new_cluster_starts_with_any_two_of_three(tmp_path: Path) -> Non
         await cluster.all_know("kept")
         await eventually(lambda: not third.status().learner)
     finally:
-        for address in list(cluster.running):
-            await cluster.stop(address)
+        await cluster.stop(*cluster.running)
 
 
 async def test_another_configuration_is_ignored_on_both_sides_only_where_one_is_enforced(cluster: Trio) -> None:

@@ -41,13 +41,10 @@ def announce(address: str, shared: SharedConfig = SHARED) -> Announce:
 class Box:
     """A Box is a load balancer that holds the second address."""
 
-    def __init__(self) -> None:
+    def __init__(self, shared: SharedConfig = SHARED, takes_over_without_quorum: bool = True) -> None:
         self.consensus, self.dataplane = MemoryConsensus(ME), MemoryDataplane()
         self.leases = self.consensus.leases
         self.clock = ManualClock()
-        self.start()
-
-    def start(self, shared: SharedConfig = SHARED, takes_over_without_quorum: bool = True) -> None:
         self.controller = ControlLoop(announce(ME, shared), self.consensus, self.dataplane, self.clock)
         self.floating = self.controller.floating_addresses(takes_over_without_quorum=takes_over_without_quorum)
 
@@ -157,8 +154,7 @@ async def test_the_leader_assigns_addresses_even_while_it_is_starting() -> None:
 
 
 async def test_without_floating_addresses_nothing_happens() -> None:
-    box = Box()
-    box.start(SharedConfig())
+    box = Box(SharedConfig())
     await box.turn()
     assert (box.consensus.log, box.dataplane.served, box.floating.can_hand_over) == ([], {}, False)
 
@@ -227,15 +223,13 @@ async def test_a_replaced_holder_asks_for_a_move_because_an_older_stand_in_does_
 
 
 async def test_taking_over_without_a_quorum_can_be_disabled() -> None:
-    box = await Box().begin()
-    box.start(takes_over_without_quorum=False)
+    box = await Box(takes_over_without_quorum=False).begin()
     await alone_for(box, 10 * SILENT_MS)
     assert answers(box) == set()
 
 
 async def test_routed_addresses_are_not_taken_over_while_the_private_link_is_silent() -> None:
-    box = await Box().begin()
-    box.start(SharedConfig(floating=(replace(ONE, routed=True), replace(TWO, routed=True))))
+    box = await Box(SharedConfig(floating=(replace(ONE, routed=True), replace(TWO, routed=True)))).begin()
     doubt = box.controller.health.doubt
     doubt.note_heartbeat("10.4.0.1", box.clock.now_ms - 1)
     await alone_for(box, 3 * SILENT_MS)
@@ -251,8 +245,7 @@ async def test_routed_addresses_are_not_taken_over_while_the_private_link_is_sil
 async def test_a_new_cluster_is_not_ready_while_it_needs_a_first_holder(routed: bool, mode: str, waits: bool) -> None:
     address = replace(ONE, routed=routed)
     shared = SharedConfig(services=(Service("web", 80, mode=mode, addresses=address.public),), floating=(address,))
-    box = Box()
-    box.start(shared)
+    box = Box(shared)
     await box.consensus.propose(announce(ME, shared))
     await box.turn()
     assert not_ready_reasons(box.floating.conditions()) == ("no load balancer holds a floating address yet",) * waits
@@ -280,9 +273,7 @@ async def test_the_last_one_to_stop_leaves_the_addresses_that_nobody_holds_to_th
 
 @pytest.mark.parametrize("quorum", [True, False], ids=["another one can take over", "release"])
 async def test_otherwise_a_stop_leaves_nothing_to_the_kernel(quorum: bool) -> None:
-    box = Box()
-    box.start(takes_over_without_quorum=quorum)
-    await box.begin()
+    box = await Box(takes_over_without_quorum=quorum).begin()
     box.consensus.quorum = quorum
     box.leases.ends_ms[box.index(TWO)] = box.clock.now_ms + 2 * SILENT_MS + 400
     assert await stopped(box) == {}

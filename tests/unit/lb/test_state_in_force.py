@@ -69,12 +69,15 @@ async def survivor(**options) -> Survivor:
     return await (await Survivor().start(**options)).alone()
 
 
-async def test_a_silent_node_is_removed_within_the_timeout_and_the_log_stays_as_it_is():
+async def test_a_silent_node_is_removed_within_the_timeout_but_a_broken_own_link_changes_no_verdict():
     lb = await survivor()
     committed = lb.consensus.state
     await lb.elapse(TIMEOUT_MS + 100, "bcd")
     assert (lb.in_use, lb.controller.local_status().degraded, lb.consensus.state) == ("bcd", ("a",), committed)
     assert lb.operator.state.transitions[-1].cause == f"checks missed at {ME}"
+    assert await lb.elapse(20_000, "") | await lb.elapse(2_800, "b") == {"bcd"}, "nor does its repair"
+    await lb.elapse(1_400, "b")
+    assert lb.in_use == "b"
 
 
 async def test_only_a_removed_nodes_slots_move_and_the_quorum_moves_none():
@@ -104,14 +107,6 @@ async def test_an_agent_leaves_at_once_and_returns_after_three_heartbeats():
     assert await lb.elapse(2_000) == {"ad"}
     await lb.elapse(1_100)
     assert lb.in_use == "abcd"
-
-
-async def test_neither_a_broken_own_link_nor_its_repair_changes_a_verdict():
-    lb = await survivor()
-    await lb.elapse(4_000, "bcd")
-    assert await lb.elapse(20_000, "") | await lb.elapse(2_800, "b") == {"bcd"}
-    await lb.elapse(1_400, "b")
-    assert lb.in_use == "b"
 
 
 async def test_a_node_missed_earlier_is_removed_but_one_that_never_reported_here_is_not():

@@ -131,15 +131,9 @@ def test_no_evidence_ends_an_assignment_before_its_longest_lease(lengths_ms: lis
     assert lasts_ms / (11 / 12) < first_end_ms(leader, 12_000, lambda ms: Silence(9_999, 9_999)) / (13 / 12)
 
 
-def test_a_new_leader_waits_for_the_full_leases_of_its_predecessor_even_if_the_holder_is_dead() -> None:
-    assert first_end_ms(lender(), 10_000, lambda ms: Silence(9_999, 9_999)) == EXPIRY_WAIT_MS
-
-
-def test_a_new_or_stalled_leader_restarts_its_timers() -> None:
-    leader = lender()
-    assert leader.readiness(10_000 + EXPIRY_WAIT_MS - 1).ended_ms == {}
-    leader.update(STATE, 13_000)
-    assert leader.readiness(13_000).ended_ms == {}
+@pytest.mark.parametrize("from_ms", [10_000, 13_000], ids=["new", "stalled"])
+def test_a_new_or_stalled_leader_waits_for_full_leases_even_if_the_holder_is_dead(from_ms: int) -> None:
+    assert first_end_ms(lender(), from_ms, lambda ms: Silence(9_999, 9_999)) == EXPIRY_WAIT_MS
 
 
 def test_the_leader_knows_how_long_each_load_balancer_has_been_eligible() -> None:

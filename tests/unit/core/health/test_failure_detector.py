@@ -66,12 +66,15 @@ def world() -> World:
     return World().routing()
 
 
-def test_heartbeats_are_reported_only_until_three_are_counted() -> None:
+@pytest.mark.parametrize("checks", [1, 5])
+def test_heartbeats_are_reported_only_until_three_are_counted(checks: int) -> None:
     world = World()
     reports = []
     for _ in range(6):
-        world.check()
+        for _ in range(checks):  # Several before a report count as one.
+            world.check()
         reports.append(world.report())
+        assert world.report() == ()
         world.elapse(1_000)
     assert reports == [(Passed(WEB, 1),), (Passed(WEB, 2),), (Passed(WEB, 3),), (), (), ()]
 
@@ -82,14 +85,6 @@ def test_silence_for_the_timeout_is_reported_until_the_log_has_it(world: World) 
     world.elapse(50)
     assert world.detector.due(world.state, world.now_ms) == (Missed("web"),)  # This report is lost.
     assert world.report() == (Missed("web"),)
-    assert world.report() == ()
-
-
-def test_several_checks_before_a_report_count_as_one() -> None:
-    world = World()
-    for _ in range(5):
-        world.check()
-    assert world.report() == (Passed(WEB, 1),)
     assert world.report() == ()
 
 

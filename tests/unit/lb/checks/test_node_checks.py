@@ -79,7 +79,7 @@ def test_a_closed_port_affects_only_its_own_service(rig: Rig, quorum: bool) -> N
     assert rig.serving("mail") == {A, B}
 
 
-def test_without_a_quorum_a_broken_link_removes_nothing(rig: Rig) -> None:
+def test_without_a_quorum_a_broken_link_removes_nothing_but_refusals_remove_all(rig: Rig) -> None:
     rig.load(MAIL_TOO + BOTH)
     rig.consensus.quorum, rig.answer = False, lambda *_: Result("no answer within 1 s")
     rig.wait(8)
@@ -87,11 +87,7 @@ def test_without_a_quorum_a_broken_link_removes_nothing(rig: Rig) -> None:
     for _ in range(8):
         assert rig.serving() == {A, B}
         rig.wait(1)
-
-
-def test_without_a_quorum_servers_that_refuse_are_removed_even_if_all_do(rig: Rig) -> None:
-    rig.load(MAIL_TOO + BOTH)
-    rig.consensus.quorum, rig.answer = False, lambda *_: FAILING
+    rig.answer = lambda *_: FAILING
     rig.wait(6)
     assert not rig.serving()
 

@@ -109,6 +109,8 @@ async def test_a_refusing_member_stays_ejected_until_it_accepts_a_connection(rig
     assert not list(rig.feature.conditions())
     rig.clock.now_ms += outlier_detection.REPORT_AFTER_MS
     await eventually(lambda: any(f"avoid {WEB.address} port 80" in found.text for found in rig.feature.conditions()))
+    rig.dataplane = FakeDataplane(rig.state)  # The ejection continues in the maps of new programs.
+    await eventually(lambda: rig.dataplane.ejected == {MEMBER})
     rig.result = Result()
     await eventually(lambda: not rig.dataplane.suspects)
     assert not list(rig.feature.conditions())
@@ -144,13 +146,6 @@ async def test_a_suspect_whose_number_belongs_to_another_node_by_now_is_cleared_
     rig.suspect(REFUSED)
     await eventually(lambda: not rig.dataplane.suspects)
     assert not rig.probed
-
-
-async def test_an_ejection_continues_in_the_maps_of_new_programs(rig: Rig) -> None:
-    rig.suspect(REFUSED)
-    await eventually(lambda: rig.dataplane.ejected)
-    rig.dataplane = FakeDataplane(rig.state)
-    await eventually(lambda: rig.dataplane.ejected == {MEMBER})
 
 
 async def test_the_polls_are_frequent_only_for_a_while_after_a_new_flow(rig: Rig) -> None:
