@@ -82,7 +82,8 @@ class HistoryReferee:
                     is_used = entry in own.used
                     near = self._around(moment.at_s, self._verdict_s)
                     agrees = any((entry in other.single.used) == is_used for other in near)
-                    if agrees or not moment.has_servers or self._has_shared_source(role, moment.at_s):
+                    # Lost replies to its probes can make a machine lack a member, but not keep a failed one.
+                    if agrees or not moment.has_servers or (not is_used and self._has_shared_source(role, moment.at_s)):
                         continue
                     if self._knows_servers(role, moment.at_s):
                         yield moment.at_s, f"the {role} {'has' if is_used else 'lacks'} {_text(entry)}"
