@@ -5,16 +5,19 @@ each loaded once per session, and reset for every test. Tests with real sockets 
 """
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 
 from gale.dataplane.dataplane import BpfDataplane
+from gale.dataplane.replacing import attachment_monitor
 from tests.packet.balancer import Balancer, clear_globals
 from tests.packet.decap import Node
-from tests.packet.dsr import DsrBalancer
+from tests.packet.dsr import L2, L3_6, DsrBalancer
 from tests.packet.floating import FLOATING, OTHERS, SyncingBalancer
-from tests.packet.live import started
-from tests.packet.network import Network, network
+from tests.packet.live import add_node, reachable, started
+from tests.packet.moving_slots import Client, MovingSlots
+from tests.packet.network import Network, eventually, namespace, network
 from tests.support.machine import no_bpf, no_namespaces
 
 
@@ -51,6 +54,17 @@ def dsr(loaded_dsr: DsrBalancer) -> DsrBalancer:
     return loaded_dsr
 
 
+@pytest.fixture
+def moving(dsr: DsrBalancer) -> MovingSlots:
+    return MovingSlots(dsr)
+
+
+@pytest.fixture(params=[(L2, 4), (L3_6, 6)], ids=["l2 IPv4", "l3 IPv6"])
+def client(request: pytest.FixtureRequest) -> Client:
+    method, version = request.param
+    return Client(method, version, 40000)
+
+
 @pytest.fixture(scope="session")
 def node(bpf: None) -> Node:
     """Load the node's programs once. They need no reset, because their only state is their counters."""
@@ -59,8 +73,8 @@ def node(bpf: None) -> Node:
 
 @pytest.fixture
 def net(bpf: None) -> Iterator[Network]:
-    """Create a network for one test."""
-    with network() as net:
+    """Create a network for one test, and run the test in the load balancer's namespace."""
+    with network() as net, namespace(net.balancer):
         yield net
 
 
@@ -77,6 +91,28 @@ def shared(shared_net: Network) -> Iterator[BpfDataplane]:
     dataplane = started(shared_net)
     yield dataplane
     dataplane.close()
+
+
+@pytest.fixture
+def dataplane(shared_net: Network, shared: BpfDataplane) -> Iterator[BpfDataplane]:
+    """Provide the shared data plane with one node that owns every slot, and run the test in its namespace."""
+    with namespace(shared_net.balancer):
+        add_node(shared)
+        eventually(lambda: reachable(shared))
+        yield shared
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def prompt_monitor(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let each poll check the attachments at once, but only if the kernel has reported a change."""
+    monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
+    monkeypatch.setattr(attachment_monitor, "POLL_S", 600)
 
 
 @pytest.fixture(scope="session")

@@ -2,26 +2,14 @@
 
 import re
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 from gale.core.forwarding.plan import ClearNode, SetNode, SetSlots
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.settings import DataplaneSettings, Listener
-from tests.packet.network import (
-    NODE,
-    NODE6,
-    PRIVATE,
-    PRIVATE6,
-    PUBLIC,
-    PUBLIC6,
-    Network,
-    eventually,
-    namespace,
-    network,
-    run,
-)
+from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, PUBLIC, PUBLIC6, Network, eventually, namespace, run
 from tests.support.timeouts import WAIT_S
 
 WEB, WEB_ON_NODES, DNS, DNS_ON_NODES, SLOTS = 80, 8080, 53, 5353, 64
@@ -45,12 +33,6 @@ SETTINGS4 = replace(
 
 SIDES = {PUBLIC: (NODE, PRIVATE), PUBLIC6: (NODE6, PRIVATE6)}
 """This maps a service's address to the node's address and the SNAT address of the same IP version."""
-
-
-def inside_balancer() -> Iterator[Network]:
-    """Create a network, and run in its load balancer's namespace. Modules make this their fixture `net`."""
-    with network() as net, namespace(net.balancer):
-        yield net
 
 
 def loaded(net: Network, settings: DataplaneSettings = SETTINGS) -> BpfDataplane:

@@ -14,7 +14,7 @@ from gale.core.forwarding.view import Addresses, View
 from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.settings import DataplaneSettings, Listener
 from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS4, WEB, WEB_ON_NODES
-from tests.packet.network import NODE, NODE6, PUBLIC, Network, namespace
+from tests.packet.network import NODE, NODE6, PUBLIC, Network
 from tests.packet.restarts import OpenConnections, until
 from tests.packet.two_balancers import assert_alive
 from tests.support.client_hello import client_hello
@@ -99,5 +99,4 @@ def run_scenario(net: Network, scenario: Callable[[Machine], Awaitable[None]]) -
         with ExitStack() as stack:
             await scenario(Machine(net, stack))
 
-    with namespace(net.balancer):
-        asyncio.run(run())
+    asyncio.run(run())

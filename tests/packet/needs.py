@@ -1,12 +1,9 @@
 """Provide marks that skip a test if the machine lacks something that the test needs."""
 
-import shutil
-
 import pytest
 
 from tests.support.foreign_programs import NO_TCX
 from tests.support.machine import no_namespaces
 
 NAMESPACES = pytest.mark.skipif(bool(no_namespaces()), reason=no_namespaces())
-ETHTOOL = pytest.mark.skipif(not shutil.which("ethtool"), reason="needs ethtool")
 TCX = pytest.mark.skipif(NO_TCX, reason="this kernel has no TCX")

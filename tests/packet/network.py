@@ -20,6 +20,8 @@ from ipaddress import IPv6Address
 from pathlib import Path
 from time import monotonic, sleep
 
+import pytest
+
 from gale.linux.bpf.by_id import OWN, find_pins
 from tests.support.timeouts import TIMEOUT_FACTOR, WAIT_S
 
@@ -47,6 +49,10 @@ def eventually(condition: Callable[[], bool], within_s: float = 5) -> None:
 
 
 def run(*command: str, text: str | None = None) -> str:
+    """Return the output of a command. Skip the test if the command needs an optional tool that is missing."""
+    for tool in {"ethtool", "nft"}.intersection(command):
+        if not shutil.which(tool):
+            pytest.skip(f"needs {tool}")
     try:
         return subprocess.run(command, check=True, capture_output=True, text=True, input=text).stdout
     except subprocess.CalledProcessError as error:

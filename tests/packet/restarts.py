@@ -15,15 +15,8 @@ from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.bpf.syscall import map_info
-from tests.packet.live import (
-    DNS,
-    DNS_ON_NODES,
-    SIDES,
-    WEB,
-    WEB_ON_NODES,
-    started,
-)
-from tests.packet.network import PUBLIC, Network, namespace
+from tests.packet.live import DNS, DNS_ON_NODES, SIDES, WEB, WEB_ON_NODES, started
+from tests.packet.network import PUBLIC, Network
 from tests.support.timeouts import WAIT_S
 
 
@@ -132,14 +125,13 @@ def ids(maps: "PreviousInstance | HotRestart", *names: str) -> list[int]:
     return [map_info(held[name].fd).id for name in names]
 
 
-def killed_at(net: Network, start: HotRestart, steps: int) -> None:
+def killed_at(start: HotRestart, steps: int) -> None:
     """Perform the first steps of a start in a child process, and kill it."""
     child = os.fork()
     if child == 0:
         try:
-            with namespace(net.balancer):
-                for step in start.steps()[:steps]:
-                    step()
+            for step in start.steps()[:steps]:
+                step()
             os.kill(os.getpid(), signal.SIGKILL)
         finally:
             os._exit(1)

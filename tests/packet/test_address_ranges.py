@@ -17,7 +17,6 @@ from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.floating.announcer import active_addresses
 from gale.dataplane.replacing.state import Need
 from gale.dataplane.settings import Listener
-from tests.packet import needs
 from tests.packet.live import WEB, WEB_ON_NODES
 from tests.packet.network import Network, eventually, namespace
 from tests.packet.two_balancers import (
@@ -36,7 +35,7 @@ from tests.packet.two_balancers import (
 from tests.support.loop_turns import run_job
 from tests.support.timeouts import WAIT_S
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("waits")]
+pytestmark = [pytest.mark.timeout(240), pytest.mark.thorough("waits")]
 
 FOUR = [f"198.51.100.{host}" for host in range(128, 228)]
 SIX = [str(ip_address("2001:db8:1::7:0") + host) for host in range(1_000)]

@@ -1,7 +1,6 @@
 """Test which of a load balancer's interfaces answer ARP requests when several are on one network."""
 
 import socket
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,32 +11,21 @@ from gale.dataplane.host import arp
 from gale.dataplane.host.records import PinnedUndoLog
 from gale.dataplane.programs.pins import Pins
 from gale.linux.host.reconcile import HostState, reconcile
-from tests.packet import needs
 from tests.packet.network import CLIENT, PUBLIC, Network, namespace
 from tests.packet.two_balancers import FLOATING, mac_of
 from tests.support.timeouts import WAIT_S
-
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL]
 
 CONF = Path("/proc/sys/net/ipv4/conf")
 MANAGEMENT = "203.0.113.99"
 
 
-@pytest.fixture
-def pins(net: Network) -> Iterator[Pins]:
-    with namespace(net.balancer):
-        pins = Pins("public")
-        yield pins
-        pins.remove()
-
-
-def restrict(has_floating_addresses: bool, pins: Pins) -> None:
-    host = HostState(PinnedUndoLog(pins, "public"))
+def restrict(has_floating_addresses: bool) -> None:
+    host = HostState(PinnedUndoLog(Pins("public"), "public"))
     reconcile(arp.requirements("public", has_floating_addresses, host), host)
 
 
-def restore(pins: Pins) -> None:
-    reconcile((), HostState(PinnedUndoLog(pins, "public")))
+def restore() -> None:
+    reconcile((), HostState(PinnedUndoLog(Pins("public"), "public")))
 
 
 def add_management(net: Network) -> None:
@@ -71,31 +59,29 @@ def answering(net: Network, address: str) -> set[str]:
 
 
 @pytest.mark.parametrize("floating", [False, True])
-def test_an_interface_that_is_added_later_answers_only_for_its_own_addresses(
-    net: Network, pins: Pins, floating: bool
-) -> None:
+def test_an_interface_that_is_added_later_answers_only_for_its_own_addresses(net: Network, floating: bool) -> None:
     net.ip(net.balancer, "address", "add", FLOATING, "dev", "lo", "scope", "host")
-    restrict(floating, pins)
+    restrict(floating)
     add_management(net)
     assert (answering(net, PUBLIC), answering(net, FLOATING)) == ({mac_of(net)}, set())
-    restore(pins)
+    restore()
     assert len(answering(net, PUBLIC)) == len(answering(net, FLOATING)) == 2
 
 
-def test_greater_values_are_not_stricter(net: Network, pins: Pins) -> None:
+def test_greater_values_are_not_stricter(net: Network) -> None:
     add_management(net)
     for setting in (CONF / "all/arp_ignore", CONF / "management/arp_ignore"):
         for value in ("3\n", "7\n", "0\n"):
             setting.write_text(value)
-            restrict(True, pins)
+            restrict(True)
             assert answering(net, PUBLIC) == {mac_of(net)}
-            restore(pins)
+            restore()
             assert setting.read_text() == value
 
 
-def test_the_public_interface_goes_on_answering_for_addresses_on_loopback(net: Network, pins: Pins) -> None:
+def test_the_public_interface_goes_on_answering_for_addresses_on_loopback(net: Network) -> None:
     add_management(net)
-    restrict(False, pins)
+    restrict(False)
     net.ip(net.balancer, "address", "add", "203.0.113.7", "dev", "lo")
-    restrict(False, pins)
+    restrict(False)
     assert answering(net, "203.0.113.7") == answering(net, PUBLIC) == {mac_of(net)}

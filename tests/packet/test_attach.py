@@ -1,7 +1,5 @@
 """Test attaching programs to interfaces: gale replaces its own without a gap, and never replaces foreign ones."""
 
-from collections.abc import Iterator
-
 import pytest
 from structlog.testing import capture_logs
 
@@ -12,7 +10,7 @@ from gale.linux.netlink import attach
 from gale.linux.netlink.interfaces import interface_index
 from gale.linux.netlink.pyroute import ask
 from tests.packet.attached import detach_filter, xdp_program
-from tests.packet.network import Network, namespace, network, run
+from tests.packet.network import Network, run
 from tests.support.foreign_programs import hide_tcx
 
 SOURCE = b"""
@@ -33,11 +31,10 @@ def programs() -> tuple[Program, Program]:
 
 
 @pytest.fixture(params=["as the kernel is", "without TCX"])
-def net(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
+def net(net: Network, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Network:
     if request.param == "without TCX":
         hide_tcx(monkeypatch)
-    with network() as net, namespace(net.balancer):
-        yield net
+    return net
 
 
 def number(descriptor: int) -> int:

@@ -13,26 +13,20 @@ from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.host.setup import detach
 from gale.dataplane.programs.pins import Pins
 from gale.dataplane.programs.program import load_source
-from gale.dataplane.replacing import attachment_monitor
 from gale.errors import DataplaneError
 from gale.linux.netlink import attach
-from tests.packet import needs
-from tests.packet.live import SETTINGS4, exchange, inside_balancer, started
+from tests.packet.live import SETTINGS4, exchange, started
 from tests.packet.network import Network, namespace, one_arm, run
 from tests.support.foreign_programs import NO_TCX
 
-pytestmark = [pytest.mark.thorough("many networks"), needs.ETHTOOL, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.thorough("many networks"), pytest.mark.timeout(240)]
 
 FOREIGN = b"int other(struct xdp_md *ctx) { return XDP_PASS; }"
 
-net = pytest.fixture(inside_balancer, name="net")
-
 
 @pytest.fixture
-def dataplane(net: Network, monkeypatch: pytest.MonkeyPatch) -> Iterator[BpfDataplane]:
+def dataplane(net: Network, prompt_monitor: None) -> Iterator[BpfDataplane]:
     """Provide a dataplane that checks its attachments whenever a test asks, and never by itself."""
-    monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
-    monkeypatch.setattr(attachment_monitor, "POLL_S", 600)
     with closing(started(net, SETTINGS4)) as dataplane:
         yield dataplane
 
@@ -122,8 +116,7 @@ def test_a_recreated_private_interface_gets_its_program(net: Network, dataplane:
     assert dataplane.interface_recreated
 
 
-def test_with_one_interface_either_program_is_reattached(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
+def test_with_one_interface_either_program_is_reattached(prompt_monitor: None) -> None:
     with one_arm() as net, namespace(net.balancer):
         dataplane = started(net, replace(SETTINGS4, public_interface="arm", private_interface="arm"))
         before = dict(dataplane.attachments)

@@ -8,7 +8,6 @@ from gale.dataplane.replacing.state import Need
 from tests.packet import spliced
 from tests.packet.balancer import with_listeners
 from tests.packet.cases import every_builder
-from tests.packet.network import namespace
 from tests.packet.packets import SPORT
 from tests.packet.two_balancers import assert_alive
 from tests.support.timeouts import WAIT_S
@@ -41,16 +40,13 @@ def test_only_open_flows_are_forwarded(balancer, builder):
 @pytest.mark.parametrize("address", spliced.ADDRESSES)
 def test_ports_whose_handshakes_gale_answers(net, service, address):
     port, bypassed = spliced.SERVICES[service].port, with_listeners(spliced.SETTINGS, bypass=True)
-    with namespace(net.balancer):
-        proxy = socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True)
+    proxy = socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True)
     proxy.settimeout(WAIT_S)
     with proxy, spliced.spliced_site(net) as site, site.connection(service, address) as through_gale:
-        with namespace(net.balancer):
-            assert site.dataplane.update_services(bypassed) is Need.NOTHING
+        assert site.dataplane.update_services(bypassed) is Need.NOTHING
         with net.connect(port, address=address) as client, proxy.accept()[0] as accepted:
             for settings in (bypassed, spliced.SETTINGS):
-                with namespace(net.balancer):
-                    assert site.dataplane.update_services(settings) is Need.NOTHING
+                assert site.dataplane.update_services(settings) is Need.NOTHING
                 for near, far in (through_gale, (client, accepted)):
                     far.settimeout(WAIT_S)
                     assert_alive(near, far)

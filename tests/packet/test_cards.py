@@ -23,14 +23,13 @@ from gale.lb.machine import lost_frames
 from gale.linux.netlink import attach, cards
 from gale.node.prepare import programs
 from gale.runtime.clock import SystemClock
-from tests.packet import needs
 from tests.packet.live import DNS, SETTINGS4, WEB, WEB_ON_NODES, exchange, loaded, reachable, started
 from tests.packet.machine import NAMES, SITE, Machine
 from tests.packet.network import PUBLIC, Network, eventually, namespace, one_arm, run
 from tests.packet.restarts import assert_new_connections_work, continuous_traffic, restarted, until
 from tests.packet.two_balancers import FLOATING, FOR_EVER_MS, SOURCE
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.thorough("loads the programs many times")]
+pytestmark = pytest.mark.thorough("loads the programs many times")
 
 AUTO = replace(SETTINGS4, hook="auto")
 CLAIMS_REDIRECTS = {"accepts_redirects": True}
@@ -76,7 +75,7 @@ def test_one_card_needs_no_redirects(bpf: None, imitate: Callable[..., None], dr
 def test_a_card_with_too_few_queues_gets_tc_from_the_first_packet(net: Network, imitate: Callable[..., None]) -> None:
     imitate("private", "i40e", queues=4, processors=8, **CLAIMS_REDIRECTS)
     net.offload(net.node, "gro", "off")  # The card now loses redirected frames, although it claims to take them.
-    with closing(loaded(net, SETTINGS4)) as dataplane, namespace(net.balancer):
+    with closing(loaded(net, SETTINGS4)) as dataplane:
         assert "i40e needs a queue for each of 8 processors" in dataplane.nodes.node_interfaces["private"]
         dataplane.attach()
         assert_new_connections_work(net)
@@ -87,8 +86,7 @@ def test_arp_replies_and_cookies_leave_a_card_on_which_xdp_tx_fails(net: Network
     named = replace(SETTINGS4.listeners[0], address=FLOATING, port=443, server_names=("shop.test",))
     settings = replace(SETTINGS4, listeners=(named,), floating=(FloatingAddress((FLOATING,), (SOURCE,)),))
     with closing(started(net, settings)) as dataplane:
-        with namespace(net.balancer):
-            dataplane.serve_address(0, FOR_EVER_MS)
+        dataplane.serve_address(0, FOR_EVER_MS)
         net.ip(net.client, "neighbour", "flush", "all")
         net.connect(443, address=FLOATING).close()
         counted = dataplane.verdicts()
@@ -101,9 +99,8 @@ def test_a_card_that_resets_for_each_program_gets_none(net: Network, imitate, re
     for name in ("public", "private"):
         imitate(name, driver)
     dataplane = loaded(net, AUTO)
-    with namespace(net.balancer):
-        dataplane.prepare_cards()
-        dataplane.attach()
+    dataplane.prepare_cards()
+    dataplane.attach()
     with ExitStack() as stack, continuous_traffic(net, stack), closing(restarted(net, dataplane, AUTO)) as second:
         assert second.attachments["public"] == "tc"
     assert resets == []
@@ -123,13 +120,12 @@ def test_links_are_reset_only_before_the_first_start_joins_raft(net: Network, im
     imitate("private", "igb", accepts_redirects=None)
     dataplane = loaded(net, AUTO)
     assert resets == [], "a node must not cause a reset"
-    with namespace(net.balancer):
-        dataplane.prepare_cards()
-        assert resets == [("public", "first"), ("private", "first")]
-        dataplane.attach()
-        eventually(lambda: reachable(dataplane) and dataplane.nodes.node_interfaces == {"private": REDIRECTED})
+    dataplane.prepare_cards()
+    assert resets == [("public", "first"), ("private", "first")]
+    dataplane.attach()
+    eventually(lambda: reachable(dataplane) and dataplane.nodes.node_interfaces == {"private": REDIRECTED})
     assert_new_connections_work(net)
-    with closing(restarted(net, dataplane, AUTO)) as second, namespace(net.balancer):
+    with closing(restarted(net, dataplane, AUTO)) as second:
         second.prepare_cards()
         second.nodes.tracker.clear(1)
         assert second.verify() == second.verify() == ()
@@ -142,7 +138,7 @@ def test_links_are_reset_only_before_the_first_start_joins_raft(net: Network, im
 def test_a_restart_under_traffic_attaches_nothing_to_the_private_card(net: Network, imitate, resets) -> None:
     first = started(net, SETTINGS4)
     imitate("private", "ixgbe", accepts_redirects=None)
-    with closing(first), closing(loaded(net, SETTINGS4)) as second, namespace(net.balancer):
+    with closing(first), closing(loaded(net, SETTINGS4)) as second:
         second.prepare_cards()
         second.attach()
         assert "private needs an XDP program" in second.nodes.node_interfaces["private"]
@@ -154,7 +150,7 @@ def test_a_further_card_gets_its_program_only_before_the_first_programs_forward(
     for number, name in enumerate(("early", "late"), 2):
         net.add_link(name, (f"10.77.{number}.1",), net.node, name, (f"10.77.{number}.2",))
         imitate(name, "ixgbe", accepts_redirects=None)
-    with closing(loaded(net, SETTINGS4)) as dataplane, namespace(net.balancer):
+    with closing(loaded(net, SETTINGS4)) as dataplane:
         dataplane.perform(SetNode(2, "10.77.2.2", ""))
         dataplane.attach()
         dataplane.perform(SetNode(3, "10.77.3.2", ""))
@@ -168,7 +164,7 @@ def test_the_status_has_the_reason_why_the_private_card_refuses_a_program(net: N
     imitate("private", "igb", accepts_redirects=None)
     net.offload(net.node, "tso", "off")
     net.ip(net.node, "link", "set", "eth0", "mtu", "9000")
-    with closing(loaded(net, SETTINGS4)) as dataplane, namespace(net.balancer):
+    with closing(loaded(net, SETTINGS4)) as dataplane:
         dataplane.prepare_cards()
         dataplane.attach()
         eventually(lambda: reachable(dataplane) and "MTU is too large" in dataplane.nodes.node_interfaces["private"])
@@ -176,7 +172,7 @@ def test_the_status_has_the_reason_why_the_private_card_refuses_a_program(net: N
 
 
 def test_a_start_waits_for_a_link_that_it_has_reset(net: Network) -> None:
-    with namespace(net.balancer), ExitStack() as stack:
+    with ExitStack() as stack:
         with egress.awaiting_links({"private"}):
             net.ip(net.node, "link", "set", "eth0", "down")
             later = ["ip", "netns", "exec", net.node, "sh", "-c", "sleep 0.5; ip link set eth0 up"]
@@ -186,7 +182,7 @@ def test_a_start_waits_for_a_link_that_it_has_reset(net: Network) -> None:
 
 @pytest.fixture
 async def machine(net: Network) -> AsyncIterator[Machine]:
-    with namespace(net.balancer), ExitStack() as stack:
+    with ExitStack() as stack:
         yield Machine(net, stack)
 
 
@@ -278,11 +274,9 @@ def test_losses_in_another_namespace_are_not_counted(net: Network) -> None:
         for _ in range(7):
             client.sendto(b"lost", (PUBLIC, DNS))
         lost = Counter()
-        with namespace(net.balancer):
-            eventually(lambda: lost.update(counters[net.balancer].traced()) or lost == {("private", "refused"): 7})
+        eventually(lambda: lost.update(counters[net.balancer].traced()) or lost == {("private", "refused"): 7})
         assert counters[net.node]._tracer.maps["lost_frames"].items() == []
 
 
 def test_the_speed_of_a_link_is_read(net: Network) -> None:
-    with namespace(net.balancer):
-        assert [cards.outgoing_card(name).speed for name in ("public", "lo")] == [10_000, 0]
+    assert [cards.outgoing_card(name).speed for name in ("public", "lo")] == [10_000, 0]

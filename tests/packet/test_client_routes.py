@@ -157,7 +157,7 @@ def test_a_download_continues_when_the_next_hop_changes_its_mac_address(net: Net
         with namespace(net.client):
             Path("/proc/sys/net/ipv4/conf/eth0/arp_notify").write_text("1")  # It announces a new MAC address.
             client_end = socket.create_connection((PUBLIC, 80), WAIT_S, source_address=(source, 0))
-        with client_end, listening.accept()[0] as node, namespace(net.balancer):
+        with client_end, listening.accept()[0] as node:
             assert send_both_directions(client_end, node, b"abc") == (b"abc", b"abc")
             net.ip(net.client, "link", "set", "eth0", "address", THIRD)
             eventually(lambda: THIRD in net.ip(net.balancer, "neigh", "show", "to", CLIENT_HOST))

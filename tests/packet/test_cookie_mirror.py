@@ -21,14 +21,11 @@ from gale.linux.bpf import jiffies
 from gale.linux.bpf.test_run import run_program
 from gale.linux.netlink import attach
 from gale.types import PacketFilter
-from tests.packet import needs
 from tests.packet.floating import FLOATING, TCP4, SyncingBalancer
 from tests.packet.mirror_rig import HOLDER, MEMBERS, STANDBY, Rig, both_versions, connected, synack
 from tests.packet.network import namespace
 from tests.packet.packets import PUBLIC_MAC, SPORT, FrameBuilder
 from tests.support.timeouts import WAIT_S
-
-pytestmark = needs.NAMESPACES
 
 XDP_PASS, XDP_TX, TC_REDIRECT = 2, 3, 7
 ETH_P_ALL, SOL_PACKET, PACKET_AUXDATA, PACKET_IGNORE_OUTGOING = 3, 263, 8, 23

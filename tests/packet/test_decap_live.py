@@ -46,13 +46,12 @@ def test_the_checksum_of_a_clamped_syn_ack(net: Network, address: str, offload: 
     """The checksum is complete, or it is the pseudo header's sum if the NIC has to complete it. The connection
     opens."""
     net.offload(net.node, "tx", offload)
-    with namespace(net.balancer):
-        raw_socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
+    raw_socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
     with raw_socket, net.listen(PORT, address=address):
         raw_socket.setsockopt(SOL_PACKET, PACKET_VNET_HEADER, 1)
         raw_socket.bind(("private", 0))
         raw_socket.settimeout(WAIT_S)
-        with namespace(net.balancer), socket.create_connection((address, PORT), WAIT_S) as client:
+        with socket.create_connection((address, PORT), WAIT_S) as client:
             client.sendall(b"x")
             assert client.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) <= SEGMENT
         flags, packet = syn_ack(raw_socket, address)

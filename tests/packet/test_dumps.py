@@ -10,7 +10,7 @@ import pytest
 from gale.linux.netlink import dumps, interfaces
 from gale.linux.netlink.client import NetlinkSocket
 from gale.node.prepare.survey import survey
-from tests.packet.network import Network, namespace, run
+from tests.packet.network import Network, run
 from tests.support.timeouts import WAIT_S
 
 HEADER = struct.Struct("=IHHII")
@@ -62,11 +62,10 @@ def test_lasting_interfaces_are_listed_while_others_come_and_go(net: Network) ->
     thread = threading.Thread(target=churn)
     thread.start()
     try:
-        with namespace(net.balancer):
-            for _ in range(100):
-                assert {"lo", "public", "private"} <= interfaces.interfaces().keys()
-                assert interfaces.local_addresses()["private"] == ("10.0.0.1",)
-                assert survey(["10.0.0.11"], programs=True).routes_to["10.0.0.11"].interface == "private"
+        for _ in range(100):
+            assert {"lo", "public", "private"} <= interfaces.interfaces().keys()
+            assert interfaces.local_addresses()["private"] == ("10.0.0.1",)
+            assert survey(["10.0.0.11"], programs=True).routes_to["10.0.0.11"].interface == "private"
     finally:
         over.set()
         thread.join()
@@ -75,16 +74,14 @@ def test_lasting_interfaces_are_listed_while_others_come_and_go(net: Network) ->
 def test_deprecated_addresses_come_last(net: Network) -> None:
     """A deprecated address is chosen only if there is no other."""
     net.ip(net.balancer, "address", "add", "fd00::5/64", "dev", "private", "preferred_lft", "0")
-    with namespace(net.balancer):
-        assert interfaces.interface_addresses("private", 6)[-1] == "fd00::5"
-        net.ip(net.balancer, "address", "del", "fd00::1/64", "dev", "private")
-        assert interfaces.interface_addresses("private", 6) == ("fd00::5",)
+    assert interfaces.interface_addresses("private", 6)[-1] == "fd00::5"
+    net.ip(net.balancer, "address", "del", "fd00::1/64", "dev", "private")
+    assert interfaces.interface_addresses("private", 6) == ("fd00::5",)
 
 
 def test_one_interface_is_found_by_its_name(net: Network) -> None:
-    with namespace(net.balancer):
-        kernel = NetlinkSocket()
-        interface = dumps.interface("public", kernel)
-        assert interface == dumps.interfaces()[interface.index]
-        assert dumps.interface("nosuch0", kernel) is None
-        kernel.close()
+    kernel = NetlinkSocket()
+    interface = dumps.interface("public", kernel)
+    assert interface == dumps.interfaces()[interface.index]
+    assert dumps.interface("nosuch0", kernel) is None
+    kernel.close()

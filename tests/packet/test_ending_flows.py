@@ -1,7 +1,6 @@
 """Test ending flows with real sockets: between a change and the scan that follows it, and behind firewalls."""
 
 import asyncio
-import shutil
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
 
@@ -11,15 +10,14 @@ from gale.core.flows.flow_rules import FlowRules
 from gale.core.forwarding.plan import SetNode
 from gale.dataplane.dataplane import BpfDataplane
 from gale.types import FlowChoice
-from tests.packet import needs
-from tests.packet.live import add_node, reachable, remove_node
-from tests.packet.network import NODE, PUBLIC, PUBLIC6, Network, namespace, run
+from tests.packet.live import add_node, remove_node
+from tests.packet.network import NODE, PUBLIC, PUBLIC6, Network, run
 from tests.packet.sockets import assert_reset, connections
 from tests.packet.two_balancers import assert_alive
 from tests.support.loop_turns import run_job
 from tests.support.timeouts import eventually
 
-pytestmark = [pytest.mark.thorough("a network of its own"), needs.NAMESPACES, needs.ETHTOOL]
+pytestmark = pytest.mark.thorough("a network of its own")
 
 FIREWALL = "table inet t { chain in { type filter hook input priority 0; meta l4proto tcp ct state invalid drop; }; }"
 
@@ -30,16 +28,13 @@ def net(shared_net: Network) -> Network:
 
 
 @pytest.fixture
-async def dataplane(net: Network, shared: BpfDataplane) -> AsyncIterator[BpfDataplane]:
-    """The event loop runs in the load balancer's namespace, because resets open their sockets when they need them."""
-    with namespace(net.balancer):
-        add_node(shared)
-        await eventually(lambda: reachable(shared))
-        shared.flows.follow(FlowRules())
-        await shared.flows.kill(FlowChoice())
-        shared.flows.ender.counts.clear()
-        yield shared
-        shared.flows.ender.close()
+async def dataplane(dataplane: BpfDataplane) -> AsyncIterator[BpfDataplane]:
+    """Remove the flows that earlier tests have left, and stop the resets before the event loop ends."""
+    dataplane.flows.follow(FlowRules())
+    await dataplane.flows.kill(FlowChoice())
+    dataplane.flows.ender.counts.clear()
+    yield dataplane
+    dataplane.flows.ender.close()
 
 
 async def test_a_node_that_is_back_before_the_scan_loses_its_old_flows_and_keeps_its_new_ones(
@@ -68,7 +63,6 @@ async def test_the_server_at_a_nodes_former_address_is_reset(net: Network, datap
         await assert_reset(*four)
 
 
-@pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
 @pytest.mark.parametrize("service", [PUBLIC, PUBLIC6])
 async def test_resets_pass_stateful_firewalls_on_all_three_machines(
     net: Network, dataplane: BpfDataplane, service: str

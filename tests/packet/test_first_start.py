@@ -16,21 +16,17 @@ from gale.config import load_lb
 from gale.core.machine.installation import Installation
 from gale.linux.netlink import attach
 from gale.raft.disk import Disk
-from tests.packet import needs
-from tests.packet.live import inside_balancer
 from tests.packet.network import CLIENT, PUBLIC, Network, namespace
 from tests.packet.network import NODE as NODE_IP
 from tests.support.waiting import STARTS_WITHIN_S, until
 
-pytestmark = [needs.NAMESPACES, pytest.mark.usefixtures("bpf", "net"), pytest.mark.thorough("starts processes")]
+pytestmark = [pytest.mark.usefixtures("bpf", "net"), pytest.mark.thorough("starts processes")]
 SAMPLES = Path(__file__).parents[2] / "cmd"
 LB = [sys.executable, "-m", "gale.cli.lb", "--config", str(SAMPLES / "lb.toml")]
 NODE = [sys.executable, "-m", "gale.cli.node", "--config", str(SAMPLES / "node.toml")]
 EMPTY_FOLDERS = 'mount -t tmpfs none /var/lib && mount -t tmpfs none /run && mount -t bpf none /sys/fs/bpf && exec "$@"'
 ON_NEW_MACHINE = ["unshare", "--mount", "sh", "-c", EMPTY_FOLDERS, "sh"]
 ADVICE = "To run a single one"
-
-net = pytest.fixture(inside_balancer, name="net")
 
 
 def run(*command: str) -> subprocess.CompletedProcess[str]:

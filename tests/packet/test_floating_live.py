@@ -20,7 +20,6 @@ from gale.linux.bpf import jiffies
 from gale.linux.netlink import dumps
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage
-from tests.packet import needs
 from tests.packet.balancer import mac
 from tests.packet.live import WEB, WEB_ON_NODES, loaded, started, verdicts_since
 from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm, run
@@ -50,7 +49,7 @@ from tests.support.timeouts import WAIT_S, is_readable
 
 TCP_REPAIR = 19
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("waits")]
+pytestmark = [pytest.mark.timeout(240), pytest.mark.thorough("waits")]
 
 MANY = 400
 CONF = Path("/proc/sys/net/ipv4/conf")
@@ -517,8 +516,7 @@ def test_no_step_of_a_start_lets_the_kernel_refuse_a_client(net: Network) -> Non
     net.ip(net.client, "neigh", "replace", FLOATING, "lladdr", mac_of(net), "dev", "eth0")
     dataplane = loaded(net, FIRST)
     for step in start_of(dataplane).steps():
-        with namespace(net.balancer):
-            step()
+        step()
         with namespace(net.client), pytest.raises(TimeoutError):
             socket.create_connection((FLOATING, WEB), timeout=0.1)
     dataplane.close()

@@ -17,7 +17,6 @@ from gale.dataplane.programs.program import Secrets
 from gale.dataplane.settings import ListenerOption
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.test_run import run_program
-from tests.packet import needs
 from tests.packet.balancer import clear_globals
 from tests.packet.dsr import on_one_cpu
 from tests.packet.floating import FLOATING, OTHERS, SOURCE, TCP4, SyncingBalancer, adopt, source_of
@@ -25,7 +24,7 @@ from tests.packet.mirror_rig import HOLDER, MEMBERS, STANDBY, THIRD, Rig, both_v
 from tests.packet.network import namespace
 from tests.packet.packets import NODE_B, SECOND_VIP, SPORT, FrameBuilder
 
-pytestmark = [pytest.mark.thorough("it loads programs of its own"), needs.NAMESPACES]
+pytestmark = pytest.mark.thorough("it loads programs of its own")
 
 MESSAGE_SIZE = 184
 

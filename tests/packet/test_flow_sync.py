@@ -19,7 +19,6 @@ from gale.dataplane.settings import ListenerOption
 from gale.errors import DataplaneError
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage, SharedFlows
-from tests.packet import needs
 from tests.packet.balancer import NUMBERS, with_listeners
 from tests.packet.cases import UDP4, every_tcp
 from tests.packet.floating import FLOATING, SOURCE, TCP4, TCP6, SyncingBalancer, adopt, establish, flow_admin, source_of
@@ -282,7 +281,6 @@ async def end_idle(balancer: SyncingBalancer) -> int:
         return admin.ender.counts["idle_timeout"]
 
 
-@needs.ETHTOOL
 @every_tcp
 async def test_only_the_holder_ends_an_idle_connection_and_its_copies_go_with_it(
     first, second, shared_net: Network, builder: FrameBuilder

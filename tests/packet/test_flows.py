@@ -23,10 +23,9 @@ from gale.dataplane.settings import PROTOCOLS, DataplaneSettings, Listener
 from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.types import Flow, FlowChoice
-from tests.packet import needs
 from tests.packet.balancer import Table
-from tests.packet.live import DNS, SETTINGS, WEB, add_node, datagrams, remove_node
-from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace
+from tests.packet.live import DNS, SETTINGS, WEB, datagrams, remove_node
+from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually
 from tests.packet.sockets import connections
 from tests.support.loop_turns import end_slices_at_once, turns
 from tests.support.timeouts import WAIT_S
@@ -38,7 +37,7 @@ LARGE = DataplaneSettings(
     "lo", "lo", "10.0.0.1", None, (Listener("web", PUBLIC, 80, "tcp", 80),), 64, ENTRIES // RETURN_ENTRIES_PER_FLOW
 )
 
-pytestmark = [pytest.mark.thorough("large tables"), needs.NAMESPACES, needs.ETHTOOL]
+pytestmark = pytest.mark.thorough("large tables")
 
 
 @pytest.fixture
@@ -47,12 +46,10 @@ def net(shared_net: Network) -> Network:
 
 
 @pytest.fixture
-def dataplane(net: Network, shared: BpfDataplane) -> Iterator[BpfDataplane]:
-    """Provide an attached dataplane without flows, with one node that owns every slot."""
-    with namespace(net.balancer):
-        add_node(shared)
-        asyncio.run(shared.flows.kill(EVERY))
-        yield shared
+def dataplane(dataplane: BpfDataplane) -> BpfDataplane:
+    """Remove the flows that earlier tests have left."""
+    asyncio.run(dataplane.flows.kill(EVERY))
+    return dataplane
 
 
 def listed(dataplane: BpfDataplane, choice: FlowChoice = EVERY, most: int = 100) -> list[Flow]:

@@ -20,32 +20,22 @@ from gale.dataplane.host.filter_order import obstacles_to
 from gale.dataplane.host.interface_lock import lock_interfaces
 from gale.dataplane.host.setup import detach
 from gale.dataplane.programs.pins import Pins
-from gale.dataplane.replacing import attachment_monitor
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.linux.bpf import tcx
 from gale.linux.netlink.tc_hook import TcHook
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, exchange, started
-from tests.packet.network import PRIVATE, PUBLIC, UNIT_RIGHTS, Network, namespace, network, run
+from tests.packet.network import PRIVATE, PUBLIC, UNIT_RIGHTS, Network, run
 from tests.packet.restarts import OpenConnections, assert_new_connections_work, continuous_traffic, restarted
 from tests.support.foreign_programs import ACCEPT, NAME, PASS_ON, ForeignProgram, hide_tcx
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.thorough("it loads programs of its own"), needs.ETHTOOL]
+pytestmark = [pytest.mark.thorough("it loads programs of its own"), pytest.mark.usefixtures("prompt_monitor")]
 
 TC = replace(SETTINGS4, hook="tc")
 INTERFACES = ("lo", "public", "private")
 PAYLOAD = bytes(777)
 FRAME_LENGTH = 14 + 20 + 8 + len(PAYLOAD)
-
-
-@pytest.fixture
-def net(monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
-    """The test runs in the namespace of the load balancer, whose monitor checks only if it has noticed a change."""
-    monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
-    monkeypatch.setattr(attachment_monitor, "POLL_S", 600)
-    with network() as net, namespace(net.balancer):
-        yield net
 
 
 def settle(dataplane: BpfDataplane) -> list[str]:

@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 from structlog.testing import capture_logs
 
-from tests.packet import needs
 from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS, loaded, started
 from tests.packet.network import NODE, PUBLIC, Network
 
@@ -15,7 +14,7 @@ IP_MTU_DISCOVER, NEVER = 10, 0
 CARRIED = 1300
 HEADERS = 20 + 8
 
-pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETHTOOL]
+pytestmark = pytest.mark.thorough("many networks")
 
 
 def test_oversized_datagrams_arrive(net: Network) -> None:

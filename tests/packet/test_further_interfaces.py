@@ -14,7 +14,6 @@ from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.encoding.address import plain
 from gale.dataplane.floating.subnets import read_subnets
 from gale.dataplane.settings import Listener
-from tests.packet import needs
 from tests.packet.live import WEB, WEB_ON_NODES, started
 from tests.packet.network import Network, eventually, namespace, namespaces
 from tests.packet.two_balancers import (
@@ -33,7 +32,7 @@ from tests.packet.two_balancers import (
 )
 from tests.support.timeouts import WAIT_S
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.release]
+pytestmark = pytest.mark.release
 
 KINDS = ("card", "card-alone", "card-range", "private", "vlan-public-tc", "vlan-public-xdp", "vlan-private")
 

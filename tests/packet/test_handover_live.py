@@ -9,11 +9,10 @@ import pytest
 
 from gale.dataplane.host.setup import detach
 from gale.linux.netlink import attach
-from tests.packet import needs
 from tests.packet.live import SETTINGS, datagrams, exchange, started
-from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, PUBLIC, PUBLIC6, Network, namespace
+from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, PUBLIC, PUBLIC6, Network
 
-pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETHTOOL]
+pytestmark = pytest.mark.thorough("many networks")
 SIZE = 1 << 20
 
 
@@ -65,7 +64,6 @@ def test_requests_and_datagrams(net: Network, kind: Callable[[Network], str]) ->
         assert datagrams(net, service, count=100, size=1024) == 100
     assert all(hop.handover.startswith(f"{private} takes no frames from XDP") for hop in dataplane.nodes.next_hops(1))
     dataplane.close()
-    with namespace(net.balancer):
-        assert len(attach.filters("public", "gale_handover")) == 1
-        detach("public", private)
-        assert not any(map(attach.has_clsact, ("public", private)))
+    assert len(attach.filters("public", "gale_handover")) == 1
+    detach("public", private)
+    assert not any(map(attach.has_clsact, ("public", private)))

@@ -20,13 +20,12 @@ from gale.linux.host.reconcile import HostState, reconcile
 from gale.linux.host.sysctls import Sysctl, read_sysctl
 from gale.linux.netlink import attach
 from gale.linux.netlink.tc_hook import TcHook
-from tests.packet import needs
-from tests.packet.live import SETTINGS4, inside_balancer, started
+from tests.packet.live import SETTINGS4, started
 from tests.packet.network import PRIVATE, PUBLIC, Network, run
 from tests.support import released
 from tests.support.foreign_programs import hide_tcx
 
-pytestmark = [needs.ETHTOOL, pytest.mark.timeout(400), pytest.mark.thorough("each test builds a network")]
+pytestmark = [pytest.mark.timeout(400), pytest.mark.thorough("each test builds a network")]
 
 SYSCTLS = Path("/proc/sys/net/ipv4")
 EVERYTHING = replace(
@@ -44,8 +43,6 @@ started(Network(*sys.argv[1:]), SETTINGS4)
 os._exit(0)
 """
 DETACH_AS_RELEASED = "from gale.dataplane.programs.takeover import remove; remove('public', 'private')"
-
-net = pytest.fixture(inside_balancer, name="net")
 
 
 def host_configuration() -> dict[str, str]:

@@ -1,6 +1,5 @@
 """Test the problems of the machine that gale-lb reports for --check and when it starts."""
 
-import shutil
 import socket
 import subprocess
 import sys
@@ -20,16 +19,12 @@ from gale.dataplane.host.interface_lock import lock_interfaces
 from gale.errors import HostError
 from gale.lb.machine.findings import await_interfaces
 from gale.runtime.systemd import ServiceManager
-from tests.packet import needs
-from tests.packet.live import inside_balancer
 from tests.packet.network import CLIENT, NODE, PRIVATE, PUBLIC, Network, run
 from tests.packet.two_balancers import FLOATING, SOURCE
 
-pytestmark = [pytest.mark.thorough("it loads programs of its own"), needs.ETHTOOL, pytest.mark.usefixtures("net")]
+pytestmark = [pytest.mark.thorough("it loads programs of its own"), pytest.mark.usefixtures("net")]
 TWO_INTERFACES = '[private_interface]\nnet_interface_private = "private"\n'
 FAILS = "warning: on this machine it will not work: "
-
-net = pytest.fixture(inside_balancer, name="net")
 
 
 def written(folder: Path, more: str = TWO_INTERFACES, node: str = NODE) -> Path:
@@ -116,7 +111,6 @@ def test_a_gale_node_on_a_load_balancer(mode: str) -> None:
     assert refused.reason_for(state, NodeInfo("web", PRIVATE)) is None
 
 
-@pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
 def test_a_firewall(tmp_path: Path) -> None:
     for chain, filters in (
         ("filter hook input priority 0;", False),

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from pathlib import Path
@@ -21,12 +21,11 @@ from gale.node.prepare import preparer
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
 from gale.node.prepare.undo_log import UndoFile
 from gale.runtime.conditions import ConditionTracker
-from tests.packet import needs
 from tests.packet.live import SETTINGS4, started
-from tests.packet.network import NODE, PRIVATE, Network, namespace, network, run
+from tests.packet.network import NODE, PRIVATE, Network, run
 from tests.support.timeouts import eventually
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.thorough("each test builds a network")]
+pytestmark = pytest.mark.thorough("each test builds a network")
 
 VIP, VIP6 = "203.0.113.200", "2001:db8:f::200"
 REMOVALS = {
@@ -38,12 +37,10 @@ REMOVALS = {
 
 
 @pytest.fixture(autouse=True)
-def net(monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
-    """The test runs in the namespace of the load balancer."""
+def short_pauses(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every test runs in the namespace of the load balancer."""
     monkeypatch.setattr(removals, "GATHER_S", 0)
     monkeypatch.setattr(removals, "PAUSE_S", 0.01)
-    with network() as net, namespace(net.balancer):
-        yield net
 
 
 def ip(command: str) -> str:

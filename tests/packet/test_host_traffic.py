@@ -1,6 +1,5 @@
 """Test the packet path together with its host's other interfaces, own connections and firewall."""
 
-import shutil
 import socket
 import struct
 import time
@@ -17,7 +16,6 @@ from gale.dataplane.programs.pins import Pins
 from gale.dataplane.settings import DataplaneSettings, Listener, Splicing
 from gale.linux.host.reconcile import HostState, reconcile
 from gale.linux.netlink import attach
-from tests.packet import needs
 from tests.packet.balancer import Table, with_listeners
 from tests.packet.live import (
     DNS,
@@ -28,7 +26,6 @@ from tests.packet.live import (
     WEB_ON_NODES,
     datagrams,
     exchange,
-    inside_balancer,
     remove_node,
     send_both_directions,
     started,
@@ -50,11 +47,9 @@ from tests.packet.network import (
 from tests.packet.restarts import start_of
 from tests.support.timeouts import WAIT_S
 
-pytestmark = [needs.ETHTOOL, pytest.mark.thorough("each test builds a network")]
+pytestmark = pytest.mark.thorough("each test builds a network")
 DATA = bytes(range(256)) * 400
 TCP_REPAIR = 19
-
-net = pytest.fixture(inside_balancer, name="net")
 
 
 @pytest.mark.release
@@ -120,7 +115,6 @@ def test_the_machine_keeps_some_ports(net: Network) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
 @pytest.mark.parametrize("offload", ["off", "on"])
 def test_resets_need_neither_the_firewall_nor_a_route(net: Network, offload: str) -> None:
     """This covers flows that the load balancer has lost, and flows whose node is gone."""
@@ -154,7 +148,6 @@ def test_the_machine_keeps_its_connections_on_ports_of_services(net: Network, se
             assert own.recv(9) == b"time"
 
 
-@pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
 def test_connections_of_the_kernels_nat_go_on(net: Network) -> None:
     run("sysctl", "net.ipv4.ip_forward=1")
     run("nft", f"table ip t {{ chain c {{ type nat hook prerouting priority 0; tcp dport {WEB} dnat to {NODE}; }}; }}")
@@ -246,7 +239,6 @@ def test_a_flow_skips_a_port_that_a_program_has_chosen(net: Network) -> None:
                 assert node.recvfrom(9)[1][1] != 123
 
 
-@pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
 @pytest.mark.parametrize("port", [700, 5_000])
 def test_a_flow_that_wants_the_port_of_a_program_gets_none_of_its_data(net: Network, port: int) -> None:
     """Only a privileged port is looked up at once. The node loses the flow's SYN, so its data comes first."""

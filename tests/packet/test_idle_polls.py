@@ -15,8 +15,7 @@ from gale.dataplane.next_hops import tracker
 from gale.linux.netlink import client, events
 from gale.linux.netlink.events import Freshness
 from gale.types import FlowChoice
-from tests.packet import needs
-from tests.packet.network import NODE, Network, eventually, namespace, network
+from tests.packet.network import NODE, Network, eventually, namespace
 from tests.packet.two_balancers import (
     FOR_EVER_MS,
     SECOND_PRIVATE,
@@ -32,14 +31,12 @@ from tests.packet.two_balancers import (
 WITHIN_S = 8.0
 MAC = "02:00:00:00:00:99"
 
-pytestmark = [pytest.mark.thorough("it builds networks"), needs.NAMESPACES, needs.ETHTOOL]
+pytestmark = pytest.mark.thorough("it builds networks")
 
 
-@pytest.fixture
-def net(monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
+@pytest.fixture(autouse=True)
+def without_rereading(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events, "REREAD_S", 600)
-    with network() as net, namespace(net.balancer):
-        yield net
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
 """Test that a running load balancer follows changes of its interfaces and addresses, and keeps its flows."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 
@@ -12,35 +12,24 @@ from gale.dataplane.manager import DataplaneManager, Follow, NotifyNodes
 from gale.dataplane.replacing import attachment_monitor
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.errors import DataplaneError, HostError
-from tests.packet import needs
 from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS4, WEB, WEB_ON_NODES, add_node, exchange
-from tests.packet.network import CLIENT, PRIVATE, PUBLIC, Network, namespace, network, run
+from tests.packet.network import CLIENT, PRIVATE, PUBLIC, Network, run
 from tests.packet.restarts import OpenConnections, until
 
-pytestmark = [pytest.mark.thorough("many networks"), needs.ETHTOOL, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.thorough("many networks"), pytest.mark.timeout(240)]
 
 OTHER = "198.51.100.2"
 
 
-@pytest.fixture
-def net(monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
+@pytest.fixture(autouse=True)
+def without_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
-    with network() as net:
-        yield net
-
-
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
 
 
 @asynccontextmanager
-async def live(
-    net: Network, follow: Follow = lambda settings: settings, **more: NotifyNodes
-) -> AsyncIterator[DataplaneManager]:
-    """Run a data plane in the load balancer's namespace, with a node that owns every slot."""
-    with namespace(net.balancer), closing(DataplaneManager(SETTINGS4, follow, **more)) as dataplane:
+async def live(follow: Follow = lambda settings: settings, **more: NotifyNodes) -> AsyncIterator[DataplaneManager]:
+    """Run a data plane with a node that owns every slot."""
+    with closing(DataplaneManager(SETTINGS4, follow, **more)) as dataplane:
         add_node(dataplane)
         dataplane.attach()
         await until(dataplane, lambda: not dataplane.inspection.missing_preparation(()))
@@ -54,7 +43,7 @@ def is_complete(dataplane: DataplaneManager) -> Callable[[], bool]:
 
 @pytest.mark.parametrize("interface", ["public", pytest.param("private", marks=pytest.mark.release)])
 async def test_a_recreated_interface_gets_its_program(net: Network, stack: ExitStack, interface: str) -> None:
-    async with live(net) as dataplane:
+    async with live() as dataplane:
         connections = await asyncio.to_thread(OpenConnections, net, stack)
         net.ip(net.balancer, "link", "del", interface)
         with pytest.raises(DataplaneError, match=f"there is no interface '{interface}'"):
@@ -73,7 +62,7 @@ async def test_a_recreated_interface_gets_its_program(net: Network, stack: ExitS
 @pytest.mark.release("CI recreates an interface")
 async def test_an_interface_that_is_renamed_gives_its_name_to_another(net: Network, stack: ExitStack) -> None:
     """gale uses the interface that has the name now, and removes its programs from the renamed one."""
-    async with live(net) as dataplane:
+    async with live() as dataplane:
         net.ip(net.balancer, "link", "set", "public", "down")
         net.ip(net.balancer, "link", "set", "public", "name", "before")
         net.ip(net.balancer, "address", "flush", "dev", "before")
@@ -100,7 +89,7 @@ async def test_listeners_follow_an_address_that_comes_and_goes_and_flows_continu
 
     notified: list[int] = []
 
-    async with live(net, follow, notify_nodes=lambda new, _: notified.append(len(new.listeners))) as dataplane:
+    async with live(follow, notify_nodes=lambda new, _: notified.append(len(new.listeners))) as dataplane:
         connections = await asyncio.to_thread(OpenConnections, net, stack)
         net.ip(net.balancer, "address", "add", f"{OTHER}/24", "dev", "public")
         await until(dataplane, lambda: len(dataplane.settings.listeners) == 4)
@@ -127,7 +116,7 @@ async def test_changes_committed_during_a_reload_reach_the_new_maps(net: Network
             raise DataplaneError("refused on request")
         return replace(before, listeners=(*SETTINGS4.listeners, Listener("web", OTHER, WEB, "tcp", WEB_ON_NODES)))
 
-    async with live(net, follow) as dataplane:
+    async with live(follow) as dataplane:
         net.ip(net.balancer, "address", "add", f"{OTHER}/24", "dev", "public")
         number = 1
         while not (dataplane.settled and len(dataplane.settings.listeners) == 3):
@@ -151,5 +140,5 @@ async def test_a_machine_that_cannot_be_read_for_a_moment_is_read_again(net: Net
             raise OSError(24, "Too many open files")
         return before
 
-    async with live(net, follow) as dataplane:
+    async with live(follow) as dataplane:
         await until(dataplane, lambda: len(reads) > 1)

@@ -10,20 +10,18 @@ from gale.cli.setup import probing, segments
 from gale.cli.setup.segments import require_segment
 from gale.core.config.shared_config import FloatingAddress
 from gale.errors import HostError
-from tests.packet import needs
 from tests.packet.live import SETTINGS4, started
-from tests.packet.network import namespace, network
+from tests.packet.network import Network, namespace
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.thorough("it builds a network")]
+pytestmark = pytest.mark.thorough("it builds a network")
 
 FLOATING = FloatingAddress(("203.0.113.200", "2001:db8:f::200"), ("10.0.0.200",))
 """Its public addresses are in no machine's subnet."""
 
 
-def test_the_segment_counts_and_not_the_subnet(monkeypatch: pytest.MonkeyPatch) -> None:
-    with network() as net, closing(started(net, replace(SETTINGS4, floating=(FLOATING,)))) as dataplane:
-        with namespace(net.balancer):
-            dataplane.floating.serve(0, int(1_000 * (time.monotonic() + 600)))
+def test_the_segment_counts_and_not_the_subnet(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+    with closing(started(net, replace(SETTINGS4, floating=(FLOATING,)))) as dataplane:
+        dataplane.floating.serve(0, int(1_000 * (time.monotonic() + 600)))
         with namespace(net.node):
             assert require_segment(FLOATING.source, "eth0", insists=False) == []
         with namespace(net.client):

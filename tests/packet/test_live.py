@@ -13,13 +13,11 @@ from scapy.layers.l2 import Dot1Q, Ether
 from gale.dataplane.dataplane import BpfDataplane
 from gale.linux.netlink import attach
 from gale.types import PacketQuery, Traffic
-from tests.packet import needs
 from tests.packet.live import (
     SETTINGS,
     SETTINGS4,
     WEB,
     WEB_ON_NODES,
-    add_node,
     datagrams,
     exchange,
     remove_node,
@@ -36,7 +34,6 @@ from tests.packet.network import (
     PUBLIC6,
     Network,
     eventually,
-    namespace,
     network,
     one_arm,
     raw_socket,
@@ -46,20 +43,10 @@ from tests.packet.two_balancers import mac_of
 MEGABYTES = 4
 MTU = 1500
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL]
-
 
 @pytest.fixture
 def net(shared_net: Network) -> Network:
     return shared_net
-
-
-@pytest.fixture
-def dataplane(net: Network, shared: BpfDataplane) -> BpfDataplane:
-    """Provide an attached dataplane with one node that owns every slot."""
-    with namespace(net.balancer):
-        add_node(shared)
-    return shared
 
 
 @pytest.mark.parametrize(("service", "source"), [(PUBLIC, PRIVATE), (PUBLIC6, PRIVATE6)])
@@ -73,8 +60,7 @@ def test_megabytes_and_datagrams_in_both_directions(
     assert counted["returned"] < len(data) / MTU / 2, "large segments were cut"
     assert datagrams(net, service, count=1000, size=1024) == 1000
     assert verdicts_since(dataplane, before)["opened"] == 2
-    with namespace(net.balancer):
-        assert not attach.filters("public", "gale_handover"), "no frame needs TC, because everything fits"
+    assert not attach.filters("public", "gale_handover"), "no frame needs TC, because everything fits"
 
 
 def test_traffic_is_counted_by_service_and_node(net: Network, dataplane: BpfDataplane) -> None:
@@ -105,8 +91,7 @@ def test_a_port_nobody_listens_to_is_refused(net: Network, dataplane: BpfDatapla
 
 def test_other_traffic_is_left_to_the_kernel(net: Network, dataplane: BpfDataplane) -> None:
     before = dataplane.verdicts()
-    with namespace(net.balancer):
-        listening = socket.create_server((PUBLIC, WEB + 1))
+    listening = socket.create_server((PUBLIC, WEB + 1))
     with listening, net.connect(WEB + 1):
         listening.accept()[0].close()
     assert verdicts_since(dataplane, before)["no_service"] > 0
@@ -203,8 +188,7 @@ def test_an_explanation_names_the_egress_interface(
     net: Network, dataplane: BpfDataplane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node's IPv4 and IPv6 addresses may be reached through different interfaces."""
-    with namespace(net.balancer):
-        eventually(lambda: not dataplane.nodes.unreachable)
+    eventually(lambda: not dataplane.nodes.unreachable)
     hops = tuple(
         replace(hop, interface=name) for hop, name in zip(dataplane.nodes.next_hops(1), ("four", "six"), strict=True)
     )

@@ -1,15 +1,14 @@
 """Test nodes that change their MAC address or route, or are removed, while real sockets have flows to them."""
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
 from gale.core.flows.flow_rules import FlowRules
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.next_hops.tracker import NextHopChange
-from tests.packet import needs
-from tests.packet.live import SIDES, WEB, WEB_ON_NODES, add_node, exchange, loaded, reachable, remove_node
+from tests.packet.live import SIDES, WEB, WEB_ON_NODES, exchange, reachable, remove_node, started
 from tests.packet.network import NODE, NODE6, PRIVATE, PUBLIC, PUBLIC6, Network, eventually, namespace, network
 from tests.packet.sockets import assert_reset, connections
 from tests.packet.two_balancers import assert_alive
@@ -19,21 +18,12 @@ from tests.support.loop_turns import run_job
 MAC = "02:00:00:00:00:99"
 FOLLOWED_S = 8.0
 
-pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETHTOOL]
+pytestmark = pytest.mark.thorough("many networks")
 
 
 @pytest.fixture
 def net(shared_net: Network) -> Network:
     return shared_net
-
-
-@pytest.fixture
-def dataplane(net: Network, shared: BpfDataplane) -> BpfDataplane:
-    """Provide an attached dataplane with one node that owns every slot."""
-    with namespace(net.balancer):
-        add_node(shared)
-        eventually(lambda: reachable(shared))
-    return shared
 
 
 @pytest.mark.parametrize(("service", "mac"), [(PUBLIC, "02:00:00:00:01:04"), (PUBLIC6, "02:00:00:00:01:06")])
@@ -60,10 +50,7 @@ def test_a_flow_continues_when_the_route_moves_to_another_interface(net: Network
     net.add_link("private2", ("10.0.2.1",), net.node, "eth1", ("10.0.2.11",))
     with connections(net) as [ends]:
         net.ip(net.balancer, "route", "add", f"{NODE}/32", "via", "10.0.2.11", "dev", "private2", "src", PRIVATE)
-        with namespace(net.balancer):  # Interface indexes differ between namespaces.
-            eventually(
-                lambda: reachable(dataplane) and dataplane.nodes.next_hops(1)[0].interface == "private2", FOLLOWED_S
-            )
+        eventually(lambda: reachable(dataplane) and dataplane.nodes.next_hops(1)[0].interface == "private2", FOLLOWED_S)
         assert_alive(*ends)
         net.ip(net.balancer, "link", "del", "private2")
 
@@ -71,12 +58,8 @@ def test_a_flow_continues_when_the_route_moves_to_another_interface(net: Network
 @pytest.fixture
 async def followed(bpf: None) -> AsyncIterator[tuple[Network, BpfDataplane]]:
     """Provide a dataplane that is attached in the event loop, and so follows changes without being called."""
-    with network() as net:
-        dataplane = loaded(net)
-        with namespace(net.balancer):
-            dataplane.attach()
+    with network() as net, closing(started(net)) as dataplane:
         yield net, dataplane
-        dataplane.close()
 
 
 async def test_the_event_loop_follows_changes_by_itself(followed: tuple[Network, BpfDataplane]) -> None:

@@ -26,14 +26,14 @@ from gale.linux.bpf import jiffies
 from gale.runtime import runner
 from gale.runtime.clock import SystemClock
 from gale.types import FlowChoice, MirrorToken
-from tests.packet import floating, needs
+from tests.packet import floating
 from tests.packet.live import SETTINGS, SLOTS, WEB, WEB_ON_NODES, loaded
-from tests.packet.network import CLIENT, Network, namespace
+from tests.packet.network import CLIENT, Network
 from tests.packet.two_balancers import FOR_EVER_MS
 from tests.support.fakes import ManualClock
 from tests.support.loop_turns import longest_turn_s, run_job
 
-pytestmark = [pytest.mark.thorough("large tables"), needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.thorough("large tables"), pytest.mark.timeout(240)]
 
 LONGEST_TURN_S = 0.15
 """A lease lasts about 400 ms. The longest turn usually takes a third of this limit."""
@@ -51,7 +51,7 @@ LARGE = replace(
 
 @pytest.fixture
 def dataplane(net: Network) -> Iterator[BpfDataplane]:
-    with closing(loaded(net, LARGE)) as dataplane, namespace(net.balancer):
+    with closing(loaded(net, LARGE)) as dataplane:
         gc.collect()
         gc.freeze()  # as in gale-lb, so that a collection does not go through the objects of other tests
         yield dataplane

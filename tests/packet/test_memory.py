@@ -26,16 +26,15 @@ from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.by_id import map_by_id
 from gale.linux.bpf.c_types import PERCPU_ARRAY, Layout
 from gale.linux.bpf.headers import BPF_DIRECTORY
-from tests.packet import needs
 from tests.packet.balancer import SETTINGS, Balancer
 from tests.packet.live import SETTINGS4, loaded, started
 from tests.packet.machine import MAIL, NAMES, SITE, Machine, on_a_machine, run_scenario
-from tests.packet.network import NODE, NODE6, PUBLIC, PUBLIC6, Network, namespace
+from tests.packet.network import NODE, NODE6, PUBLIC, PUBLIC6, Network
 from tests.packet.packets import NODE_A, NODE_B, FrameBuilder
 from tests.packet.restarts import OpenConnections, assert_new_connections_work, restarted, start_of, until
 from tests.packet.two_balancers import FLOATING, SOURCE
 
-pytestmark = [pytest.mark.thorough("it loads the programs many times"), needs.NAMESPACES, needs.ETHTOOL]
+pytestmark = pytest.mark.thorough("it loads the programs many times")
 
 ADDRESS = FloatingAddress((FLOATING,), (SOURCE,))
 TEN = (SITE, NAMES, *(Service(f"other-{port}", port, port) for port in range(2000, 2008)))
@@ -182,8 +181,7 @@ def test_counters_of_the_full_size_shrink_and_keep_their_totals(net: Network) ->
     new = loaded(net, SETTINGS4)
     assert asyncio.run(new.counters()).services["web"].flows == 1
     assert_new_connections_work(net)
-    with namespace(net.balancer):
-        new.attach()
+    new.attach()
     assert_new_connections_work(net)
     new.close()
     counters, maps = asyncio.run(new.counters()), start_of(new).program.maps
@@ -245,12 +243,6 @@ def test_cookies_that_arrive_at_any_step_of_a_takeover_are_kept(net: Network) ->
         assert large.lookup(1) == small.lookup(1), "a copy before the swap adds no false matches"
 
 
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
-
-
 def entries(dataplane: BpfDataplane, name: str) -> int:
     return start_of(dataplane).program.maps[name].max_entries
 
@@ -304,10 +296,9 @@ def test_the_proxy_protocol_and_many_services_wait_for_no_programs(net: Network,
     connections = OpenConnections(net, stack)
     proxied = Listener("proxied", PUBLIC, 81, "tcp", 81, options=ListenerOption.PROXY_PROTOCOL)
     others = tuple(Listener(f"other-{port}", PUBLIC, port, "tcp", port) for port in range(2000, 3100))
-    with namespace(net.balancer):
-        for added in (others[:600], (*others, proxied)):
-            settings = replace(SETTINGS4, listeners=(*SETTINGS4.listeners, *added))
-            assert dataplane.update_services(settings) is Need.NOTHING
+    for added in (others[:600], (*others, proxied)):
+        settings = replace(SETTINGS4, listeners=(*SETTINGS4.listeners, *added))
+        assert dataplane.update_services(settings) is Need.NOTHING
     assert dataplane.handshakes.take("proxied") == {}
     connections.assert_alive()
     grown = restarted(net, dataplane, settings)

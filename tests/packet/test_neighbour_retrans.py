@@ -1,6 +1,5 @@
 """Test that the kernel retries neighbour lookups faster while gale-lb runs, and as before however it has ended."""
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -12,16 +11,9 @@ from gale.dataplane.host.neighbour_retrans import (
     restore_neighbour_retries,
 )
 from gale.dataplane.programs.pins import Pins
-from tests.packet.network import Network, namespace, network
+from tests.packet.network import Network
 
 USUAL_MS = 1000
-
-
-@pytest.fixture
-def net() -> Iterator[Network]:
-    with network() as net, namespace(net.balancer):
-        yield net
-        Pins("public").remove()
 
 
 def setting(version: str, interface: str = "private") -> Path:

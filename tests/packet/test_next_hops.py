@@ -9,14 +9,13 @@ from gale.dataplane.next_hops.resolver import NextHop, Resolver
 from gale.dataplane.next_hops.tracker import NextHopTracker
 from gale.linux.netlink.events import BUFFER, Monitor
 from gale.runtime.runner import run_slice
-from tests.packet import needs
-from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, Network, eventually, namespace, run
+from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, Network, eventually, run
 
 MANY = 5_000
 MAC = "02:00:00:00:00:99"
 PACKED_MAC = bytes.fromhex(MAC.replace(":", ""))
 
-pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETHTOOL]
+pytestmark = pytest.mark.thorough("many networks")
 
 
 class Node:
@@ -25,11 +24,10 @@ class Node:
     `buffer` is the size of the receive buffer for netlink events.
     """
 
-    def __init__(self, net: Network, buffer: int = BUFFER) -> None:
+    def __init__(self, buffer: int = BUFFER) -> None:
         self.written: dict[int, tuple[NextHop, NextHop]] = {}
-        with namespace(net.balancer):
-            self.tracker = NextHopTracker(self._write, Monitor(buffer), Resolver(None, "private", (PRIVATE, PRIVATE6)))
-            self.tracker.put(1, NODE, NODE6)
+        self.tracker = NextHopTracker(self._write, Monitor(buffer), Resolver(None, "private", (PRIVATE, PRIVATE6)))
+        self.tracker.put(1, NODE, NODE6)
 
     def _write(self, number: int, _: str, __: str, hop: NextHop, hop6: NextHop) -> None:
         self.written[number] = hop, hop6
@@ -53,7 +51,7 @@ class Node:
 @pytest.fixture
 def node(net: Network) -> Iterator[Node]:
     """Provide a node that is reachable over both IP versions."""
-    node = Node(net)
+    node = Node()
     eventually(lambda: node.hop.is_reachable and node.hop6.is_reachable)
     yield node
     node.tracker.close()
@@ -187,18 +185,16 @@ def test_changes_of_the_interface_are_followed_and_reported_once(net: Network, n
 def test_a_burst_that_the_socket_cannot_hold(net: Network, node: Node) -> None:
     """The tracker makes up for the lost events by resolving everything again."""
     node.tracker.close()
-    node = Node(net, buffer=4096)
+    node = Node(buffer=4096)
     routes = "".join(f"route add 10.{n >> 8}.{n & 255}.0/24 dev lo\n" for n in range(256, 1024))
-    with namespace(net.balancer):
-        run("ip", "-batch", "-", text=routes + f"route add blackhole {NODE}/32\n")
+    run("ip", "-batch", "-", text=routes + f"route add blackhole {NODE}/32\n")
     eventually(lambda: node.hop.error == "there is no route")
 
 
 def test_thousands_of_nodes_behind_one_neighbour(net: Network) -> None:
     """Updating all of them takes many time slices, between which other tasks can run."""
     macs = dict[int, bytes | None]()
-    with namespace(net.balancer):
-        tracker = NextHopTracker(lambda number, _, __, hop, ___: macs.update({number: hop.mac}))
+    tracker = NextHopTracker(lambda number, _, __, hop, ___: macs.update({number: hop.mac}))
     net.ip(net.balancer, "route", "add", "10.1.0.0/16", "via", NODE)
     for number in range(1, MANY + 1):
         tracker.put(number, f"10.1.{number >> 8}.{number & 255}", "")

@@ -5,7 +5,6 @@ import os
 
 import pytest
 
-from tests.packet import needs
 from tests.packet.live import datagrams, exchange, started
 from tests.packet.network import PUBLIC, PUBLIC6, Network, namespace
 from tests.packet.spliced import statistic
@@ -14,7 +13,7 @@ PACKETS = 100_000
 TCP_BYTES = 6 << 20
 DATAGRAMS = 1_000
 
-pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETHTOOL]
+pytestmark = pytest.mark.thorough("many networks")
 
 
 def wrong_checksums(net: Network) -> int:

@@ -89,7 +89,7 @@ def test_nothing_is_bridged_or_tunnelled_for_others(dsr: DsrBalancer, method: Me
 def test_the_interfaces_may_get_other_addresses(net: Network) -> None:
     """An open connection survives the change."""
     with closing(started(net)) as dataplane:
-        with connections(net) as (ends,), namespace(net.balancer):
+        with connections(net) as (ends,):
             for interface, number in (("public", 1), ("private", 2)):
                 net.ip(net.balancer, "link", "set", interface, "address", f"02:00:00:00:0a:0{number}")
             for host in (net.client, net.node):
@@ -109,16 +109,14 @@ def test_only_the_ports_of_an_adaptive_bond_are_ours(net: Network, monkeypatch: 
         return replace(link, kind="bond", bond_mode=mode) if link.name == "bond" else link
 
     def listed_ports() -> set[int]:
-        with namespace(net.balancer):
-            local.renew()
+        local.renew()
         return {int.from_bytes(key, sys.byteorder) for key, value in maps["local_macs"].items() if value == b"\2"}
 
     monkeypatch.setattr(dumps, "parse_interface", as_bond)
     net.ip(net.balancer, "link", "add", "bond", "address", PUBLIC_MAC, "type", "bridge")
     with closing(started(net)) as dataplane:
         maps = dataplane._program.maps
-        with namespace(net.balancer):
-            local = LocalMacs(maps, interface_index("bond"), interface_index("private"), True)
+        local = LocalMacs(maps, interface_index("bond"), interface_index("private"), True)
         with closing(local):
             assert not listed_ports()
             net.ip(net.balancer, "link", "add", "port", "address", VIRTUAL, "master", "bond", "type", "veth")
@@ -136,15 +134,13 @@ def test_a_macvlan_has_an_address_of_ours(net: Network) -> None:
                 Path("/proc/sys/net/ipv6/conf/eth0/disable_ipv6").write_text("1")
         net.ip(net.balancer, "link", "add", "vrrp", "link", "public", "address", VIRTUAL, "type", "macvlan")
         net.ip(net.balancer, "link", "set", "vrrp", "up")
-        with namespace(net.balancer):
-            dataplane.refresh_neighbours()
+        dataplane.refresh_neighbours()
         net.ip(net.client, "neigh", "replace", PUBLIC, "lladdr", VIRTUAL, "dev", "eth0", "nud", "permanent")
         before = dataplane.verdicts()["other_host"]
         assert exchange(net, b"abc") == (b"abc", b"abc", PRIVATE)
         assert dataplane.verdicts()["other_host"] == before
         net.ip(net.balancer, "link", "del", "vrrp")
-        with namespace(net.balancer):
-            dataplane.refresh_neighbours()
+        dataplane.refresh_neighbours()
         with pytest.raises(TimeoutError):
             net.connect(80, within_s=0.5)
         assert dataplane.verdicts()["other_host"] > before

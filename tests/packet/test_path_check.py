@@ -1,15 +1,12 @@
 """Test that pings detect paths that carry only small packets, and are not misled by a node's firewall."""
 
 import asyncio
-import shutil
 from contextlib import closing
 
 import pytest
 
 from gale.lb.checks.path_mtu import PathMtuCheck
-from tests.packet.network import NODE, Network, namespace, run
-
-pytestmark = pytest.mark.skipif(shutil.which("nft") is None, reason="needs nft: apt-get install nftables")
+from tests.packet.network import NODE, Network, run
 
 PING = "icmp type echo-request"
 
@@ -31,5 +28,5 @@ def test_whether_large_packets_arrive_at_nodes_that_answer_pings(net: Network, r
     """The node drops packets before it processes them, as a router on the path would."""
     rules = f"table ip path {{ chain in {{ type filter hook prerouting priority -300; {rule}; }}; }}"
     run("ip", "netns", "exec", net.node, "nft", rules)
-    with namespace(net.balancer), closing(PathMtuCheck()) as check:
+    with closing(PathMtuCheck()) as check:
         assert asyncio.run(check.probe({NODE: 1500})) == expected

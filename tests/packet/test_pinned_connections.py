@@ -14,23 +14,12 @@ from gale.dataplane.balancing.slot_pages import SlotPages
 from gale.dataplane.flows.pinned_connections import FORGOTTEN_S, SETTLED_S, Row
 from gale.linux.bpf import jiffies
 from gale.types import FlowChoice
-from tests.packet.dsr import L2, L3_4, L3_6, METHODS, NODE, OTHER, SLOTS, DsrBalancer, Method
+from tests.packet.dsr import L2, L3_4, METHODS, NODE, OTHER, SLOTS, Method
 from tests.packet.moving_slots import THIRD, Client, MovingSlots
 
 pytestmark = pytest.mark.thorough("it loads programs of its own")
 
 LEARNING_S = 60
-
-
-@pytest.fixture
-def moving(dsr: DsrBalancer) -> MovingSlots:
-    return MovingSlots(dsr)
-
-
-@pytest.fixture(params=[(L2, 4), (L3_6, 6)], ids=["l2 IPv4", "l3 IPv6"])
-def client(request: pytest.FixtureRequest) -> Client:
-    method, version = request.param
-    return Client(method, version, 40000)
 
 
 def test_a_connection_stays_when_its_slot_moves_and_a_new_one_goes_to_the_owner(moving: MovingSlots, client: Client):

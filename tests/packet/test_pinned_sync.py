@@ -12,7 +12,7 @@ from gale.errors import DataplaneError
 from gale.linux.bpf import jiffies
 from gale.types import SHARED_PINNED_SIZE, FlowChoice, SharedFlows
 from tests.packet.balancer import hold_for_ever
-from tests.packet.dsr import L2, L3_6, NODE, OTHER, SETTINGS, VIP6, DsrBalancer
+from tests.packet.dsr import NODE, OTHER, SETTINGS, VIP6, DsrBalancer
 from tests.packet.moving_slots import THIRD, Client, MovingSlots
 from tests.packet.packets import VIP
 
@@ -69,12 +69,6 @@ def pair(programs: tuple[DsrBalancer, DsrBalancer]) -> Pair:
         balancer.assign_slots([NODE])
     hold_for_ever(first.settings, first.program.maps)
     return first, second
-
-
-@pytest.fixture(params=[(L2, 4), (L3_6, 6)], ids=["l2 IPv4", "l3 IPv6"])
-def client(request: pytest.FixtureRequest) -> Client:
-    method, version = request.param
-    return Client(method, version, 40000)
 
 
 def move(pair: Pair) -> Pair:

@@ -20,7 +20,6 @@ from gale.dataplane.flows.entry_state import flags, flags_of
 from gale.dataplane.flows.table import forget, table_slices
 from gale.dataplane.settings import Listener, ListenerOption, Splicing
 from gale.types import FlowChoice
-from tests.packet import needs
 from tests.packet.live import SLOTS, WEB, WEB_ON_NODES, add_node, reachable, verdicts_since
 from tests.packet.network import namespace, run
 from tests.packet.sockets import Ends
@@ -37,7 +36,7 @@ from tests.packet.two_balancers import (
 )
 from tests.support.timeouts import WAIT_S, eventually, is_readable
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("waits")]
+pytestmark = [pytest.mark.timeout(240), pytest.mark.thorough("waits")]
 
 PROXIED, SPLICED = 7001, 7002
 CONTAINER, CONTAINER_PORT = "172.17.0.2", 7003

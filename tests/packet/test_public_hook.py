@@ -13,9 +13,8 @@ from gale.dataplane.host.setup import detach
 from gale.dataplane.programs.program import load_source
 from gale.dataplane.replacing import attachment_monitor
 from gale.linux.netlink import attach, ethtool
-from tests.packet import needs
 from tests.packet.live import SETTINGS4, exchange, loaded, reachable, started
-from tests.packet.network import PUBLIC, Network, eventually, namespace, run
+from tests.packet.network import PUBLIC, Network, eventually, run
 from tests.packet.restarts import (
     OpenConnections,
     assert_new_connections_work,
@@ -26,7 +25,7 @@ from tests.packet.restarts import (
     start_of,
 )
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.thorough("loads the programs many times")]
+pytestmark = pytest.mark.thorough("loads the programs many times")
 
 XDP, TC, AUTO = (replace(SETTINGS4, hook=hook) for hook in ("xdp", "tc", "auto"))
 DETOUR = DetourPair("public")
@@ -44,10 +43,9 @@ def test_changing_the_hook_loses_no_packet(net: Network) -> None:
             dataplane = restarted(net, dataplane, settings)
             assert dataplane.attachments["public"] == mode
             assert_new_connections_work(net)
-            with namespace(net.balancer):
-                assert dataplane.verify() == ()
-                assert (attach.xdp_program_id("public") is None) == (mode == "tc")
-                assert len(attach.filters("public", "gale_public_tc")) == len(DETOUR.ends()) / 2 == (mode == "tc")
+            assert dataplane.verify() == ()
+            assert (attach.xdp_program_id("public") is None) == (mode == "tc")
+            assert len(attach.filters("public", "gale_public_tc")) == len(DETOUR.ends()) / 2 == (mode == "tc")
     dataplane.close()
 
 
@@ -59,7 +57,7 @@ def test_a_start_in_tc_may_be_killed_at_every_step(net: Network) -> None:
             second = stack.enter_context(closing(loaded(net, TC)))
             assert ids(start_of(second), "flows") == ids(start_of(first), "flows")
             for steps in range(len(start_of(second).steps()) + 1):
-                killed_at(net, start_of(second), steps)
+                killed_at(start_of(second), steps)
                 connections.assert_alive()
                 assert_new_connections_work(net)
 
@@ -68,7 +66,7 @@ def test_repairs_and_detaching(net: Network, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
     monkeypatch.setattr(attachment_monitor, "POLL_S", 0)
     before = machine(net)
-    with closing(started(net, TC)) as dataplane, namespace(net.balancer):
+    with closing(started(net, TC)) as dataplane:
         for damage in (
             f"tc filter del dev public ingress chain {attach.find_filters('public', 'gale_public_tc')[0].chain}",
             "tc qdisc del dev public clsact",
@@ -91,11 +89,10 @@ def test_tc_replaces_generic_xdp_and_gives_the_offloads_back(net: Network) -> No
     net.bridge("bridge0", "public", (PUBLIC,))
     net.offload(net.balancer, "gro", "on", interface="public")
     dataplane = started(net, replace(XDP, public_interface="bridge0"))
-    with namespace(net.balancer):
-        assert (dataplane.attachments["bridge0"], "rx-gro" in ethtool.features("public")) == ("generic", False)
-        assert dataplane.hook_reason == "public_interface.hook is xdp; the driver of bridge0 refused native XDP"
-        dataplane = restarted(net, dataplane, replace(AUTO, public_interface="bridge0"))
-        assert (dataplane.attachments["bridge0"], "rx-gro" in ethtool.features("public")) == ("tc", True)
+    assert (dataplane.attachments["bridge0"], "rx-gro" in ethtool.features("public")) == ("generic", False)
+    assert dataplane.hook_reason == "public_interface.hook is xdp; the driver of bridge0 refused native XDP"
+    dataplane = restarted(net, dataplane, replace(AUTO, public_interface="bridge0"))
+    assert (dataplane.attachments["bridge0"], "rx-gro" in ethtool.features("public")) == ("tc", True)
     net.offload(net.client, "tx", "on")
     data = bytes(range(256)) * 4096
     assert exchange(net, data)[:2] == (data, data)
@@ -106,7 +103,7 @@ def test_tc_is_used_if_a_driver_refuses_xdp(net: Network, monkeypatch: pytest.Mo
     """The bridge stands in for a NIC without XDP, of which gale knows nothing until it tries."""
     monkeypatch.setattr("gale.core.machine.hooks._WITHOUT_DRIVER", ())
     net.bridge("bridge0", "public", (PUBLIC,))
-    with closing(loaded(net, replace(AUTO, public_interface="bridge0"))) as dataplane, namespace(net.balancer):
+    with closing(loaded(net, replace(AUTO, public_interface="bridge0"))) as dataplane:
         assert dataplane.nodes.node_interfaces["private"] != REDIRECTED, "the first packets could not leave TC"
         dataplane.attach()
         assert dataplane.attachments["bridge0"] == "tc"
@@ -118,7 +115,7 @@ def test_frames_are_redirected_once_a_driver_has_accepted_xdp(net: Network, monk
     """The veth stands in for a NIC with XDP."""
     for_nic = choose_hook("auto", Card("public"))
     monkeypatch.setattr("gale.dataplane.host.public_hook.choose_hook", lambda *_, **__: for_nic)
-    with closing(loaded(net, AUTO)) as dataplane, namespace(net.balancer):
+    with closing(loaded(net, AUTO)) as dataplane:
         dataplane.attach()
         assert (dataplane.attachments["public"], dataplane.hook_reason.split("; ")[0]) == ("native", for_nic.reason)
         assert_new_connections_work(net)
@@ -128,9 +125,8 @@ def test_frames_are_redirected_once_a_driver_has_accepted_xdp(net: Network, monk
 
 def test_tc_leaves_another_xdp_program_alone(net: Network) -> None:
     other = load_source(b"int other(struct xdp_md *ctx) { return XDP_PASS; }", [], {"other": "xdp"})
-    with namespace(net.balancer):
-        attach.attach_xdp("public", other.fds["other"], "other")
-    with closing(started(net, TC)), namespace(net.balancer):
+    attach.attach_xdp("public", other.fds["other"], "other")
+    with closing(started(net, TC)):
         assert_new_connections_work(net)
         detach("public", "private")
         assert attach.xdp_mode("public", "other") == "native"

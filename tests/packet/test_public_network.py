@@ -16,7 +16,6 @@ from gale.dataplane.encoding import packets
 from gale.dataplane.floating.public_network import PublicNetwork
 from gale.dataplane.manager import DataplaneManager
 from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption, Splicing
-from tests.packet import needs
 from tests.packet.live import DNS, DNS_ON_NODES, WEB, WEB_ON_NODES, add_node, reachable, with_private_card
 from tests.packet.network import (
     CLIENT,
@@ -35,7 +34,7 @@ from tests.packet.restarts import until
 from tests.packet.two_balancers import FIRST, FLOATING, FLOATING6, FOR_EVER_MS, SOURCE, SOURCE6, in_ms, resolve_mac
 from tests.support.timeouts import WAIT_S
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("waits")]
+pytestmark = [pytest.mark.timeout(240), pytest.mark.thorough("waits")]
 
 RANGED, RANGED6, ABSENT, ABSENT6 = "198.51.100.65", "2001:db8:1::65", "198.51.100.9", "2001:db8:1::9"
 SPLICED, PROXIED = 81, 82

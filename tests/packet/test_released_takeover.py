@@ -8,14 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.packet import needs
 from tests.packet.live import SETTINGS4, replies_use_xdp, started, with_private_card
 from tests.packet.network import Network, eventually, run
 from tests.packet.restarts import assert_new_connections_work, continuous_traffic, restarted
 from tests.support import released
 from tests.support.about import ROOT
 
-pytestmark = [pytest.mark.release("it compiles the released builds"), needs.ETHTOOL, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.release("it compiles the released builds"), pytest.mark.timeout(400)]
 
 START = """
 import os, sys

@@ -13,7 +13,6 @@ from gale.dataplane.host.setup import detach
 from gale.dataplane.programs.program import load_source
 from gale.errors import DataplaneError
 from gale.linux.netlink import attach
-from tests.packet import needs
 from tests.packet.live import (
     SETTINGS,
     SETTINGS4,
@@ -27,11 +26,11 @@ from tests.packet.live import (
     started,
     with_private_card,
 )
-from tests.packet.network import UNIT_RIGHTS, Network, namespace, one_arm, run
+from tests.packet.network import UNIT_RIGHTS, Network, one_arm, run
 from tests.packet.restarts import continuous_traffic, restarted, start_of
 from tests.packet.sockets import connections
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.thorough("loads the programs many times")]
+pytestmark = pytest.mark.thorough("loads the programs many times")
 
 DATA = os.urandom(300_000)
 IN_XDP = "the nodes' replies are forwarded in XDP"
@@ -42,10 +41,9 @@ def net(net: Network) -> Network:
     return with_private_card(net)
 
 
-def checked(net: Network, dataplane: BpfDataplane) -> str:
-    with namespace(net.balancer):
-        dataplane.monitor.checked_s = float("-inf")
-        dataplane.monitor.poll()
+def checked(dataplane: BpfDataplane) -> str:
+    dataplane.monitor.checked_s = float("-inf")
+    dataplane.monitor.poll()
     return dataplane.hook_reason
 
 
@@ -88,17 +86,15 @@ def test_a_reply_beyond_the_public_mtu_gets_an_icmp_error(net: Network) -> None:
 
 def test_restarts_lose_nothing_and_leave_the_private_cards_program_alone(net: Network) -> None:
     dataplane = started(net, SETTINGS4)
-    with namespace(net.balancer):
-        first = attach.xdp_program_id("private")
+    first = attach.xdp_program_id("private")
     with ExitStack() as stack, continuous_traffic(net, stack):
         for changed in ({}, {"flows": 1 << 13}, {"hook": "tc"}, {}):
             dataplane = restarted(net, dataplane, replace(SETTINGS4, **changed))
     dataplane.close()
     assert replies_use_xdp(net), "the kernel forwards without gale-lb"
-    with namespace(net.balancer):
-        assert attach.xdp_program_id("private") == first
-        detach("public", "private")
-        assert attach.xdp_program_id("private") is None
+    assert attach.xdp_program_id("private") == first
+    detach("public", "private")
+    assert attach.xdp_program_id("private") is None
 
 
 START = """
@@ -116,27 +112,25 @@ DETACH = "from gale.dataplane.host.setup import detach; detach('public', 'privat
 
 
 def test_the_units_capabilities_are_enough_to_start_restart_and_detach(net: Network) -> None:
-    with namespace(net.balancer):
-        programs = set()
-        for _ in range(2):
-            assert run(*UNIT_RIGHTS, sys.executable, "-c", START).strip().endswith(IN_XDP)
-            assert replies_use_xdp(net)
-            programs.add(attach.xdp_program_id("private"))
-        assert len(programs) == 1
-        run(*UNIT_RIGHTS, sys.executable, "-c", DETACH)
-        assert attach.xdp_program_id("private") is None
+    programs = set()
+    for _ in range(2):
+        assert run(*UNIT_RIGHTS, sys.executable, "-c", START).strip().endswith(IN_XDP)
+        assert replies_use_xdp(net)
+        programs.add(attach.xdp_program_id("private"))
+    assert len(programs) == 1
+    run(*UNIT_RIGHTS, sys.executable, "-c", DETACH)
+    assert attach.xdp_program_id("private") is None
 
 
 def test_replies_follow_traffic_shaping_and_refusals(net: Network) -> None:
     with closing(started(net, SETTINGS4)) as dataplane:
         run("tc", "-n", net.balancer, "qdisc", "add", "dev", "public", "root", "htb")
-        assert checked(net, dataplane).endswith("through TC: XDP would bypass the qdisc htb of public")
+        assert checked(dataplane).endswith("through TC: XDP would bypass the qdisc htb of public")
         assert not replies_use_xdp(net)
         run("tc", "-n", net.balancer, "qdisc", "del", "dev", "public", "root")
-        assert checked(net, dataplane).endswith(IN_XDP)
+        assert checked(dataplane).endswith(IN_XDP)
         for refusing in ({"public": "the driver refuses"}, {}):
-            with namespace(net.balancer):
-                dataplane.nodes.fall_back(refusing)
+            dataplane.nodes.fall_back(refusing)
             assert replies_use_xdp(net) == (not refusing)
 
 
@@ -145,29 +139,27 @@ def test_a_removed_program_is_attached_again_but_a_foreign_one_stays(net: Networ
     with closing(started(net, SETTINGS4)) as dataplane:
         net.ip(net.balancer, "link", "set", "private", "xdp", "off")
         assert not replies_use_xdp(net)
-        assert checked(net, dataplane).endswith(IN_XDP)
+        assert checked(dataplane).endswith(IN_XDP)
         assert replies_use_xdp(net)
-        with namespace(net.balancer):
-            attach.attach_xdp("private", foreign.fds["foreign"], "foreign")
-        assert "through TC: private: another XDP program is attached, 'foreign'" in checked(net, dataplane)
+        attach.attach_xdp("private", foreign.fds["foreign"], "foreign")
+        assert "through TC: private: another XDP program is attached, 'foreign'" in checked(dataplane)
         assert not replies_use_xdp(net)
         net.ip(net.balancer, "link", "set", "private", "xdp", "off")
-        assert checked(net, dataplane).endswith(IN_XDP)
+        assert checked(dataplane).endswith(IN_XDP)
 
 
 def test_two_load_balancers_do_not_fight_over_a_card(net: Network) -> None:
     others = load_source(b"int gale_pass(struct xdp_md *ctx) { return 2; }", [], {"gale_pass": "xdp"})
     with closing(started(net, SETTINGS4)) as dataplane:
         for expected in (IN_XDP, "private has got another XDP program"):
-            with namespace(net.balancer):
-                attach.attach_xdp("private", others.fds["gale_pass"], "gale_pass")
-            assert checked(net, dataplane).endswith(expected)
+            attach.attach_xdp("private", others.fds["gale_pass"], "gale_pass")
+            assert checked(dataplane).endswith(expected)
 
 
 def test_detaching_stops_the_replies_before_the_public_card_loses_its_program(net: Network, monkeypatch) -> None:
     """Some drivers crash if they get a redirected frame then."""
     detach_xdp, jumps = attach.detach_xdp, []
-    with closing(started(net, SETTINGS4)) as dataplane, namespace(net.balancer):
+    with closing(started(net, SETTINGS4)) as dataplane:
 
         def noted(interface: str, name: str) -> bool:
             jumps.append(dataplane._program.maps["reply_program"].lookup(0))
@@ -185,8 +177,8 @@ def test_a_failed_takeover_gives_the_replies_back(net: Network, monkeypatch: pyt
 
     with closing(started(net, SETTINGS4)) as first, closing(loaded(net, SETTINGS4)) as second:
         monkeypatch.setattr(start_of(second).hook, "swap", refuse)
-        with namespace(net.balancer), pytest.raises(error):
+        with pytest.raises(error):
             second.attach()
-        assert checked(net, first).endswith(IN_XDP)
+        assert checked(first).endswith(IN_XDP)
         forward_replies(second._program, ReplyCard.NONE)
         assert replies_use_xdp(net)

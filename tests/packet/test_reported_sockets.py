@@ -14,7 +14,7 @@ from gale.dataplane.flows.pinned_connections import FORGOTTEN_S
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.connections import accepted_connections
 from gale.types import FlowChoice
-from tests.packet.dsr import CLIENT6, L2, L3_6, NODE, OTHER, VIP6, DsrBalancer, Node
+from tests.packet.dsr import CLIENT6, NODE, OTHER, VIP6, Node
 from tests.packet.moving_slots import THIRD, Client, MovingSlots
 from tests.packet.network import namespace, namespaces, run
 from tests.packet.oracle.slots import client_hash
@@ -24,17 +24,6 @@ pytestmark = pytest.mark.thorough("it loads programs of its own")
 
 SESSION = 7
 A_WEEK_S = 7 * 24 * 3600
-
-
-@pytest.fixture
-def moving(dsr: DsrBalancer) -> MovingSlots:
-    return MovingSlots(dsr)
-
-
-@pytest.fixture(params=[(L2, 4), (L3_6, 6)], ids=["l2 IPv4", "l3 IPv6"])
-def client(request: pytest.FixtureRequest) -> Client:
-    method, version = request.param
-    return Client(method, version, 40000)
 
 
 def key_of(client: Client) -> bytes:

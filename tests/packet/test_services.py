@@ -14,13 +14,12 @@ from gale.dataplane import manager
 from gale.errors import DataplaneError
 from gale.linux.bpf.test_run import run_program
 from gale.types import FlowChoice
-from tests.packet import needs
 from tests.packet.live import WEB
 from tests.packet.machine import MAIL, NAMES, SITE, Machine, on_a_machine, run_scenario
 from tests.packet.network import CLIENT, PUBLIC, PUBLIC6, Network
 from tests.packet.restarts import OpenConnections, until
 
-pytestmark = [pytest.mark.thorough("it loads the programs many times"), needs.NAMESPACES, needs.ETHTOOL]
+pytestmark = pytest.mark.thorough("it loads the programs many times")
 
 
 @on_a_machine

@@ -6,7 +6,6 @@ from pathlib import Path
 
 from gale.dataplane.programs.pins import Pins
 from gale.linux.bpf.by_id import find_pins
-from tests.packet import needs
 
 
 def test_a_search_skips_a_folder_that_is_removed_meanwhile(tmp_path: Path) -> None:
@@ -20,7 +19,6 @@ def test_a_search_skips_a_folder_that_is_removed_meanwhile(tmp_path: Path) -> No
     assert set(search) == pins
 
 
-@needs.NAMESPACES
 def test_removing_the_last_folder_does_not_harm_a_process_that_starts(tmp_path: Path) -> None:
     def start_and_remove(interface: str) -> None:
         pins = Pins(interface, tmp_path)

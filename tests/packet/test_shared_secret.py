@@ -15,11 +15,10 @@ from gale.dataplane.programs.program import Secrets
 from gale.dataplane.replacing import attachment_monitor
 from gale.dataplane.replacing.takeover import BUCKET_COLLISION
 from gale.dataplane.settings import DataplaneSettings
-from tests.packet import needs
 from tests.packet.balancer import Balancer, hold_for_ever
 from tests.packet.floating import FLOATING
 from tests.packet.live import SETTINGS, add_node, started
-from tests.packet.network import PUBLIC, PUBLIC6, Network, namespace
+from tests.packet.network import PUBLIC, PUBLIC6, Network
 from tests.packet.packets import FrameBuilder
 from tests.packet.restarts import OpenConnections, assert_new_connections_work, restarted, start_of, until
 
@@ -27,7 +26,7 @@ SECRET = bytes(range(32))
 OWN = replace(SETTINGS, flows=1 << 16)  # The table is so large that ports seldom collide.
 SHARED = replace(OWN, secret=SECRET)
 
-pytestmark = [pytest.mark.thorough("it loads programs of its own"), needs.ETHTOOL, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.thorough("it loads programs of its own"), pytest.mark.timeout(240)]
 
 
 def test_a_flow_has_the_same_indexes_at_every_load_balancer(bpf: None) -> None:
@@ -75,7 +74,7 @@ def test_open_flows_survive_a_start_with_the_shared_secret(net: Network) -> None
 
 async def test_the_secret_is_adopted_while_gale_lb_runs(net: Network) -> None:
     agreed = [b""]
-    with namespace(net.balancer), ExitStack() as stack:
+    with ExitStack() as stack:
         dataplane = following(stack, agreed)
         await until(dataplane, lambda: not dataplane.inspection.missing_preparation(()))
         connections = await asyncio.to_thread(OpenConnections, net, stack, [PUBLIC, PUBLIC6])
@@ -109,7 +108,7 @@ async def test_no_flow_is_given_up_for_the_secret(net: Network, monkeypatch: pyt
     monkeypatch.setattr(manager, "SECRET_RETRY_S", 0.0)
     monkeypatch.setattr(attachment_monitor, "PAUSE_S", 0)
     small = replace(SETTINGS, flows=1 << 6)
-    with namespace(net.balancer), ExitStack() as stack:
+    with ExitStack() as stack:
         agreed = [b""]
         dataplane = following(stack, agreed, small)
         await until(dataplane, lambda: not dataplane.inspection.missing_preparation(()))

@@ -1,7 +1,6 @@
 """Test with real sockets that spliced connections survive restarts and failovers, or else are reset at both ends."""
 
 import asyncio
-import shutil
 import socket
 import struct
 from collections.abc import Iterator
@@ -24,7 +23,6 @@ from gale.errors import DataplaneError
 from gale.linux.bpf.test_run import run_program
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import FlowChoice, FlowSyncMessage, SharedFlows
-from tests.packet import needs
 from tests.packet.live import (
     SETTINGS,
     SLOTS,
@@ -57,7 +55,7 @@ from tests.packet.two_balancers import (
 from tests.support import timeouts
 from tests.support.timeouts import WAIT_S, is_readable
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.timeout(240), pytest.mark.thorough("networks of their own")]
+pytestmark = [pytest.mark.timeout(240), pytest.mark.thorough("networks of their own")]
 
 SERVER_NAME = "shop.example.com"
 HELLO = client_hello(SERVER_NAME)
@@ -112,12 +110,6 @@ def assert_transfers(connections: list[Ends]) -> None:
         assert send_both_directions(client, node, DATA) == (DATA, DATA)
 
 
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
-
-
 @pytest.mark.release
 def test_connections_survive_restarts_and_new_tables(net: Network, stack: ExitStack) -> None:
     settings = spliced(SETTINGS)
@@ -132,7 +124,7 @@ def test_connections_survive_restarts_and_new_tables(net: Network, stack: ExitSt
 
 
 async def test_flows_are_listed_and_both_of_their_ends_are_reset(net: Network, stack: ExitStack) -> None:
-    with namespace(net.balancer), closing(start(net, spliced(SETTINGS))) as dataplane:
+    with closing(start(net, spliced(SETTINGS))) as dataplane:
         dataplane.flows.follow(FlowRules())
         connections = connect(net, stack, (PUBLIC, PUBLIC6), (WEB, NAMED_PORT))
         # Neither end of this one has sent a byte, so its client's ACK still has a valid cookie.
@@ -170,9 +162,8 @@ async def assert_greeted(client: socket.socket, listening: socket.socket, datapl
         assert client.recv(3) == b"220"
 
 
-@pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
 async def test_a_client_that_waits_for_a_greeting_survives_a_lost_syn(net: Network, stack: ExitStack) -> None:
-    with namespace(net.balancer), closing(start(net, spliced(SETTINGS))) as dataplane:
+    with closing(start(net, spliced(SETTINGS))) as dataplane:
         listening = stack.enter_context(net.listen(WEB_ON_NODES))
         with firewall(net.node, "tcp flags syn counter drop"):
             client = stack.enter_context(net.connect(WEB))
@@ -182,7 +173,7 @@ async def test_a_client_that_waits_for_a_greeting_survives_a_lost_syn(net: Netwo
 
 @pytest.mark.parametrize("address", [PUBLIC, PUBLIC6])
 async def test_a_client_that_waits_for_a_greeting_is_served_once_there_is_a_member(net: Network, address: str) -> None:
-    with namespace(net.balancer), closing(start(net, spliced(SETTINGS))) as dataplane:
+    with closing(start(net, spliced(SETTINGS))) as dataplane:
         dataplane.perform(SetSlots("web", bytes(2 * SLOTS)))
         with net.listen_anywhere(WEB_ON_NODES) as listening, net.connect(WEB, address=address) as client:
             eventually(lambda: dataplane.verdicts()["no_node"])
@@ -385,7 +376,7 @@ def test_no_spliced_flow_is_taken_without_its_splice(held: Cluster, stack: ExitS
 
 def test_cookies_follow_a_step_of_the_clock(net: Network) -> None:
     """Other load balancers accept a cookie only if its epoch, whose lowest bit it shows, fits the time of day."""
-    with namespace(net.balancer), closing(start(net, spliced(SETTINGS))) as dataplane:
+    with closing(start(net, spliced(SETTINGS))) as dataplane:
         own_mac = net.mac(net.balancer, "public")
         syn = bytes(Ether(src=ROUTER_MAC, dst=own_mac) / IP(src="192.0.2.7", dst=PUBLIC) / TCP(dport=WEB))
         for epoch in (50_000_000, 60_000_001):

@@ -15,7 +15,7 @@ from gale.linux.netlink.cards import card_of
 from gale.linux.netlink.ethtool import features
 from gale.linux.netlink.offloads import check_interfaces, read_interface_stack
 from tests.packet.live import SETTINGS4, exchange, started
-from tests.packet.network import PRIVATE, PUBLIC, Network, namespace
+from tests.packet.network import PRIVATE, PUBLIC, Network
 
 pytestmark = pytest.mark.thorough("many networks")
 
@@ -35,8 +35,7 @@ def net(net: Network) -> Network:
 @pytest.mark.parametrize("kind", KINDS)
 def test_segments_are_not_merged_below(net: Network, kind: str) -> None:
     arp = Path("/proc/sys/net/ipv4/conf/all/arp_ignore")
-    with namespace(net.balancer):
-        assert arp.read_text() == "0\n", "the NIC below a macvlan answers for its address as well"
+    assert arp.read_text() == "0\n", "the NIC below a macvlan answers for its address as well"
     net.ip(net.balancer, "address", "flush", "dev", "public")
     net.ip(net.balancer, *KINDS[kind])
     if kind == "bridge":
@@ -45,17 +44,15 @@ def test_segments_are_not_merged_below(net: Network, kind: str) -> None:
     learned = ("neighbour", "replace", PUBLIC, "lladdr", net.mac(net.balancer, "public"), "dev", "eth0", "nud", "stale")
     net.ip(net.client, *learned)
     dataplane = started(net, replace(SETTINGS4, public_interface="over"))
-    with namespace(net.balancer):
-        assert dataplane.attachments["over"] == "generic"
-        assert "rx-gro" not in features("public")
+    assert dataplane.attachments["over"] == "generic"
+    assert "rx-gro" not in features("public")
     data = bytes(range(256)) * 4000
     assert exchange(net, data)[:2] == (data, data)
     dataplane.close()
-    with namespace(net.balancer):
-        assert arp.read_text() == "1\n"
-        detach("over", "private")
-        assert "rx-gro" in features("public")
-        assert arp.read_text() == "0\n"
+    assert arp.read_text() == "1\n"
+    detach("over", "private")
+    assert "rx-gro" in features("public")
+    assert arp.read_text() == "0\n"
 
 
 def test_the_stack_of_interfaces_is_read(net: Network) -> None:
@@ -63,8 +60,7 @@ def test_the_stack_of_interfaces_is_read(net: Network) -> None:
     net.ip(net.balancer, "link", "add", "name", "bridge0", "type", "bridge")
     net.ip(net.balancer, "link", "set", "over", "master", "bridge0")
     net.ip(net.balancer, "tuntap", "add", "dev", "tun0", "mode", "tun")
-    with namespace(net.balancer):
-        known = read_interface_stack("bridge0")
+    known = read_interface_stack("bridge0")
     assert (known["bridge0"].below, known["over"].below, known["public"].below) == (("over",), ("public",), ())
     assert (known["over"].master, known["over"].kind, known["public"].kind) == ("bridge0", "macvlan", "veth")
     assert [name for name, link in known.items() if not link.ethernet] == ["tun0"]
@@ -80,8 +76,7 @@ def test_a_tunnel_is_refused_in_one_line(net: Network, tmp_path: Path) -> None:
     )
     command = [sys.executable, "-m", "gale.cli.lb", "--config", str(tmp_path / "lb.toml")]
     for option in (["--check"], []):
-        with namespace(net.balancer):
-            done = subprocess.run([*command, *option], check=False, capture_output=True, text=True, timeout=60)
+        done = subprocess.run([*command, *option], check=False, capture_output=True, text=True, timeout=60)
         assert done.returncode == 2
         (line,) = done.stderr.splitlines()
         assert "public_interface.net_interface_public: tun0 is not an Ethernet interface" in line
@@ -96,10 +91,9 @@ def test_stripped_tags_are_no_problem_where_tc_will_be_used(net: Network, monkey
         "gale.linux.netlink.offloads.read_interface_stack", lambda name: {name: replace(nic, name=name)}
     )
     monkeypatch.setattr("gale.linux.netlink.offloads.card_of", lambda link: replace(card_of(link), kind=""))
-    with namespace(net.balancer):
-        assert check_interfaces("over", hook="auto") == ()
-        assert "rxvlan off" in check_interfaces("over", hook="xdp")[0]
-        assert "rxvlan off" in check_interfaces("public", hook="auto")[0]
+    assert check_interfaces("over", hook="auto") == ()
+    assert "rxvlan off" in check_interfaces("over", hook="xdp")[0]
+    assert "rxvlan off" in check_interfaces("public", hook="auto")[0]
 
 
 def test_large_receive_offload_is_off_on_both_sides_until_detach(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -108,8 +102,7 @@ def test_large_receive_offload_is_off_on_both_sides_until_detach(net: Network, m
     sides = ("public", "private")
     for side in sides:
         net.offload(net.balancer, "rx", "on", interface=side)
-    with closing(started(net, replace(SETTINGS4, hook="tc"))), namespace(net.balancer):
+    with closing(started(net, replace(SETTINGS4, hook="tc"))):
         assert not any("rx-checksum" in features(side) for side in sides)
-    with namespace(net.balancer):
-        detach(*sides)
-        assert all("rx-checksum" in features(side) for side in sides)
+    detach(*sides)
+    assert all("rx-checksum" in features(side) for side in sides)

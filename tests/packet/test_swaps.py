@@ -21,13 +21,12 @@ from gale.dataplane.replacing import attachment_monitor, stages
 from gale.dataplane.replacing.takeover import HotRestart
 from gale.errors import DataplaneError
 from gale.types import FlowChoice
-from tests.packet import needs
 from tests.packet.machine import MAIL, NAMES, SITE, Machine, on_a_machine, run_scenario
 from tests.packet.network import PUBLIC, PUBLIC6, Network
 from tests.packet.restarts import WITHIN_S, OpenConnections, until
 from tests.packet.two_balancers import FLOATING, FOR_EVER_MS, SOURCE
 
-pytestmark = [pytest.mark.thorough("it loads the programs many times"), needs.NAMESPACES, needs.ETHTOOL]
+pytestmark = pytest.mark.thorough("it loads the programs many times")
 
 SHOP, BLOG = (Service(name, 443, port, server_names=(f"{name}.test",)) for name, port in (("shop", 81), ("blog", 82)))
 IMAP = Service("imap", 143, 1143)

@@ -29,32 +29,23 @@ from gale.linux.bpf import compiler, jiffies
 from gale.linux.bpf.headers import BPF_DIRECTORY, verdicts
 from gale.linux.bpf.syscall import map_info, pin, pinned, program_info
 from gale.linux.netlink import attach
-from tests.packet import needs
 from tests.packet.attached import detach_filter, xdp_program
 from tests.packet.live import SETTINGS, SETTINGS4, SLOTS, WEB, WEB_ON_NODES, loaded, started
 from tests.packet.network import PUBLIC, PUBLIC6, UNIT_RIGHTS, Network, namespace, one_arm, run
 from tests.packet.restarts import OpenConnections, assert_new_connections_work, ids, killed_at, restarted, start_of
 
-pytestmark = [pytest.mark.thorough("many programs"), needs.ETHTOOL, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.thorough("many programs"), pytest.mark.timeout(240)]
 
 
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
-
-
-def find_previous(net: Network) -> PreviousInstance:
-    with namespace(net.balancer):
-        old = Pins("public").find()
+def find_previous() -> PreviousInstance:
+    old = Pins("public").find()
     assert old is not None
     return old
 
 
-def remove_programs(net: Network) -> None:
-    with namespace(net.balancer):
-        attach.detach_xdp("public", PUBLIC_PROGRAM)
-        detach_filter("private", PRIVATE_PROGRAM)
+def remove_programs() -> None:
+    attach.detach_xdp("public", PUBLIC_PROGRAM)
+    detach_filter("private", PRIVATE_PROGRAM)
 
 
 # Restarts
@@ -72,32 +63,30 @@ def test_flows_outlive_gale_lb(net: Network, stack: ExitStack) -> None:
     second = loaded(net, SETTINGS)
     connections.assert_alive()
     assert_new_connections_work(net)
-    with namespace(net.balancer):
-        second.attach()
-        assert attach.filters("private", PRIVATE_PROGRAM) == [
-            program_info(start_of(second).program.fds[PRIVATE_PROGRAM]).id
-        ]
-        assert second.verify() == ()
+    second.attach()
+    assert attach.filters("private", PRIVATE_PROGRAM) == [
+        program_info(start_of(second).program.fds[PRIVATE_PROGRAM]).id
+    ]
+    assert second.verify() == ()
     assert start_of(second).program.adopted == set(REUSED_MAPS)
     assert start_of(second).maps.directory.entries == start_of(first).maps.directory.entries
-    assert ids(find_previous(net), "nodes", "directory") == ids(start_of(second), "nodes", "directory")
+    assert ids(find_previous(), "nodes", "directory") == ids(start_of(second), "nodes", "directory")
     connections.assert_alive()
     assert_new_connections_work(net)
 
-    remove_programs(net)
+    remove_programs()
     third = restarted(net, second, SETTINGS)
     assert ids(start_of(third), "flows", "returns") == ids(start_of(first), "flows", "returns")
     connections.assert_alive()
 
-    remove_programs(net)
-    with namespace(net.balancer):
-        shutil.rmtree(Pins("public").folder / "maps")
-        assert [line.split(": ", 1)[1] for line in third.verify()] == [
-            "gale's XDP program was not attached",
-            "the filter gale_private was not attached",
-            "other maps than those in use were pinned there",
-        ]
-        assert third.verify() == ()
+    remove_programs()
+    shutil.rmtree(Pins("public").folder / "maps")
+    assert [line.split(": ", 1)[1] for line in third.verify()] == [
+        "gale's XDP program was not attached",
+        "the filter gale_private was not attached",
+        "other maps than those in use were pinned there",
+    ]
+    assert third.verify() == ()
     connections.assert_alive()
     first.close()
     third.close()
@@ -109,29 +98,28 @@ def test_a_start_may_be_killed_at_every_step(net: Network, stack: ExitStack) -> 
     second = loaded(net, SETTINGS4)
     tables = ids(start_of(first), "flows", "returns")
     for steps in range(len(start_of(second).steps()) + 1):
-        killed_at(net, start_of(second), steps)
+        killed_at(start_of(second), steps)
         connections.assert_alive()
         assert_new_connections_work(net)
-        assert ids(find_previous(net), "flows", "returns") == tables, f"after {steps} steps"
+        assert ids(find_previous(), "flows", "returns") == tables, f"after {steps} steps"
     second.close()
-    killed_at(net, start_of(second), 4)
+    killed_at(start_of(second), 4)
     third = restarted(net, first, SETTINGS4)
     connections.assert_alive()
-    with namespace(net.balancer):
-        assert third.verify() == ()
-        assert len(attach.filters("private", PRIVATE_PROGRAM)) == 1
-        resets = {f"tc_{kind}_{b'public'.hex()}" for kind in ("gale_reset", "clsact")}
-        names = {entry.name for entry in Pins("public").folder.iterdir() if not entry.name.startswith("setting_")}
-        pair = VethPair("public")
-        filters = [(name, pair.far) for name in ("clsact", "gale_far_end", "gale_far_handover", "gale_far_answers")]
-        filters += [("gale_hairpin", name) for name in ("lo", "private", pair.near)]
-        filters += [("clsact", name) for name in ("lo", pair.near)]
-        hairpin = {f"tc_{kind}_{interface.encode().hex()}" for kind, interface in filters}
-        assert names == {"maps", "filter", "clsact", "accept_local", "local_mtu_0a000001", *resets, *hairpin}
+    assert third.verify() == ()
+    assert len(attach.filters("private", PRIVATE_PROGRAM)) == 1
+    resets = {f"tc_{kind}_{b'public'.hex()}" for kind in ("gale_reset", "clsact")}
+    names = {entry.name for entry in Pins("public").folder.iterdir() if not entry.name.startswith("setting_")}
+    pair = VethPair("public")
+    filters = [(name, pair.far) for name in ("clsact", "gale_far_end", "gale_far_handover", "gale_far_answers")]
+    filters += [("gale_hairpin", name) for name in ("lo", "private", pair.near)]
+    filters += [("clsact", name) for name in ("lo", pair.near)]
+    hairpin = {f"tc_{kind}_{interface.encode().hex()}" for kind, interface in filters}
+    assert names == {"maps", "filter", "clsact", "accept_local", "local_mtu_0a000001", *resets, *hairpin}
     third.close()
 
 
-def find_unprivileged(net: Network) -> dict[str, Any]:
+def find_unprivileged() -> dict[str, Any]:
     """Return what a process with the unit's capabilities finds. Without CAP_SYS_ADMIN, it can open nothing by ID."""
     script = (
         "import json; from tests.packet.attached import xdp_program; from gale.dataplane.programs.pins import Pins;"
@@ -139,7 +127,7 @@ def find_unprivileged(net: Network) -> dict[str, Any]:
         "maps = {name: map_info(table.fd).id for name, table in old.maps.items()} if old else {};"
         "print(json.dumps({'program': xdp_program('public'), 'maps': maps}))"
     )
-    output = run("nsenter", f"--net=/run/netns/{net.balancer}", *UNIT_RIGHTS, sys.executable, "-c", script)
+    output = run(*UNIT_RIGHTS, sys.executable, "-c", script)
     return dict(json.loads(output))
 
 
@@ -149,12 +137,12 @@ def test_the_running_maps_are_found_without_cap_sys_admin(net: Network, stack: E
     second = loaded(net, SETTINGS4)
     steps = len(start_of(second).steps())
     for taken in (0, 1, 4, 7, steps):
-        killed_at(net, start_of(second), taken)
-        found_now, forwarding = find_unprivileged(net), find_previous(net)
+        killed_at(start_of(second), taken)
+        found_now, forwarding = find_unprivileged(), find_previous()
         assert found_now["program"] == PUBLIC_PROGRAM
         assert found_now["maps"] == {name: map_info(bpf_map.fd).id for name, bpf_map in forwarding.maps.items()}
-    shutil.rmtree(Pins("public").folder.with_name(f"public-{Path('/run/netns', net.balancer).stat().st_ino}"))
-    assert find_unprivileged(net) == {"program": "", "maps": {}}
+    shutil.rmtree(Pins("public").folder)
+    assert find_unprivileged() == {"program": "", "maps": {}}
     first.close()
 
 
@@ -162,8 +150,7 @@ def assert_pins_are_ignored_elsewhere(net: Network) -> None:
     """Check that pins are ignored in another namespace. Their folder is named after an inode number, which may be
     reused.
     """
-    with namespace(net.balancer):
-        folder = Pins("public").folder
+    folder = Pins("public").folder
     with namespace(net.node):
         elsewhere = Pins("eth0")
     shutil.copytree(folder, elsewhere.folder, copy_function=_pin_again, symlinks=True)
@@ -190,10 +177,9 @@ def test_slots_that_move_while_there_is_no_gale_lb(net: Network) -> None:
     for owner, moved in ((1, 0), (2, SLOTS), (2, SLOTS)):
         dataplane = restarted(net, dataplane, settings)
         tables = start_of(dataplane).maps.slots.tables
-        with namespace(net.balancer):
-            dataplane.perform(SetSlots("near", bytes((owner, 0)) * SLOTS))
-            dataplane.perform(SetSlots("web", bytes((owner, 0)) * SLOTS))
-            assert dataplane.verify() == ()
+        dataplane.perform(SetSlots("near", bytes((owner, 0)) * SLOTS))
+        dataplane.perform(SetSlots("web", bytes((owner, 0)) * SLOTS))
+        assert dataplane.verify() == ()
         assert len(tables["near"].moved) == moved
         assert not tables["web"].moved, "l4 has flow tables, so its slots need no flags"
         assert ids(start_of(dataplane), "strays") == ids(start_of(first), "strays")
@@ -212,15 +198,14 @@ def test_learning_begins_at_the_swap_however_long_the_start_takes(net: Network, 
     first = started(net, before)
     first.perform(SetSlots("near", b"\1\0" * SLOTS))
     first.close()
-    with namespace(net.balancer):
-        second = BpfDataplane(before if in_place else after)
-        assert second.update_services(after) is Need.NOTHING
-        second.perform(SetSlots("near", b"\2\0" * SLOTS))
-        time.sleep(2 * before.learning_s)
-        for _ in range(10):  # Each call runs one step of the background work.
-            second.refresh_neighbours()
-        swapped = jiffies.now()
-        second.attach()
+    second = BpfDataplane(before if in_place else after)
+    assert second.update_services(after) is Need.NOTHING
+    second.perform(SetSlots("near", b"\2\0" * SLOTS))
+    time.sleep(2 * before.learning_s)
+    for _ in range(10):  # Each call runs one step of the background work.
+        second.refresh_neighbours()
+    swapped = jiffies.now()
+    second.attach()
     maps, now = start_of(second).maps, jiffies.now()
     second.close()
     (listener,) = (entry for entry in maps.directory.entries.values() if entry.served and entry.key == near.key)
@@ -266,13 +251,11 @@ def test_tables_of_another_layout_are_migrated_and_a_start_may_be_killed_at_ever
     assert start.program.adopted == set(REUSED_MAPS) - {"flows", "returns"}
     swapped = [step.__name__ for step in start.steps()].index("_swap")
     for steps in range(len(start.steps()) + 1):
-        killed_at(net, start, steps)
+        killed_at(start, steps)
         connections.assert_alive()
         assert_new_connections_work(net)
         forwarding = start if steps > swapped else start_of(first)
-        assert ids(find_previous(net), "flows", "returns") == ids(forwarding, "flows", "returns"), (
-            f"after {steps} steps"
-        )
+        assert ids(find_previous(), "flows", "returns") == ids(forwarding, "flows", "returns"), f"after {steps} steps"
     assert second.verdicts()["no_flow"] == 0
     assert not any(start.program.maps["globals"].field("takeover"))
     second.close()
@@ -336,55 +319,52 @@ def test_flows_continue_as_they_began(net: Network, stack: ExitStack) -> None:
 # Foreign programs, and detaching
 
 
-def programs_on(net: Network) -> str:
-    with namespace(net.balancer):
-        return run("tc", "filter", "show", "dev", "private", "ingress") + run("tc", "qdisc", "show", "dev", "private")
+def private_programs() -> str:
+    return run("tc", "filter", "show", "dev", "private", "ingress") + run("tc", "qdisc", "show", "dev", "private")
 
 
 def test_another_public_interface(net: Network) -> None:
     """gale detaches from the previous interface, unless another gale-lb runs there. Nothing remains in the end."""
-    before = programs_on(net)
+    before = private_programs()
     settings = replace(SETTINGS4, public_interface="other")
     net.add_link("other", ("203.0.113.1",), net.client, "eth1", ("203.0.113.7",))
     started(net, SETTINGS4).close()
     assert_pins_are_ignored_elsewhere(net)
-    with namespace(net.balancer):
-        folder = Pins("public").folder
-        with lock_interfaces("public"):
-            started(net, settings).close()
-            far_ends = VethPair("public").far, VethPair("other").far
-            assert set(attach.interfaces_with(PUBLIC_PROGRAM)) == {"public", "other", *far_ends}
+    folder = Pins("public").folder
+    with lock_interfaces("public"):
         started(net, settings).close()
-        assert attach.interfaces_with(PUBLIC_PROGRAM) == ["other", VethPair("other").far]
-        assert not folder.exists()
-        assert len(attach.filters("private", PRIVATE_PROGRAM)) == 1
-        for _ in range(2):  # A second time does no harm.
-            detach("other", "private")
-        assert Pins("other").find() is None
-        assert not Pins("other").folder.exists()
-        assert not attach.interfaces_with(PUBLIC_PROGRAM)
-    assert programs_on(net) == before
+        far_ends = VethPair("public").far, VethPair("other").far
+        assert set(attach.interfaces_with(PUBLIC_PROGRAM)) == {"public", "other", *far_ends}
+    started(net, settings).close()
+    assert attach.interfaces_with(PUBLIC_PROGRAM) == ["other", VethPair("other").far]
+    assert not folder.exists()
+    assert len(attach.filters("private", PRIVATE_PROGRAM)) == 1
+    for _ in range(2):  # A second time does no harm.
+        detach("other", "private")
+    assert Pins("other").find() is None
+    assert not Pins("other").folder.exists()
+    assert not attach.interfaces_with(PUBLIC_PROGRAM)
+    assert private_programs() == before
 
 
 def test_foreign_programs_and_qdiscs_stay(net: Network) -> None:
     """The foreign objects here are an XDP program and a clsact qdisc."""
     source = b"#include <uapi/linux/bpf.h>\nint foreign(struct xdp_md *ctx) { return XDP_PASS; }"
     foreign = load_source(source, [], {"foreign": "xdp"})
-    with namespace(net.balancer):
-        run("tc", "qdisc", "add", "dev", "private", "clsact")
-        before = programs_on(net)
-        dataplane = loaded(net, SETTINGS4)
-        attach.attach_xdp("public", foreign.fds["foreign"], "foreign")
-        with pytest.raises(DataplaneError, match="another XDP program is attached, 'foreign'"):
-            dataplane.attach()
-        assert attach.filters("private", PRIVATE_PROGRAM) == []
-        detach("public", "private")
-        assert attach.detach_xdp("public", "foreign")
+    run("tc", "qdisc", "add", "dev", "private", "clsact")
+    before = private_programs()
+    dataplane = loaded(net, SETTINGS4)
+    attach.attach_xdp("public", foreign.fds["foreign"], "foreign")
+    with pytest.raises(DataplaneError, match="another XDP program is attached, 'foreign'"):
         dataplane.attach()
-        assert dataplane.verify() == ()
-        detach("public", "private")
+    assert attach.filters("private", PRIVATE_PROGRAM) == []
+    detach("public", "private")
+    assert attach.detach_xdp("public", "foreign")
+    dataplane.attach()
+    assert dataplane.verify() == ()
+    detach("public", "private")
     dataplane.close()
-    assert programs_on(net) == before
+    assert private_programs() == before
 
 
 def test_one_interface_for_both_sides(bpf: None, stack: ExitStack) -> None:

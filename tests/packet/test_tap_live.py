@@ -19,7 +19,7 @@ from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.inspection.taps import Taps
 from gale.linux.bpf.headers import Action, verdicts
 from gale.types import CapturedPacket, PacketFilter, PacketSample
-from tests.packet import needs, spliced
+from tests.packet import spliced
 from tests.packet.live import (
     SETTINGS,
     SIDES,
@@ -34,11 +34,11 @@ from tests.packet.live import (
     with_private_card,
 )
 from tests.packet.machine import MAIL, NAMES, SITE, Machine, run_scenario
-from tests.packet.network import CLIENT, NODE, PRIVATE, PRIVATE6, PUBLIC, Network, namespace, one_arm
+from tests.packet.network import CLIENT, NODE, PRIVATE, PRIVATE6, PUBLIC, Network, one_arm
 from tests.packet.restarts import OpenConnections, until
 from tests.packet.tun import NAME, tunnel
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.thorough("loads the programs many times")]
+pytestmark = pytest.mark.thorough("loads the programs many times")
 
 DATA = bytes(20_000)
 PASSED = {verdict.name for verdict in verdicts() if verdict.action is Action.PASS}
@@ -163,8 +163,7 @@ def test_a_client_and_a_server_on_the_load_balancer(net: Network) -> None:
         _, samples = watched(dataplane, lambda: exchange(here, DATA))
         assert {(sample.opens, sample.is_reply) for sample in samples} == {(True, False), (False, False), (False, True)}
         spliced.Site(net, dataplane, {}).add_node(2, PRIVATE, PRIVATE6)
-        with namespace(net.balancer):
-            dataplane.perform(SetSlots("web", b"\2\0" * SLOTS))
+        dataplane.perform(SetSlots("web", b"\2\0" * SLOTS))
 
         def connect() -> None:
             with replace(net, node=net.balancer).listen(WEB_ON_NODES, address=PRIVATE), net.connect(WEB):

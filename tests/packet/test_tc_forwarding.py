@@ -29,7 +29,7 @@ from gale.dataplane.replacing.state import Need
 from gale.dataplane.settings import Listener, ListenerOption
 from gale.linux.bpf.compiler import source
 from gale.linux.netlink.attach import attach_filter, attach_xdp
-from tests.packet import live, needs, spliced, two_balancers
+from tests.packet import live, spliced, two_balancers
 from tests.packet.decap_live import VIP, VIP6, fill
 from tests.packet.live import DNS, DNS_ON_NODES, WEB_ON_NODES, receive, send_both_directions, verdicts_since
 from tests.packet.network import (
@@ -51,8 +51,6 @@ from tests.packet.restarts import start_of
 from tests.packet.spliced import ADDRESSES, Site, firewall, header_for, statistic, sysctl
 from tests.packet.two_balancers import FLOATING, FLOATING6, FOR_EVER_MS, mac_of, resolve_mac
 from tests.support.timeouts import WAIT_S, is_readable
-
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL]
 
 DATA = random.Random(1).randbytes(2 << 20)
 SEGMENTS = len(DATA) // 1500

@@ -8,7 +8,7 @@ import pytest
 
 from tests.packet.balancer import Balancer, Table
 from tests.packet.live import WEB, WEB_ON_NODES, send_both_directions, started
-from tests.packet.network import NODE, PUBLIC, Network, eventually, namespace
+from tests.packet.network import NODE, PUBLIC, Network, eventually
 from tests.packet.oracle.parse import RST
 from tests.packet.packets import FrameBuilder
 from tests.packet.raw_client import RawClient
@@ -114,5 +114,4 @@ def test_between_real_stacks_only_real_resets_end_flows(net: Network) -> None:
             server.sendall(bytes(100_000))
             client.recv(1, socket.MSG_PEEK)
             client.close()  # Unread data makes this a reset.
-            with namespace(net.balancer):
-                eventually(lambda: ended() == [True], 60)
+            eventually(lambda: ended() == [True], 60)

@@ -8,7 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from gale.dataplane.dataplane import BpfDataplane
-from tests.packet import needs
 from tests.packet.live import DNS, DNS_ON_NODES, SIDES, receive, verdicts_since
 from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually
 from tests.packet.sockets import connections
@@ -20,7 +19,7 @@ BYTES = 1 << 20
 
 IP_MTU_DISCOVER, IPV6_MTU_DISCOVER, ALWAYS = 10, 23, 2
 
-pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETHTOOL]
+pytestmark = pytest.mark.thorough("many networks")
 
 
 @pytest.fixture(scope="module")

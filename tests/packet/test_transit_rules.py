@@ -2,7 +2,6 @@
 
 import socket
 import subprocess
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -16,12 +15,11 @@ from gale.dataplane.host.transit import RULES_MAX, remove_transit, route_transit
 from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.linux.host.routing import LoopbackAddress
 from gale.linux.host.sysctls import SYSCTL_ROOT
-from tests.packet import needs
 from tests.packet.live import SETTINGS4
-from tests.packet.network import CLIENT, PUBLIC, PUBLIC6, Network, namespace, network
+from tests.packet.network import CLIENT, PUBLIC, PUBLIC6, Network
 from tests.support.wg_quick import NEEDS_WG_QUICK, TUNNEL, full_tunnel
 
-pytestmark = [needs.NAMESPACES, needs.ETHTOOL, pytest.mark.thorough("each test builds a network")]
+pytestmark = pytest.mark.thorough("each test builds a network")
 
 VIP, NEAR, FAR = "203.0.113.200", "203.0.113.203", "192.0.2.1"
 """A prefix that covers VIP and FAR also covers the load balancer's public address."""
@@ -54,14 +52,12 @@ def foreign_rules() -> list[str]:
 
 
 @pytest.fixture(autouse=True)
-def net() -> Iterator[Network]:
+def vpn_server(net: Network) -> None:
     """Make the load balancer a VPN server, and run the test in its namespace."""
-    with network() as net, namespace(net.balancer):
-        ip("tuntap add vpn mode tun", "address add 10.8.0.1/24 dev vpn", "link set vpn up")
-        ip("tuntap add other mode tun", "link set other up")
-        LoopbackAddress(VIP).apply()
-        FORWARDING.write_text("1")
-        yield net
+    ip("tuntap add vpn mode tun", "address add 10.8.0.1/24 dev vpn", "link set vpn up")
+    ip("tuntap add other mode tun", "link set other up")
+    LoopbackAddress(VIP).apply()
+    FORWARDING.write_text("1")
 
 
 def test_routes_follow_the_holder_and_leave_when_forwarding_ends() -> None:

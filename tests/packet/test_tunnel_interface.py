@@ -8,13 +8,9 @@ import pytest
 from gale.core.wireguard.peers import address6
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.tunnel import OVERHEAD, TunnelInterface, path_mtu
-from tests.packet.live import inside_balancer
 from tests.packet.network import NODE, NODE6, PRIVATE, Network
 
 OWN = IPv4Interface("10.99.0.17/24")
-
-
-net = pytest.fixture(inside_balancer)
 
 
 def configured(mtu: int) -> str:

@@ -12,7 +12,6 @@ from gale.errors import DataplaneError
 from gale.linux.netlink import attach
 from gale.node.prepare import programs
 from gale.node.prepare.programs import DECAP, Contents
-from tests.packet import needs
 from tests.packet.live import DNS, SETTINGS, SETTINGS4, datagrams, exchange, reachable, started
 from tests.packet.network import (
     CLIENT,
@@ -30,7 +29,7 @@ from tests.packet.network import (
 )
 from tests.packet.tun import NAME, Tunnel, tunnel
 
-pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETHTOOL]
+pytestmark = pytest.mark.thorough("many networks")
 SIZE, SECRET = 1 << 20, b"of a client"
 TUNNELLED = replace(SETTINGS, private_interface=NAME)
 
@@ -51,9 +50,8 @@ def test_requests_and_datagrams(net: Network, tun: Tunnel, hook: str) -> None:
         assert datagrams(net, service, count=100, size=1024) == 100
     assert {hop.handover for hop in dataplane.nodes.next_hops(1)} == {f"{NAME} has no MAC addresses"}
     dataplane.close()
-    with namespace(net.balancer):
-        detach("public", NAME)
-        assert not any(map(attach.has_clsact, ("public", NAME)))
+    detach("public", NAME)
+    assert not any(map(attach.has_clsact, ("public", NAME)))
 
 
 def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -66,10 +64,9 @@ def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, m
     assert exchange(net, b"hello")[0] == b"hello"
     with raw_socket(net.node) as frames_seen, net.datagrams(net.client, CLIENT) as client:
         tun.lose()
-        with namespace(net.balancer):
-            eventually(lambda: not reachable(dataplane))
-            with pytest.raises(DataplaneError, match=f"there is no interface '{NAME}'"):
-                dataplane.monitor.poll()
+        eventually(lambda: not reachable(dataplane))
+        with pytest.raises(DataplaneError, match=f"there is no interface '{NAME}'"):
+            dataplane.monitor.poll()
         (hop, _) = dataplane.nodes.next_hops(1)
         assert hop.error == f"its route uses private instead of {NAME}, and gale sends nothing there unencrypted"
         before = dataplane.verdicts()["no_neighbour"]
@@ -83,9 +80,8 @@ def test_without_the_tunnel_nothing_leaves_in_clear(net: Network, tun: Tunnel, m
             frames.append(frames_seen.recv(2048))
         assert not any(SECRET in frame for frame in frames)
     tun.open(0)
-    with namespace(net.balancer):
-        eventually(lambda: dataplane.monitor.poll() != ())
-        eventually(lambda: reachable(dataplane))
+    eventually(lambda: dataplane.monitor.poll() != ())
+    eventually(lambda: reachable(dataplane))
     assert exchange(net, b"hello")[0] == b"hello"
     dataplane.close()
 

@@ -20,14 +20,13 @@ from gale.linux.netlink.tunnel import TunnelInterface, go_command
 from gale.linux.netlink.wireguard import GoDevice
 from gale.net.wireguard_keys import new_private_key, public_key
 from gale.node.wireguard import NodeWireGuard
-from tests.packet import needs
 from tests.packet.network import NODE, PRIVATE, Network, eventually, namespace
 from tests.support.timeouts import WAIT_S
 
 NAME, PORT, DATA = "gale0", 51820, b"through the tunnel"
 HERE, THERE = "10.99.0.1", "10.99.0.2"
 
-pytestmark = [pytest.mark.thorough("many networks"), needs.NAMESPACES, needs.ETHTOOL]
+pytestmark = pytest.mark.thorough("many networks")
 
 
 @pytest.fixture
@@ -61,7 +60,7 @@ def test_an_interface_that_another_wireguard_go_has_made_is_used(
         pytest.skip("needs wireguard-go: apt-get install wireguard-go")
     monkeypatch.setattr("gale.linux.netlink.tunnel.SOCKETS", tmp_path)
     interface = TunnelInterface(NAME, tmp_path / "own")
-    with namespace(net.balancer), subprocess.Popen(go_command(NAME, tmp_path)):
+    with subprocess.Popen(go_command(NAME, tmp_path)):
         try:
             eventually(GoDevice(tmp_path / f"{NAME}.sock").answers, WAIT_S)
             key = new_private_key()
@@ -80,7 +79,7 @@ def test_an_unprivileged_process_gets_a_hint_about_the_unit(
     monkeypatch.setattr("gale.linux.netlink.tunnel.ask", refused)
     monkeypatch.setattr("os.geteuid", lambda: 1)
     monkeypatch.setattr("shutil.which", lambda _: "/usr/bin/wireguard-go")
-    with namespace(net.balancer), pytest.raises(HostError, match="systemctl enable --now gale-wireguard@gale0"):
+    with pytest.raises(HostError, match="systemctl enable --now gale-wireguard@gale0"):
         TunnelInterface(NAME, tmp_path).open()
 
 
@@ -117,11 +116,10 @@ def test_keys_and_peers_are_set_read_and_changed(
     first, second, third = (new_private_key() for _ in range(3))
     node = WireGuardPeer(public_key(second), own_addresses(THERE))
     balancer = WireGuardPeer(public_key(first), own_addresses(HERE), f"{PRIVATE}:{PORT}", 25)
-    with namespace(net.balancer):
-        here = tunnels[0].open()
-        here.set_key(first, PORT)
-        here.change(PeerChanges(written=(node,)))
-        tunnels[0].configure(IPv4Interface(f"{HERE}/24"), 1420)
+    here = tunnels[0].open()
+    here.set_key(first, PORT)
+    here.change(PeerChanges(written=(node,)))
+    tunnels[0].configure(IPv4Interface(f"{HERE}/24"), 1420)
     with namespace(net.node):
         there = tunnels[1].open()
         there.set_key(second)
@@ -135,22 +133,20 @@ def test_keys_and_peers_are_set_read_and_changed(
         assert not peer_changes([balancer], state.peers)
     assert arrives(net, HERE, THERE)
     assert arrives(net, address6(HERE), address6(THERE))
-    with namespace(net.balancer):
-        known = here.read().peers[node.key]
-        assert known.handshake_s > 0
-        assert known.peer.endpoint.startswith(f"{NODE}:"), "learned from its packets"
-        later = WireGuardPeer(public_key(third))
-        here.change(PeerChanges(written=(later,)))
+    known = here.read().peers[node.key]
+    assert known.handshake_s > 0
+    assert known.peer.endpoint.startswith(f"{NODE}:"), "learned from its packets"
+    later = WireGuardPeer(public_key(third))
+    here.change(PeerChanges(written=(later,)))
     with namespace(net.node):
         port = there.read().port
         there.set_key(third)
         assert tunnels[1].open().read().port == port, "a NAT on the way would need a new entry"
     with namespace(net.node), socket.socket(type=socket.SOCK_DGRAM) as waking:
         waking.sendto(DATA, (HERE, PORT))
-    with namespace(net.balancer):
-        eventually(lambda: here.read().peers[later.key].handshake_s > 0)
-        here.change(PeerChanges((node.key,), (WireGuardPeer(later.key, node.allowed),)))
-        assert set(here.read().peers) == {later.key}
+    eventually(lambda: here.read().peers[later.key].handshake_s > 0)
+    here.change(PeerChanges((node.key,), (WireGuardPeer(later.key, node.allowed),)))
+    assert set(here.read().peers) == {later.key}
     assert arrives(net, HERE, THERE)
     assert arrives(net, address6(HERE), address6(THERE))
 
@@ -160,19 +156,18 @@ def test_the_kernel_receives_in_threads(
 ) -> None:
     sysfs = tmp_path / "sys"
     sysfs.mkdir()
-    with namespace(net.balancer):
-        device = tunnels[0].open()
-        if isinstance(device, GoDevice):
-            pytest.skip("wireguard-go receives: this kernel has no WireGuard")
-        # This sysfs shows the interfaces of this namespace.
-        subprocess.run(["mount", "-t", "sysfs", "sysfs", sysfs], check=True)
-        try:
-            monkeypatch.setattr("gale.linux.netlink.tunnel.SETTINGS", sysfs / "class/net")
-            device.change(PeerChanges(written=(WireGuardPeer(public_key(new_private_key())),)))
-            tunnels[0].configure(IPv4Interface(f"{HERE}/24"), 1420)
-            assert (sysfs / "class/net" / NAME / "threaded").read_text() == "1\n"
-        finally:
-            subprocess.run(["umount", sysfs], check=True)
+    device = tunnels[0].open()
+    if isinstance(device, GoDevice):
+        pytest.skip("wireguard-go receives: this kernel has no WireGuard")
+    # This sysfs shows the interfaces of this namespace.
+    subprocess.run(["mount", "-t", "sysfs", "sysfs", sysfs], check=True)
+    try:
+        monkeypatch.setattr("gale.linux.netlink.tunnel.SETTINGS", sysfs / "class/net")
+        device.change(PeerChanges(written=(WireGuardPeer(public_key(new_private_key())),)))
+        tunnels[0].configure(IPv4Interface(f"{HERE}/24"), 1420)
+        assert (sysfs / "class/net" / NAME / "threaded").read_text() == "1\n"
+    finally:
+        subprocess.run(["umount", sysfs], check=True)
 
 
 def arrives(net: Network, to: str, source: str) -> bool:

@@ -15,7 +15,6 @@ from gale.lb.network.wireguard import LoadBalancerWireGuard
 from gale.linux.netlink.tunnel import TunnelInterface
 from gale.net.wireguard_keys import new_private_key, public_key
 from gale.node.wireguard import NodeWireGuard
-from tests.packet import needs
 from tests.packet.network import NODE, PRIVATE, Network, eventually, namespace
 from tests.support.timeouts import WAIT_S
 
@@ -25,8 +24,6 @@ OTHER_KEY = new_private_key()
 pytestmark = [
     pytest.mark.thorough("many networks"),
     pytest.mark.skipif(shutil.which("wireguard-go") is None, reason="needs wireguard-go: apt-get install wireguard-go"),
-    needs.NAMESPACES,
-    needs.ETHTOOL,
 ]
 
 
@@ -39,11 +36,10 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def interface(net: Network, folder: Path) -> Iterator[TunnelInterface]:
     """Provide an unconfigured interface, as gale-wireguard@ makes it. The test runs in its namespace."""
-    with namespace(net.balancer):
-        made = TunnelInterface(NAME, folder / "wireguard")
-        made.open()
-        yield made
-        made.remove()
+    made = TunnelInterface(NAME, folder / "wireguard")
+    made.open()
+    yield made
+    made.remove()
 
 
 def load_balancer(folder: Path, *others: WireGuardLoadBalancer, name: str = NAME) -> LoadBalancerWireGuard:
