@@ -1,5 +1,6 @@
-"""Inspects and removes the programs on an interface, as an operator would with ip and tc."""
+"""Inspects, adds and removes the programs on an interface, as an operator would with ip and tc."""
 
+from gale.dataplane.programs.program import load_source
 from gale.linux.bpf.by_id import program_name
 from gale.linux.netlink import attach
 
@@ -14,3 +15,9 @@ def detach_filter(interface: str, name: str, direction: str = "ingress") -> None
     """Remove the filters with this name, and the clsact qdisc if it has no others."""
     attach.remove_filters(interface, name, direction)
     attach.remove_clsact(interface)
+
+
+def attach_foreign_xdp(interface: str, name: str = "foreign") -> None:
+    """Attach an XDP program that passes every frame."""
+    program = load_source(f"int {name}(struct xdp_md *ctx) {{ return XDP_PASS; }}".encode(), [], {name: "xdp"})
+    attach.attach_xdp(interface, program.fds[name], name)

@@ -234,8 +234,7 @@ class Balancer:
             "rounds",
         ):
             self.table(name).clear()
-        with self.table("cookie_filter").mmap() as cookies:
-            cookies[:] = bytes(len(cookies))
+        wipe(self.program.maps, "cookie_filter")
         self.table("scratches").clear()
         clear_globals(self.program.maps, "takeover", "suspects", "address_arrived", "cluster", "client_links")
         self.table("identification").update(0, 0)
@@ -442,6 +441,13 @@ def clear_globals(maps: Mapping[str, BpfMap], *names: str) -> None:
     for name in names:
         field = maps["globals"].field(name)
         field[:] = bytes(len(field))
+
+
+def wipe(maps: Mapping[str, BpfMap], *names: str) -> None:
+    """Fill these arrays with zeroes through their shared memory, which is faster than `clear`."""
+    for name in names:
+        with maps[name].mmap() as memory:
+            memory[:] = bytes(len(memory))
 
 
 def age_client_links(maps: Mapping[str, BpfMap], ticks: int) -> None:

@@ -1,18 +1,19 @@
 """Provide the fixtures that the packet tests share.
 
-Compiling the programs is slow, so the l4 load balancer, the load balancer with all modes and the node's programs are
-each loaded once per session, and reset for every test. Tests with real sockets get a network of namespaces.
+Compiling the programs is slow, so the l4 load balancer and the load balancer with all modes are each loaded once per
+session, and reset for every test. Tests with real sockets get a network of namespaces.
 """
 
 from collections.abc import Iterator
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.replacing import attachment_monitor
+from gale.linux.bpf import program_cache
 from tests.packet.balancer import Balancer, clear_globals
-from tests.packet.decap import Node
 from tests.packet.dsr import L2, L3_6, DsrBalancer
 from tests.packet.floating import FLOATING, OTHERS, SyncingBalancer
 from tests.packet.live import add_node, reachable, started
@@ -63,12 +64,6 @@ def moving(dsr: DsrBalancer) -> MovingSlots:
 def client(request: pytest.FixtureRequest) -> Client:
     method, version = request.param
     return Client(method, version, 40000)
-
-
-@pytest.fixture(scope="session")
-def node(bpf: None) -> Node:
-    """Load the node's programs once. They need no reset, because their only state is their counters."""
-    return Node()
 
 
 @pytest.fixture
@@ -129,3 +124,8 @@ def floating_pair(loaded_floating_pair: tuple[SyncingBalancer, ...]) -> tuple[Sy
         clear_globals(balancer.program.maps, "holders")
     loaded_floating_pair[0].hold()
     return loaded_floating_pair
+
+
+@pytest.fixture
+def empty_cache(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(program_cache, "DIRECTORY", tmp_path / "kept")

@@ -1,6 +1,7 @@
 """Run single frames through a node's programs (bpf/node/decap.c)."""
 
 import re
+from collections.abc import Iterable, Mapping
 
 from gale.dataplane.encoding.address import packed
 from gale.dataplane.programs.program import load_source
@@ -23,13 +24,13 @@ NAMES = [name.lower() for name in re.findall(r"    VERDICT\((\w+), ", (BPF_DIREC
 class Node:
     """A Node is the two loaded programs, with their maps filled as gale-node would fill them."""
 
-    def __init__(self) -> None:
+    def __init__(self, balancers: Iterable[str], own: Iterable[str], segments: Mapping[str, int]) -> None:
         self.program = load_source(source("node/decap.c"), [], {"gale_decap": "xdp", "gale_clamp": "tc"})
-        for address in (BALANCER, BALANCER6):
+        for address in balancers:
             self.program.maps["load_balancers"].update(packed(address), 1)
-        for address in (NODE, NODE6):
+        for address in own:
             self.program.maps["own_addresses"].update(packed(address), 1)
-        for address, segment in ((VIP, SEGMENT), (VIP6, SEGMENT6), (ANY_SEGMENT, 0)):
+        for address, segment in segments.items():
             self.program.maps["segments"].update(packed(address), segment)
 
     def decap(self, frame: bytes) -> tuple[str, int, bytes]:

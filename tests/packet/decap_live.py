@@ -1,19 +1,17 @@
 """Configure a node's programs for a network of namespaces."""
 
-import struct
+from gale.linux.netlink.attach import attach_filter, attach_xdp
+from tests.packet.decap import VIP, VIP6, Node
+from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, Network, namespace
 
-from gale.dataplane.encoding.address import packed
-from gale.dataplane.programs.program import Program
-from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6
-
-VIP, VIP6 = "192.0.2.80", "2001:db8:5::80"
 PORT, SEGMENT = 80, 1300
 
 
-def fill(program: Program) -> None:
-    for name, addresses, value in (
-        ("load_balancers", (PRIVATE, PRIVATE6), 1),
-        ("own_addresses", (NODE, NODE6), 1),
-        ("segments", (VIP, VIP6), SEGMENT),
-    ):
-        program.maps[name].update_many({packed(address): struct.pack("=I", value) for address in addresses})
+def prepare_node(net: Network, egress: str) -> None:
+    """Give the node both service addresses and its programs. Its replies leave through the interface `egress`."""
+    program = Node((PRIVATE, PRIVATE6), (NODE, NODE6), {VIP: SEGMENT, VIP6: SEGMENT}).program
+    for address in (VIP, VIP6):
+        net.ip(net.node, "address", "add", address, "dev", "lo")
+    with namespace(net.node):
+        attach_xdp("eth0", program.fds["gale_decap"], "gale_decap")
+        attach_filter(egress, program.fds["gale_clamp"], "gale_clamp", "egress")

@@ -31,7 +31,7 @@ from gale.dataplane.listening.listeners import assign_numbers
 from gale.dataplane.programs.program import Program, load
 from gale.dataplane.settings import IPV6_TABLES, PROTOCOLS, DataplaneSettings, Listener
 from gale.linux.bpf.test_run import run_program
-from tests.packet.balancer import ACTIONS, NAMES, XDP_ACTIONS, Outcome, mac, seeded_secrets
+from tests.packet.balancer import ACTIONS, NAMES, XDP_ACTIONS, Outcome, mac, seeded_secrets, wipe
 from tests.packet.oracle import slot
 from tests.packet.oracle.build import flow_label
 from tests.packet.oracle.parse import parse, quoted
@@ -157,9 +157,7 @@ class DsrBalancer:
         self.set_owner(NODE)
         for name in ("fragments", "scratches", "strays"):
             self.maps[name].clear()
-        for name in ("flows", "returns"):
-            with self.maps[name].mmap() as memory:
-                memory[:] = bytes(len(memory))
+        wipe(self.maps, "flows", "returns")
 
     def public(self, packet: Packet | bytes) -> Outcome:
         before = self.counters()

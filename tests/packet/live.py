@@ -84,14 +84,8 @@ def exchange(net: Network, data: bytes, service: str = PUBLIC) -> tuple[bytes, b
 
     Return what the node received, what the client received, and the address that the node saw as its peer.
     """
-    node_address, _ = SIDES[service]
-    with (
-        net.listen(WEB_ON_NODES, address=node_address) as listening,
-        net.connect(WEB, address=service) as client,
-    ):
-        node, (peer, *_) = listening.accept()
-        with node:
-            return (*send_both_directions(client, node, data), peer)
+    with net.connection(service) as (client, node):
+        return (*send_both_directions(client, node, data), node.getpeername()[0])
 
 
 def send_both_directions(client: socket.socket, node: socket.socket, data: bytes) -> tuple[bytes, bytes]:
@@ -132,6 +126,13 @@ def datagrams(net: Network, service: str, count: int, size: int, at_once: int = 
                 node.sendto(got, peer)
             back += sum(client.recv(1 << 16) == data for data in sent)
     return back
+
+
+def assert_forwards(net: Network, data: bytes, count: int = 100, size: int = 1024) -> None:
+    """Check that a connection carries this data, and that `count` datagrams return, over both IP versions."""
+    for service, (_, source) in SIDES.items():
+        assert exchange(net, data, service) == (data, data, source)
+        assert datagrams(net, service, count, size) == count
 
 
 def with_private_card(net: Network) -> Network:

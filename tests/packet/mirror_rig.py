@@ -4,18 +4,16 @@ import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-import pytest
 from scapy.packet import Packet
 
 from gale.dataplane.flows.mirror import KernelMirror
 from gale.dataplane.next_hops.resolver import Resolver
-from tests.packet.floating import TCP4, TCP6, SyncingBalancer, source_of
+from tests.packet.floating import TCP4, SyncingBalancer, source_of
 from tests.packet.network import namespace, namespaces, run, wait_for_carrier
 from tests.packet.packets import SPORT, FrameBuilder
 
 HOLDER, STANDBY, THIRD = MEMBERS = "10.9.0.1:9090", "10.9.0.2:9090", "10.9.0.3:9090"
 PEER_MAC = "02:00:00:00:09:02"
-both_versions = pytest.mark.parametrize("builder", [TCP4, TCP6], ids=["IPv4", "IPv6"])
 
 
 @dataclass

@@ -29,6 +29,8 @@ CLIENT, PUBLIC = "198.51.100.7", "198.51.100.1"
 PRIVATE, NODE = "10.0.0.1", "10.0.0.11"
 CLIENT6, PUBLIC6 = "2001:db8:1::7", "2001:db8:1::1"
 PRIVATE6, NODE6 = "fd00::1", "fd00::11"
+Ends = tuple[socket.socket, socket.socket]
+
 UNIT_RIGHTS = ("setpriv", "--bounding-set=-all,+bpf,+perfmon,+net_admin,+net_raw", "--inh-caps=-all", "--")
 """After this prefix, a command has the capabilities of gale-lb.service, which lack CAP_SYS_ADMIN."""
 _COUNT = itertools.count()
@@ -95,10 +97,23 @@ class Network:
         """Change offloads with `ethtool -K`. The settings come in pairs, such as "tx", "off"."""
         run("nsenter", f"--net=/run/netns/{of}", "ethtool", "-K", interface, *settings)
 
-    def connect(self, port: int, within_s: float = WAIT_S, address: str = PUBLIC) -> socket.socket:
+    def connect(
+        self, port: int, within_s: float = WAIT_S, address: str = PUBLIC, source: tuple[str, int] | None = None
+    ) -> socket.socket:
         with namespace(self.client):
             _wait_until_usable(CLIENT6 if ":" in address else CLIENT)
-            return socket.create_connection((address, port), within_s)
+            return socket.create_connection((address, port), within_s, source)
+
+    @contextmanager
+    def connection(
+        self, address: str = PUBLIC, port: int = 80, server_port: int = 8080, source: tuple[str, int] | None = None
+    ) -> Iterator[Ends]:
+        """Yield the client's and the node's socket of a new connection. The default ports are the service web's."""
+        with self.listen(server_port, address="::" if ":" in address else "0.0.0.0") as listening:
+            client, server = self.connect(port, address=address, source=source), listening.accept()[0]
+        server.settimeout(WAIT_S)
+        with client, server:
+            yield client, server
 
     def listen(self, port: int, within_s: float = WAIT_S, address: str = NODE) -> socket.socket:
         with namespace(self.node):
@@ -171,10 +186,10 @@ def wait_for_carrier(of: str, interface: str) -> None:
     eventually(lambda: " state UP " in run("ip", "-n", of, "link", "show", "dev", interface))
 
 
-def raw_socket(of: str) -> socket.socket:
+def raw_socket(of: str, ether_type: int = _ETH_P_ALL) -> socket.socket:
     """Return a socket that sends and receives whole frames on a host's eth0."""
     with namespace(of):
-        raw = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL))
+        raw = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ether_type))
         raw.bind(("eth0", 0))
     raw.settimeout(WAIT_S)
     return raw

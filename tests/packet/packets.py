@@ -236,6 +236,11 @@ def packet_of(frame: Packet) -> Packet:
     return frame[IP] if IP in frame and not frame.haslayer(IPv6) else frame[IPv6]
 
 
+def without_checksum(packet: Packet) -> Packet:
+    packet[UDP].chksum = 0
+    return packet
+
+
 def difference(got: bytes, expected: bytes) -> str:
     """Return a field-by-field diff of two frames, or an empty string if they are equal."""
     if got == expected:

@@ -5,12 +5,18 @@ import time
 from contextlib import suppress
 from ipaddress import ip_address
 
+from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.encoding.packets import ACK, PROTOCOL_TCP, SYN, TCP, frame, segment
+from tests.packet.balancer import wipe
+from tests.packet.live import receive
 from tests.packet.network import CLIENT, CLIENT6, Network, namespace, run
-from tests.packet.oracle.proxy import NUMBERS, Segment
+from tests.packet.oracle.parse import RST
+from tests.packet.oracle.proxy import NUMBERS, Segment, header
+from tests.packet.sockets import expect_reset, reset_at_close
 from tests.support.timeouts import WAIT_S
 
 PORTS = range(20_000, 21_000)
+FIRST = 1_000_000
 _ALL_PROTOCOLS = socket.htons(3)
 
 
@@ -69,3 +75,45 @@ class RawClient:
         self._discard_received()
         self.send(SYN, first - 1)
         return self.receive(SYN | ACK).seq + 1
+
+
+def replays_cookie(
+    client: RawClient,
+    listening: socket.socket,
+    ending: str,
+    form: str,
+    cookie: int | None = None,
+    unguarded: BpfDataplane | None = None,
+) -> bool:
+    """Open an honest connection, end it at the server, and replay a cookie. Return whether the server is misled.
+
+    The data plane `unguarded` forgets its cookies before the replay.
+    """
+    right = header(*client.ends)
+    wrong = header((ip_address("192.0.2.7" if len(right) == 28 else "2001:db8::7").packed, 7), client.ends[1])
+    ack = client.begin(FIRST)
+    client.send(ACK, FIRST, ack)
+    listening.settimeout(WAIT_S)
+    with listening.accept()[0] as server:
+        assert receive(server, len(right)) == right
+        client.receive(ACK)
+        if unguarded:
+            wipe(unguarded._program.maps, "cookie_filter")
+        if ending == "client resets":
+            client.send(RST, FIRST)
+            expect_reset(server)
+        reset_at_close(server)
+    start, ack = FIRST - len(right), cookie or ack
+    if form == "at once":
+        client.send(ACK, start, ack, wrong)
+    elif form == "byte":
+        client.send(ACK, start, ack, wrong[:1])
+        client.send(ACK, start + 1, ack, wrong[1:])
+    else:
+        client.send(ACK, start, ack)
+        client.send(ACK, start - 9, ack, b"old bytes" + wrong)
+    listening.settimeout(WAIT_S if unguarded else 0.1)
+    with suppress(TimeoutError), listening.accept()[0] as server:
+        server.settimeout(1)
+        return receive(server, len(wrong)) == wrong
+    return False

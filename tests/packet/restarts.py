@@ -3,10 +3,12 @@
 import asyncio
 import os
 import signal
-import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.manager import DataplaneManager
@@ -15,8 +17,9 @@ from gale.dataplane.replacing.takeover import HotRestart
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import DataplaneError
 from gale.linux.bpf.syscall import map_info
-from tests.packet.live import DNS, DNS_ON_NODES, SIDES, WEB, WEB_ON_NODES, started
-from tests.packet.network import PUBLIC, Network
+from tests.packet.live import DNS, DNS_ON_NODES, SIDES, WEB_ON_NODES, started
+from tests.packet.network import PUBLIC, UNIT_RIGHTS, Ends, Network, run
+from tests.packet.two_balancers import assert_alive
 from tests.support.timeouts import WAIT_S
 
 
@@ -31,17 +34,12 @@ class OpenConnections:
         port: int = WEB_ON_NODES,
         udp: bool = True,
     ) -> None:
-        self._pairs: list[tuple[socket.socket, socket.socket]] = []
-        self._datagrams: list[tuple[socket.socket, socket.socket]] = []
+        self._pairs: list[Ends] = []
+        self._datagrams: list[Ends] = []
         for service in services:
-            node, _ = SIDES[service]
-            with net.listen(port, address=node) as listening:
-                client = stack.enter_context(net.connect(WEB, address=service))
-                there = stack.enter_context(listening.accept()[0])
-            there.settimeout(WAIT_S)
-            self._pairs.append((client, there))
+            self._pairs.append(stack.enter_context(net.connection(service, server_port=port)))
             if udp:
-                node_end = stack.enter_context(net.datagrams(net.node, node, DNS_ON_NODES))
+                node_end = stack.enter_context(net.datagrams(net.node, SIDES[service][0], DNS_ON_NODES))
                 end = stack.enter_context(net.datagrams(net.client, "::" if ":" in service else "0.0.0.0"))
                 end.connect((service, DNS))
                 self._datagrams.append((end, node_end))
@@ -49,10 +47,8 @@ class OpenConnections:
 
     def assert_alive(self) -> None:
         """Send a message in both directions on every connection, and fail if one does not arrive."""
-        for one, other in self._pairs:
-            for sender, receiver in ((one, other), (other, one)):
-                sender.sendall(b"hello")
-                assert receiver.recv(100) == b"hello"
+        for ends in self._pairs:
+            assert_alive(*ends)
         for client, node in self._datagrams:
             client.send(b"question")
             question, peer = node.recvfrom(100)
@@ -136,3 +132,45 @@ def killed_at(start: HotRestart, steps: int) -> None:
         finally:
             os._exit(1)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGKILL
+
+
+_START = """
+import os, sys
+from tests.packet.live import SETTINGS4, started
+from tests.packet.network import Network
+dataplane = started(Network(*sys.argv[1:]), SETTINGS4)
+print({result}, flush=True)
+os._exit(0)
+"""
+
+
+def start_from(folder: Path, net: Network, result: str = "None") -> bytes:
+    """Start the version in this folder in another process, which leaves its programs. Return a value that it prints."""
+    command = [sys.executable, "-c", _START.format(result=result), net.client, net.balancer, net.node]
+    return subprocess.check_output(command, cwd=folder, env={"PYTHONPATH": str(folder)}).splitlines()[-1]
+
+
+_START_AND_REPAIR = """
+import sys
+from dataclasses import replace
+from tests.packet.live import SETTINGS4, add_node, reachable
+from tests.packet.network import eventually
+from gale.dataplane.dataplane import BpfDataplane
+dataplane = BpfDataplane(replace(SETTINGS4, hook=sys.argv[1]))
+add_node(dataplane)
+eventually(lambda: reachable(dataplane))
+dataplane.attach()
+repairs = dataplane.monitor.poll()
+while dataplane.monitor.order.is_moving:
+    repairs += dataplane.monitor.poll()
+print(*repairs, dataplane.hook_reason, sep="\\n")
+"""
+
+
+def start_with_unit_rights(hook: str) -> str:
+    """Start a data plane in a process without CAP_SYS_ADMIN. Return its repairs, and the reason for its hook."""
+    return run(*UNIT_RIGHTS, sys.executable, "-c", _START_AND_REPAIR, hook).strip()
+
+
+def detach_with_unit_rights() -> None:
+    run(*UNIT_RIGHTS, sys.executable, "-c", "from gale.dataplane.host.setup import detach; detach('public', 'private')")

@@ -2,33 +2,43 @@
 
 import select
 import socket
+import struct
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from tests.packet.live import SIDES, WEB, WEB_ON_NODES
-from tests.packet.network import PUBLIC, Network
-from tests.support.timeouts import WAIT_S, eventually
+from tests.packet.network import PUBLIC, Ends, Network
+from tests.support.timeouts import eventually
 
-Ends = tuple[socket.socket, socket.socket]
+TCP_REPAIR = 19
 
 
 @contextmanager
 def connections(net: Network, many: int = 1, service: str = PUBLIC) -> Iterator[list[Ends]]:
     """Open connections that both ends have seen established, and yield the client's and the node's socket of each."""
     with ExitStack() as stack:
-        listening = stack.enter_context(net.listen(WEB_ON_NODES, address=SIDES[service][0]))
-        pairs = []
-        for _ in range(many):
-            client = stack.enter_context(net.connect(WEB, address=service))
-            node = stack.enter_context(listening.accept()[0])
+        pairs = [stack.enter_context(net.connection(service)) for _ in range(many)]
+        for client, node in pairs:
             node.sendall(b"x")
             assert client.recv(1) == b"x"
-            client.settimeout(WAIT_S)
-            node.settimeout(WAIT_S)
-            pairs.append((client, node))
         yield pairs
+
+
+def reset_at_close(end: socket.socket) -> None:
+    end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+
+def vanish(*ends: socket.socket) -> None:
+    for end in ends:
+        end.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)  # In this mode, closing sends nothing.
+        end.close()
+
+
+def expect_reset(*ends: socket.socket) -> None:
+    for end in ends:
+        with pytest.raises(ConnectionResetError):
+            end.recv(1)
 
 
 async def assert_reset(*ends: socket.socket) -> None:
@@ -36,6 +46,4 @@ async def assert_reset(*ends: socket.socket) -> None:
     for end in ends:
         readable.register(end, select.POLLIN)
     await eventually(lambda: len(readable.poll(0)) == len(ends))
-    for end in ends:
-        with pytest.raises(ConnectionResetError):
-            end.recv(1)
+    expect_reset(*ends)

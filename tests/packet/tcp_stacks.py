@@ -2,7 +2,6 @@
 
 import random
 import socket
-import struct
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -11,10 +10,10 @@ from dataclasses import dataclass, fields
 
 from tests.packet.live import receive
 from tests.packet.network import Network, namespace, run
+from tests.packet.sockets import reset_at_close
 from tests.packet.spliced import firewall, sysctl
 
 DATA = random.Random(1).randbytes(100_000)
-RESET_AT_CLOSE = struct.pack("ii", 1, 0)
 
 
 @dataclass(frozen=True)
@@ -79,7 +78,7 @@ def upload_and_download(
 
     def finish(end: socket.socket, resets: bool) -> None:
         if resets:
-            end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_AT_CLOSE)
+            reset_at_close(end)
             return
         with suppress(ConnectionResetError):
             raise ConnectionAbortedError(f"{end.recv(1)!r} came instead of a reset")

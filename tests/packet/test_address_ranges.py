@@ -19,18 +19,18 @@ from gale.dataplane.replacing.state import Need
 from gale.dataplane.settings import Listener
 from tests.packet.live import WEB, WEB_ON_NODES
 from tests.packet.network import Network, eventually, namespace
+from tests.packet.sockets import expect_reset
 from tests.packet.two_balancers import (
     FIRST,
     FOR_EVER_MS,
     SOURCE,
     SOURCE6,
-    Pair,
+    Cluster,
     assert_alive,
     connections,
     mac_of,
     resolve_mac,
-    start,
-    switched,
+    running_pair,
 )
 from tests.support.loop_turns import run_job
 from tests.support.timeouts import WAIT_S
@@ -40,7 +40,6 @@ pytestmark = [pytest.mark.timeout(240), pytest.mark.thorough("waits")]
 FOUR = [f"198.51.100.{host}" for host in range(128, 228)]
 SIX = [str(ip_address("2001:db8:1::7:0") + host) for host in range(1_000)]
 POOL = FloatingAddress(source=(SOURCE, SOURCE6), ranges=("198.51.100.128/25", "2001:db8:1::7:0/112"))
-Both = tuple[Pair, BpfDataplane, BpfDataplane]
 
 
 def listeners(addresses: list[str]) -> tuple[Listener, ...]:
@@ -54,42 +53,35 @@ def serve(net: Network, dataplane: BpfDataplane, addresses: list[str]) -> None:
 
 
 @pytest.fixture
-def both(bpf: None) -> Iterator[Both]:
-    with switched() as pair:
-        first, second = start(pair, replace(FIRST, listeners=listeners([FOUR[0], SIX[0]]), floating=(POOL,)))
+def both(bpf: None) -> Iterator[Cluster]:
+    settings = replace(FIRST, listeners=listeners([FOUR[0], SIX[0]]), floating=(POOL,))
+    with running_pair(settings) as (pair, first, second):
         first.serve_address(0, FOR_EVER_MS)
         serve(pair.first, first, FOUR + SIX)
         serve(pair.second, second, FOUR + SIX)
         yield pair, first, second
-        first.close()
-        second.close()
 
 
-def test_an_address_is_answered_while_a_service_has_it_and_then_its_clients_are_reset(both: Both) -> None:
+def test_an_address_is_answered_while_a_service_has_it_and_then_its_clients_are_reset(both: Cluster) -> None:
     pair, first, _ = both
     net = pair.first
     for address in (FOUR[-1], SIX[-1]):
         assert resolve_mac(net, net.client, address, WAIT_S) == mac_of(net)
     assert net.ip(net.balancer, "-6", "maddress", "show", "dev", "public").count("ff02::1:ff07:") >= len(SIX)
     with ExitStack() as stack:
-        pairs = []
-        for address in (FOUR[0], FOUR[-1], SIX[-1]):
-            with ExitStack() as listening:
-                pairs.append([stack.enter_context(end.dup()) for end in connections(pair, listening, 1, address)[0]])
+        pairs = [connections(pair, stack, 1, address)[0] for address in (FOUR[0], FOUR[-1], SIX[-1])]
         serve(net, first, FOUR[:-1] + SIX[:-1])
         first.flows.follow(FlowRules())
         with namespace(net.balancer):
             asyncio.run(run_job(first.flows.ender.scans))
-        for client, _ in pairs[1:]:
-            with pytest.raises(ConnectionResetError):
-                client.recv(1)
+        expect_reset(*(client for client, _ in pairs[1:]))
         assert_alive(pairs[0][0], pairs[0][1])
     assert "ff02::1:ff07:3e7" not in net.ip(net.balancer, "-6", "maddress")
     for address in (FOUR[-1], SIX[-1]):
         assert not resolve_mac(net, net.client, address, 0.2)
 
 
-def test_flows_from_one_port_to_several_addresses_stay_apart_and_move(both: Both) -> None:
+def test_flows_from_one_port_to_several_addresses_stay_apart_and_move(both: Cluster) -> None:
     pair, first, second = both
     net, used, pairs = pair.first, FOUR[-3:] + SIX[-3:], []
     with ExitStack() as stack:

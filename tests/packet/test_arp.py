@@ -11,9 +11,8 @@ from gale.dataplane.host import arp
 from gale.dataplane.host.records import PinnedUndoLog
 from gale.dataplane.programs.pins import Pins
 from gale.linux.host.reconcile import HostState, reconcile
-from tests.packet.network import CLIENT, PUBLIC, Network, namespace
+from tests.packet.network import CLIENT, PUBLIC, Network, raw_socket
 from tests.packet.two_balancers import FLOATING, mac_of
-from tests.support.timeouts import WAIT_S
 
 CONF = Path("/proc/sys/net/ipv4/conf")
 MANAGEMENT = "203.0.113.99"
@@ -42,19 +41,17 @@ def answering(net: Network, address: str) -> set[str]:
     arrived.
     """
     answers, last = set[tuple[str, str]](), (MANAGEMENT, mac_of(net, "management"))
-    with namespace(net.client), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw_socket:
-        raw_socket.bind(("eth0", TYPE_ARP))
-        raw_socket.settimeout(WAIT_S)
-        own = raw_socket.getsockname()[4]
+    with raw_socket(net.client, TYPE_ARP) as wire:
+        own = wire.getsockname()[4]
         for target in map(socket.inet_aton, (address, MANAGEMENT)):
             request = ARP.pack(1, TYPE_IPV4, 6, 4, 1, own, socket.inet_aton(CLIENT), bytes(6), target)
-            raw_socket.send(ETHERNET.pack(BROADCAST, own, TYPE_ARP) + request)
+            wire.send(ETHERNET.pack(BROADCAST, own, TYPE_ARP) + request)
         with suppress(BlockingIOError):
             while True:
-                *_, mac, sender, _, _ = ARP.unpack_from(raw_socket.recv(100), ETHERNET.size)
+                *_, mac, sender, _, _ = ARP.unpack_from(wire.recv(100), ETHERNET.size)
                 answers.add((socket.inet_ntoa(sender), mac.hex(":")))
                 if last in answers:
-                    raw_socket.setblocking(False)
+                    wire.setblocking(False)
     return {mac for sender, mac in answers if sender == address}
 
 

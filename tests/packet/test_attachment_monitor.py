@@ -12,16 +12,14 @@ import pytest
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.host.setup import detach
 from gale.dataplane.programs.pins import Pins
-from gale.dataplane.programs.program import load_source
 from gale.errors import DataplaneError
 from gale.linux.netlink import attach
+from tests.packet.attached import attach_foreign_xdp
 from tests.packet.live import SETTINGS4, exchange, started
 from tests.packet.network import Network, namespace, one_arm, run
 from tests.support.foreign_programs import NO_TCX
 
 pytestmark = [pytest.mark.thorough("many networks"), pytest.mark.timeout(240)]
-
-FOREIGN = b"int other(struct xdp_md *ctx) { return XDP_PASS; }"
 
 
 @pytest.fixture
@@ -84,9 +82,8 @@ def test_running_out_of_file_descriptors_at_any_map_leaks_none(dataplane: BpfDat
 
 
 def test_a_foreign_program_in_its_place_is_reported_and_left_attached(net: Network, dataplane: BpfDataplane) -> None:
-    other = load_source(b"#include <uapi/linux/bpf.h>\n" + FOREIGN, [], {"other": "xdp"})
     run("ip", "link", "set", "public", "xdp", "off")
-    attach.attach_xdp("public", other.fds["other"], "other")
+    attach_foreign_xdp("public", "other")
     for _ in range(2):
         with pytest.raises(DataplaneError, match="another XDP program is attached, 'other': detach it first"):
             dataplane.monitor.poll()

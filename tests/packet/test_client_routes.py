@@ -1,6 +1,5 @@
 """Test where l4 replies are sent: along the kernel's routes if they are known, or else to the client's last hop."""
 
-import socket
 import struct
 import time
 from collections.abc import Iterator
@@ -21,7 +20,6 @@ from tests.packet.live import SETTINGS4, reachable, send_both_directions, starte
 from tests.packet.network import CLIENT as CLIENT_HOST
 from tests.packet.network import PUBLIC, Network, eventually, namespace
 from tests.packet.packets import CLIENT, PUBLIC_MAC, ROUTER_MAC, FrameBuilder
-from tests.support.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("many networks")
 
@@ -153,18 +151,16 @@ def test_a_download_continues_when_the_next_hop_changes_its_mac_address(net: Net
     """
     net.ip(net.client, "address", "add", "203.0.113.7/32", "dev", "lo")
     net.ip(net.balancer, "route", "add", "203.0.113.0/24", "via", CLIENT_HOST)
-    with closing(started(net)) as dataplane, net.listen(8080) as listening:
-        with namespace(net.client):
-            Path("/proc/sys/net/ipv4/conf/eth0/arp_notify").write_text("1")  # It announces a new MAC address.
-            client_end = socket.create_connection((PUBLIC, 80), WAIT_S, source_address=(source, 0))
-        with client_end, listening.accept()[0] as node:
-            assert send_both_directions(client_end, node, b"abc") == (b"abc", b"abc")
-            net.ip(net.client, "link", "set", "eth0", "address", THIRD)
-            eventually(lambda: THIRD in net.ip(net.balancer, "neigh", "show", "to", CLIENT_HOST))
-            time.sleep(0 if source == CLIENT_HOST else 0.2)
-            reachable(dataplane)
-            node.sendall(b"late")
-            assert client_end.recv(9) == b"late"
+    with namespace(net.client):
+        Path("/proc/sys/net/ipv4/conf/eth0/arp_notify").write_text("1")  # It announces a new MAC address.
+    with closing(started(net)) as dataplane, net.connection(source=(source, 0)) as (client_end, node):
+        assert send_both_directions(client_end, node, b"abc") == (b"abc", b"abc")
+        net.ip(net.client, "link", "set", "eth0", "address", THIRD)
+        eventually(lambda: THIRD in net.ip(net.balancer, "neigh", "show", "to", CLIENT_HOST))
+        time.sleep(0 if source == CLIENT_HOST else 0.2)
+        reachable(dataplane)
+        node.sendall(b"late")
+        assert client_end.recv(9) == b"late"
 
 
 def test_each_service_address_follows_its_own_routing_table(net: Network) -> None:
@@ -179,5 +175,5 @@ def test_each_service_address_follows_its_own_routing_table(net: Network) -> Non
         net.ip(net.balancer, *command.split())
     lower = replace(SETTINGS4.listeners[0], address="1.0.0.1")
     dataplane = started(net, replace(SETTINGS4, listeners=(lower, *SETTINGS4.listeners)))
-    with closing(dataplane), net.listen(8080), namespace(net.client):
-        socket.create_connection((PUBLIC, 80), WAIT_S, source_address=("203.0.113.7", 0)).close()
+    with closing(dataplane), net.listen(8080):
+        net.connect(80, source=("203.0.113.7", 0)).close()

@@ -21,8 +21,9 @@ from gale.linux.bpf import jiffies
 from gale.linux.bpf.test_run import run_program
 from gale.linux.netlink import attach
 from gale.types import PacketFilter
+from tests.packet.cases import every_tcp
 from tests.packet.floating import FLOATING, TCP4, SyncingBalancer
-from tests.packet.mirror_rig import HOLDER, MEMBERS, STANDBY, Rig, both_versions, connected, synack
+from tests.packet.mirror_rig import HOLDER, MEMBERS, STANDBY, Rig, connected, synack
 from tests.packet.network import namespace
 from tests.packet.packets import PUBLIC_MAC, SPORT, FrameBuilder
 from tests.support.timeouts import WAIT_S
@@ -64,7 +65,7 @@ def answer_syn(rig: Rig, builder: FrameBuilder, port: int = SPORT) -> TCP:
     return Ether(sent.packet)[TCP]
 
 
-@both_versions
+@every_tcp
 def test_a_capture_has_the_cookie_without_its_mark(rig: Rig, builder: FrameBuilder) -> None:
     programs = [Tapped(rig.holder.program, lambda: rig.holder.maps.directory)]
 
@@ -78,7 +79,7 @@ def test_a_capture_has_the_cookie_without_its_mark(rig: Rig, builder: FrameBuild
     asyncio.run(run())
 
 
-@both_versions
+@every_tcp
 def test_only_the_holder_prompts_the_client_and_only_a_few_times(
     rig: Rig, builder: FrameBuilder, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,12 +1,10 @@
 """Test that a client cannot replay a real kernel's SYN cookies to start a connection with its own PROXY header."""
 
 import socket
-import struct
 import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from ipaddress import ip_address
 from itertools import product
 from pathlib import Path
 
@@ -17,13 +15,12 @@ from gale.dataplane.settings import ListenerOption
 from tests.packet.balancer import with_listeners
 from tests.packet.live import SETTINGS, WEB, WEB_ON_NODES, receive, started
 from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually, namespace, run
-from tests.packet.oracle.parse import ACK, RST
+from tests.packet.oracle.parse import ACK
 from tests.packet.oracle.proxy import header
-from tests.packet.raw_client import PORTS, RawClient, hide_ports_from_kernel
+from tests.packet.raw_client import FIRST, PORTS, RawClient, hide_ports_from_kernel, replays_cookie
 from tests.support.timeouts import WAIT_S
 
 PROXIED = with_listeners(SETTINGS, "web", options=ListenerOption.PROXY_PROTOCOL)
-FIRST = 1_000_000
 LOSE_RESETS = "table inet lose { chain out { type filter hook output priority 0; tcp flags & rst == rst drop; }; }"
 SERVICES, ENDINGS, FORMS = (PUBLIC, PUBLIC6), ("client resets", "server resets"), ("at once", "after an ACK", "byte")
 
@@ -39,39 +36,6 @@ class Site:
 
     def client(self, service: str) -> RawClient:
         return RawClient(self.net, service, WEB, next(self.ports))
-
-    def attack(self, client: RawClient, ending: str, form: str, cookie: int | None = None, guard: bool = True) -> bool:
-        """Open an honest connection, end it at the server, and replay a cookie. Return whether the server is misled."""
-        right = header(*client.ends)
-        wrong = header((ip_address("192.0.2.7" if len(right) == 28 else "2001:db8::7").packed, 7), client.ends[1])
-        ack = client.begin(FIRST)
-        client.send(ACK, FIRST, ack)
-        self.listening.settimeout(WAIT_S)
-        with self.listening.accept()[0] as server:
-            assert receive(server, len(right)) == right
-            client.receive(ACK)
-            if not guard:
-                table = self.dataplane._program.maps["cookie_filter"].mmap()
-                table[:] = bytes(len(table))
-            if ending == "client resets":
-                client.send(RST, FIRST)
-                with pytest.raises(ConnectionResetError):
-                    server.recv(1)
-            server.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        start, ack = FIRST - len(right), cookie or ack
-        if form == "at once":
-            client.send(ACK, start, ack, wrong)
-        elif form == "byte":
-            client.send(ACK, start, ack, wrong[:1])
-            client.send(ACK, start + 1, ack, wrong[1:])
-        else:
-            client.send(ACK, start, ack)
-            client.send(ACK, start - 9, ack, b"old bytes" + wrong)
-        self.listening.settimeout(0.1 if guard else WAIT_S)
-        with suppress(TimeoutError), self.listening.accept()[0] as server:
-            server.settimeout(1)
-            return receive(server, len(wrong)) == wrong
-        return False
 
 
 @pytest.fixture(scope="module")
@@ -90,13 +54,13 @@ def site(shared_net: Network) -> Iterator[Site]:
 def test_the_attack_works_when_gale_has_forgotten_the_cookie(site: Site, form: str) -> None:
     """This shows that the other tests would notice a missing guard."""
     with closing(site.client(PUBLIC)) as client:
-        assert site.attack(client, "server resets", form, guard=False)
+        assert replays_cookie(client, site.listening, "server resets", form, unguarded=site.dataplane)
 
 
 @pytest.mark.parametrize(("service", "ending", "form"), list(product(SERVICES, ENDINGS, FORMS)))
 def test_the_cookie_of_the_same_connection_is_useless(site: Site, service: str, ending: str, form: str) -> None:
     with closing(site.client(service)) as client:
-        assert not site.attack(client, ending, form)
+        assert not replays_cookie(client, site.listening, ending, form)
 
 
 @pytest.mark.release("the kernel changes its cookies once a minute")
@@ -110,9 +74,11 @@ def test_the_cookie_of_the_minute_before_is_useless(site: Site) -> None:
     misled = []
     for (client, ending, form), cookie in zip(cases, cookies, strict=True):
         with closing(client):
-            misled.append(site.attack(client, ending, form, cookie))
+            misled.append(replays_cookie(client, site.listening, ending, form, cookie))
     with closing(control):
-        assert site.attack(control, "server resets", "at once", control_cookie, guard=False)
+        assert replays_cookie(
+            control, site.listening, "server resets", "at once", control_cookie, unguarded=site.dataplane
+        )
     assert not any(misled)
 
 

@@ -39,6 +39,12 @@ TAGS = {
 }
 
 
+@pytest.fixture(scope="module")
+def node(bpf: None) -> Node:
+    """Load the node's programs once. They need no reset, because their only state is their counters."""
+    return Node((BALANCER, BALANCER6), (NODE, NODE6), {VIP: SEGMENT, VIP6: SEGMENT6, ANY_SEGMENT: 0})
+
+
 def tunnelled(outer: int, inner: int, start: Packet = ETHER, **fields: Any) -> Packet:
     """Return a tunnel packet with these outer and inner IP versions. `fields` change the outer header."""
     header = TUNNELS[outer].copy()

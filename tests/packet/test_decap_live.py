@@ -2,7 +2,6 @@
 
 import socket
 import struct
-from collections.abc import Iterator
 from ipaddress import ip_address
 from time import monotonic
 
@@ -11,11 +10,8 @@ from scapy.layers.inet import IP, TCP
 from scapy.layers.inet6 import IPv6
 from scapy.packet import Packet
 
-from gale.dataplane.programs.program import load_source
-from gale.linux.bpf.compiler import source
-from gale.linux.netlink.attach import attach_filter, attach_xdp
-from tests.packet.decap_live import PORT, SEGMENT, VIP, VIP6, fill
-from tests.packet.network import NODE, NODE6, Network, namespace, network
+from tests.packet.decap_live import PORT, SEGMENT, VIP, VIP6, prepare_node
+from tests.packet.network import NODE, NODE6, Network
 from tests.packet.oracle import ones_complement_sum
 from tests.support.timeouts import WAIT_S
 
@@ -26,18 +22,12 @@ SYN_ACK = 0x12
 
 
 @pytest.fixture(scope="module")
-def net(bpf: None) -> Iterator[Network]:
+def net(shared_net: Network) -> Network:
     """Provide a node that has VIP and the programs. The load balancer's namespace acts as its client."""
-    program = load_source(source("node/decap.c"), [], {"gale_decap": "xdp", "gale_clamp": "tc"})
-    fill(program)
-    with network() as net:
-        for address, through in ((VIP, NODE), (VIP6, NODE6)):
-            net.ip(net.node, "address", "add", address, "dev", "lo")
-            net.ip(net.balancer, "route", "add", address, "via", through)
-        with namespace(net.node):
-            attach_xdp("eth0", program.fds["gale_decap"], "gale_decap")
-            attach_filter("eth0", program.fds["gale_clamp"], "gale_clamp", "egress")
-        yield net
+    prepare_node(shared_net, "eth0")
+    for address, through in ((VIP, NODE), (VIP6, NODE6)):
+        shared_net.ip(shared_net.balancer, "route", "add", address, "via", through)
+    return shared_net
 
 
 @pytest.mark.parametrize("offload", ["on", "off"])

@@ -11,15 +11,14 @@ from gale.core.forwarding.plan import SetNode
 from gale.dataplane.dataplane import BpfDataplane
 from gale.types import FlowChoice
 from tests.packet.live import add_node, remove_node
-from tests.packet.network import NODE, PUBLIC, PUBLIC6, Network, run
+from tests.packet.network import NODE, PUBLIC, PUBLIC6, Network
 from tests.packet.sockets import assert_reset, connections
+from tests.packet.spliced import firewall
 from tests.packet.two_balancers import assert_alive
 from tests.support.loop_turns import run_job
 from tests.support.timeouts import eventually
 
 pytestmark = pytest.mark.thorough("a network of its own")
-
-FIREWALL = "table inet t { chain in { type filter hook input priority 0; meta l4proto tcp ct state invalid drop; }; }"
 
 
 @pytest.fixture
@@ -69,8 +68,7 @@ async def test_resets_pass_stateful_firewalls_on_all_three_machines(
 ) -> None:
     with ExitStack() as stack:
         for machine in (net.client, net.balancer, net.node):
-            run("ip", "netns", "exec", machine, "nft", FIREWALL)
-            stack.callback(run, "ip", "netns", "exec", machine, "nft", "delete table inet t")
+            stack.enter_context(firewall(machine, "meta l4proto tcp ct state invalid drop"))
         pairs = stack.enter_context(connections(net, 100, service))
         assert await dataplane.flows.kill(FlowChoice()) == len(pairs)
         await assert_reset(*(end for pair in pairs for end in pair))

@@ -3,7 +3,7 @@
 import asyncio
 import socket
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -12,7 +12,7 @@ import pytest
 from scapy.layers.l2 import ARP, Ether
 
 from gale.dataplane.dataplane import BpfDataplane
-from gale.dataplane.encoding.packets import announcements
+from gale.dataplane.encoding.packets import TYPE_ARP, announcements
 from gale.dataplane.flows import inherited
 from gale.dataplane.flows.table import state_of, table_slices
 from gale.dataplane.settings import DataplaneSettings
@@ -21,10 +21,11 @@ from gale.linux.netlink import dumps
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage
 from tests.packet.balancer import mac
-from tests.packet.live import WEB, WEB_ON_NODES, loaded, started, verdicts_since
-from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm, run
+from tests.packet.live import WEB, loaded, started, verdicts_since
+from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm, raw_socket
 from tests.packet.restarts import start_of
-from tests.packet.sockets import assert_reset
+from tests.packet.sockets import assert_reset, vanish
+from tests.packet.spliced import firewall
 from tests.packet.two_balancers import (
     FIRST,
     FLOATING,
@@ -32,22 +33,22 @@ from tests.packet.two_balancers import (
     FOR_EVER_MS,
     SOURCE,
     SOURCE6,
+    Cluster,
     Pair,
     assert_alive,
     connections,
+    give_to_first,
     in_ms,
     mac_of,
     mirror_between,
     moves,
     resolve_mac,
+    running_pair,
     settled,
-    start,
     switched,
 )
 from tests.support import timeouts
 from tests.support.timeouts import WAIT_S, is_readable
-
-TCP_REPAIR = 19
 
 pytestmark = [pytest.mark.timeout(240), pytest.mark.thorough("waits")]
 
@@ -58,36 +59,26 @@ both_versions = pytest.mark.parametrize("address", [FLOATING, FLOATING6])
 
 
 @pytest.fixture(scope="module")
-def pair(bpf: None) -> Iterator[Pair]:
-    with switched() as pair:
-        yield pair
-
-
-@pytest.fixture(scope="module")
-def both(pair: Pair) -> Iterator[tuple[BpfDataplane, BpfDataplane]]:
-    dataplanes = start(pair)
-    yield dataplanes
-    for balancer in dataplanes:
-        balancer.close()
+def cluster(bpf: None) -> Iterator[Cluster]:
+    with running_pair() as cluster:
+        yield cluster
 
 
 @pytest.fixture
-def first(both: tuple[BpfDataplane, BpfDataplane], pair: Pair) -> BpfDataplane:
+def pair(cluster: Cluster) -> Pair:
+    return cluster[0]
+
+
+@pytest.fixture
+def first(cluster: Cluster) -> BpfDataplane:
     """Provide the address's holder. Both flow tables are empty, so that every flow gets its client's port."""
-    for balancer in both:
-        for name in ("flows", "returns"):
-            with balancer._program.maps[name].mmap() as table:
-                table[:] = bytes(len(table))
-    mirror_between(*both, is_on=False)
-    both[1].serve_address(0, 0)
-    both[0].serve_address(0, FOR_EVER_MS)
-    settled(pair, pair.first)
-    return both[0]
+    give_to_first(*cluster)
+    return cluster[1]
 
 
 @pytest.fixture
-def second(both: tuple[BpfDataplane, BpfDataplane]) -> BpfDataplane:
-    return both[1]
+def second(cluster: Cluster) -> BpfDataplane:
+    return cluster[2]
 
 
 def neighbour_of(pair: Pair, address: str) -> tuple[str, str]:
@@ -115,20 +106,16 @@ def test_arp_replies_end_with_the_lease_while_gale_lb_is_stalled(pair: Pair, fir
         Ether(src="02:00:00:00:09:09", dst="ff:ff:ff:ff:ff:ff")
         / ARP(hwsrc="02:00:00:00:09:09", psrc=CLIENT, pdst=FLOATING)
     )
-    with (
-        namespace(pair.first.client),
-        socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0806)) as raw_socket,
-    ):
-        raw_socket.bind(("eth0", 0))
-        raw_socket.settimeout(0.05)
+    with raw_socket(pair.first.client, TYPE_ARP) as wire:
+        wire.settimeout(0.05)
         until_ms = in_ms(2_000)
         first.serve_address(0, until_ms)  # The lease is never renewed.
         answered, last_asked_ms = 0, 0
         while in_ms(0) < until_ms + 300:
             asked_ms = in_ms(0)
-            raw_socket.send(request)
+            wire.send(request)
             try:
-                while Ether(raw_socket.recv(100))[ARP].op != 2:
+                while Ether(wire.recv(100))[ARP].op != 2:
                     pass
             except TimeoutError:
                 continue
@@ -247,15 +234,6 @@ async def test_the_new_holder_finds_out_which_silent_connections_are_open(
         await timeouts.eventually(lambda: states(second)[ports[-1]] == "ended", pause_s=0.3)
 
 
-@contextmanager
-def firewall(name: str, rules: str) -> Iterator[None]:
-    run("ip", "netns", "exec", name, "nft", f"table inet wall {{ chain wall {{ {rules}; }}; }}")
-    try:
-        yield
-    finally:
-        run("ip", "netns", "exec", name, "nft", "delete table inet wall")
-
-
 def listening_client(pair: Pair, stack: ExitStack, address: str, *balancers: BpfDataplane) -> tuple[socket.socket, ...]:
     """Return the ends of a connection that has got far beyond the numbers with which it was replicated."""
     ((client, node),) = connections(pair, stack, 1, address)
@@ -272,7 +250,7 @@ def listening_client(pair: Pair, stack: ExitStack, address: str, *balancers: Bpf
 def test_the_kernel_gets_the_numbers_of_a_listening_client_through_its_strict_firewall(
     pair: Pair, first: BpfDataplane, second: BpfDataplane, address: str
 ) -> None:
-    rules = "type filter hook input priority 0; meta l4proto tcp ct state invalid drop"
+    rules = "meta l4proto tcp ct state invalid drop"
     with firewall(pair.first.client, rules), ExitStack() as stack:
         client, node = listening_client(pair, stack, address, first, second)
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)  # This sends any delayed ACK now.
@@ -290,11 +268,11 @@ async def test_the_first_round_of_probes_opens_a_stateful_firewall_for_a_listeni
 ) -> None:
     """The firewall has not seen the connection, and lets the node's segments pass only as replies."""
     monkeypatch.setattr(inherited, "FIRST_PAUSE_S", 1_000.0)
-    rules = "type filter hook output priority 0; meta l4proto tcp ct state != established drop"
+    rules = "meta l4proto tcp ct state != established drop"
     with ExitStack() as stack, namespace(pair.second.balancer):
         client, node = listening_client(pair, stack, FLOATING, first, second)
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
-        stack.enter_context(firewall(pair.first.node, rules))
+        stack.enter_context(firewall(pair.first.node, rules, "output"))
         node.sendall(b"news")
         assert not is_readable(client, 0.05)
         first.serve_address(0, 0)
@@ -315,9 +293,7 @@ async def test_a_flow_whose_ends_have_answered_is_probed_again_after_time_wait(
         first.serve_address(0, 0)
         second.serve_address(0, FOR_EVER_MS)
         await timeouts.eventually(lambda: set(states(second).values()) == {"established"})
-        for end in ends:
-            end.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)  # In this mode, closing sends nothing.
-            end.close()
+        vanish(*ends)
         await timeouts.eventually(lambda: set(states(second).values()) == {"ended"})
 
 
@@ -349,11 +325,7 @@ def far(request: pytest.FixtureRequest, pair: Pair) -> Far:
 
 
 def from_far(pair: Pair, stack: ExitStack, far: Far) -> tuple[socket.socket, socket.socket]:
-    with pair.first.listen(WEB_ON_NODES, address="::" if ":" in far.client else "0.0.0.0") as listening:
-        with namespace(pair.first.client):
-            client = stack.enter_context(socket.create_connection((far.service, WEB), WAIT_S, (far.client, 0)))
-        node = stack.enter_context(listening.accept()[0])
-    node.settimeout(WAIT_S)
+    client, node = stack.enter_context(pair.first.connection(far.service, source=(far.client, 0)))
     assert_alive(client, node)
     return client, node
 
@@ -419,12 +391,10 @@ async def while_held(holder: BpfDataplane, condition: Callable[[], object]) -> N
 def test_an_address_is_defended(pair: Pair, first: BpfDataplane, address: str) -> None:
     rival, (machine, interface) = "02:00:00:00:06:66", neighbour_of(pair, address)
     defence = announcements(mac(mac_of(pair.first, interface)), address)[0]
-    with namespace(machine), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw_socket:
-        raw_socket.bind(("eth0", int.from_bytes(defence[12:14])))
-        raw_socket.settimeout(WAIT_S)
-        raw_socket.send(announcements(mac(rival), address)[-1])
+    with raw_socket(machine, int.from_bytes(defence[12:14])) as wire:
+        wire.send(announcements(mac(rival), address)[-1])
         asyncio.run(while_held(first, lambda: first.floating.conflicts.get(address) == rival))
-        while raw_socket.recv(200) != defence:
+        while wire.recv(200) != defence:
             pass
 
 

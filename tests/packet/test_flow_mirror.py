@@ -18,9 +18,10 @@ from gale.dataplane.settings import ListenerOption
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.test_run import run_program
 from tests.packet.balancer import clear_globals
+from tests.packet.cases import every_tcp
 from tests.packet.dsr import on_one_cpu
 from tests.packet.floating import FLOATING, OTHERS, SOURCE, TCP4, SyncingBalancer, adopt, source_of
-from tests.packet.mirror_rig import HOLDER, MEMBERS, STANDBY, THIRD, Rig, both_versions, connected, synack
+from tests.packet.mirror_rig import HOLDER, MEMBERS, STANDBY, THIRD, Rig, connected, synack
 from tests.packet.network import namespace
 from tests.packet.packets import NODE_B, SECOND_VIP, SPORT, FrameBuilder
 
@@ -54,7 +55,7 @@ def flags(balancer: SyncingBalancer) -> list[set[str]]:
     return [set(flow.flags & {"established", "ended"}) for flow in balancer.returns.entries()]
 
 
-@both_versions
+@every_tcp
 def test_a_flow_continues_at_the_standby(rig: Rig, builder: FrameBuilder) -> None:
     (message,) = rig.accept(builder)
     datagram = Ether(message)
@@ -74,7 +75,7 @@ def test_a_flow_continues_at_the_standby(rig: Rig, builder: FrameBuilder) -> Non
     assert not rig.receiving.has_received(HOLDER, range(2, 9))
 
 
-@both_versions
+@every_tcp
 def test_only_progress_of_the_node_establishes_a_copy(rig: Rig, builder: FrameBuilder) -> None:
     """A node answers a probe even while it still waits for the end of the handshake."""
     rig.deliver(*rig.accept(builder))

@@ -26,7 +26,7 @@ from gale.types import Flow, FlowChoice
 from tests.packet.balancer import Table
 from tests.packet.live import DNS, SETTINGS, WEB, datagrams, remove_node
 from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually
-from tests.packet.sockets import connections
+from tests.packet.sockets import connections, expect_reset
 from tests.support.loop_turns import end_slices_at_once, turns
 from tests.support.timeouts import WAIT_S
 
@@ -103,9 +103,7 @@ def test_both_ends_of_a_flow_that_is_killed_notice_and_no_others(
     """They notice although they only wait and send nothing."""
     with connections(net, 2, service) as ((client, node), (other, other_node)):
         assert asyncio.run(dataplane.flows.kill(FlowChoice(port=client.getsockname()[1]))) == 1
-        for end in (client, node):
-            with pytest.raises(ConnectionResetError):
-                end.recv(1)
+        expect_reset(client, node)
         assert [flow.client_port for flow in listed(dataplane)] == [other.getsockname()[1]]
         other.sendall(b"y")
         assert other_node.recv(1) == b"y"

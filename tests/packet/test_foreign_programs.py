@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import socket
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -25,8 +24,15 @@ from gale.linux.bpf import tcx
 from gale.linux.netlink.tc_hook import TcHook
 from tests.packet import needs
 from tests.packet.live import SETTINGS4, exchange, started
-from tests.packet.network import PRIVATE, PUBLIC, UNIT_RIGHTS, Network, run
-from tests.packet.restarts import OpenConnections, assert_new_connections_work, continuous_traffic, restarted
+from tests.packet.network import PRIVATE, PUBLIC, Network, run
+from tests.packet.restarts import (
+    OpenConnections,
+    assert_new_connections_work,
+    continuous_traffic,
+    detach_with_unit_rights,
+    restarted,
+    start_with_unit_rights,
+)
 from tests.support.foreign_programs import ACCEPT, NAME, PASS_ON, ForeignProgram, hide_tcx
 from tests.support.waiting import until
 
@@ -259,41 +265,21 @@ def test_two_load_balancers_share_lo_without_overtaking_each_other(net: Network)
                 socket.create_connection((PUBLIC, 80), 5).close()
 
 
-START_WITHOUT_SYS_ADMIN = """
-import sys
-from dataclasses import replace
-from tests.packet.live import SETTINGS4, add_node, reachable
-from tests.packet.network import eventually
-from gale.dataplane.dataplane import BpfDataplane
-dataplane = BpfDataplane(replace(SETTINGS4, hook="tc"))
-add_node(dataplane)
-eventually(lambda: reachable(dataplane))
-dataplane.attach()
-repairs = dataplane.monitor.poll()
-while dataplane.monitor.order.is_moving:
-    repairs += dataplane.monitor.poll()
-print(*repairs, sep="\\n")
-"""
-
-
 @pytest.mark.release
 @needs.TCX
 def test_the_units_capabilities_are_enough_for_what_happens_while_gale_lb_is_stopped(net: Network) -> None:
-    def start() -> str:
-        return run(*UNIT_RIGHTS, sys.executable, "-c", START_WITHOUT_SYS_ADMIN)
-
     Pins("public").create()
-    start()
+    start_with_unit_rights("tc")
     before = [order(interface) for interface in INTERFACES]
     run("tc", "qdisc", "del", "dev", "private", "clsact")  # The programs stay in TCX, but lose their labels.
     with ForeignProgram(ACCEPT) as other:
         other.link(*INTERFACES, first=True)
-        assert f"public: the TCX program with ID {other.id} ran before the filter gale_public_tc" in start()
+        repairs = start_with_unit_rights("tc")
+        assert f"public: the TCX program with ID {other.id} ran before the filter gale_public_tc" in repairs
         assert [order(interface) for interface in INTERFACES] == [[*own, "tcx"] for own in before]
         assert_new_connections_work(net)
     run("tc", "qdisc", "del", "dev", "public", "clsact")
-    removal = "from gale.dataplane.host.setup import detach; detach('public', 'private')"
-    run(*UNIT_RIGHTS, sys.executable, "-c", removal)
+    detach_with_unit_rights()
     assert not any(map(in_tcx, INTERFACES))
 
 

@@ -15,7 +15,7 @@ from gale.dataplane.encoding.address import plain
 from gale.dataplane.floating.subnets import read_subnets
 from gale.dataplane.settings import Listener
 from tests.packet.live import WEB, WEB_ON_NODES, started
-from tests.packet.network import Network, eventually, namespace, namespaces
+from tests.packet.network import Ends, Network, eventually, namespace, namespaces
 from tests.packet.two_balancers import (
     FIRST,
     FLOATING,
@@ -55,14 +55,8 @@ class Office:
 
     def connect(
         self, stack: ExitStack, address: str, server: str, ports: tuple[int, int] = (WEB, WEB_ON_NODES)
-    ) -> tuple[socket.socket, socket.socket]:
-        with replace(self.pair.first, node=server).listen(
-            ports[1], address="::" if ":" in address else "0.0.0.0"
-        ) as listening:
-            with namespace(self.client):
-                client = stack.enter_context(socket.create_connection((address, ports[0]), WAIT_S))
-            accepted = stack.enter_context(listening.accept()[0])
-        accepted.settimeout(WAIT_S)
+    ) -> Ends:
+        client, accepted = stack.enter_context(Network(self.client, "", server).connection(address, *ports))
         assert_alive(client, accepted)
         return client, accepted
 

@@ -9,8 +9,8 @@ import pytest
 
 from gale.dataplane.host.setup import detach
 from gale.linux.netlink import attach
-from tests.packet.live import SETTINGS, datagrams, exchange, started
-from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, PUBLIC, PUBLIC6, Network
+from tests.packet.live import SETTINGS, assert_forwards, started
+from tests.packet.network import NODE, NODE6, PRIVATE, PRIVATE6, Network
 
 pytestmark = pytest.mark.thorough("many networks")
 SIZE = 1 << 20
@@ -58,10 +58,7 @@ def made(net: Network, kind: Callable[[Network], str]) -> str:
 def test_requests_and_datagrams(net: Network, kind: Callable[[Network], str]) -> None:
     private = made(net, kind)
     dataplane = started(net, replace(SETTINGS, private_interface=private))
-    data = os.urandom(SIZE)
-    for service, seen in ((PUBLIC, PRIVATE), (PUBLIC6, PRIVATE6)):
-        assert exchange(net, data, service) == (data, data, seen)
-        assert datagrams(net, service, count=100, size=1024) == 100
+    assert_forwards(net, os.urandom(SIZE))
     assert all(hop.handover.startswith(f"{private} takes no frames from XDP") for hop in dataplane.nodes.next_hops(1))
     dataplane.close()
     assert len(attach.filters("public", "gale_handover")) == 1

@@ -22,6 +22,7 @@ from gale.linux.netlink import attach
 from gale.linux.netlink.tc_hook import TcHook
 from tests.packet.live import SETTINGS4, started
 from tests.packet.network import PRIVATE, PUBLIC, Network, run
+from tests.packet.restarts import start_from
 from tests.support import released
 from tests.support.foreign_programs import hide_tcx
 
@@ -35,13 +36,6 @@ EVERYTHING = replace(
 )
 """These settings need every kind of change that a veth allows."""
 
-START_AS_RELEASED = """
-import os, sys
-from tests.packet.live import SETTINGS4, started
-from tests.packet.network import Network
-started(Network(*sys.argv[1:]), SETTINGS4)
-os._exit(0)
-"""
 DETACH_AS_RELEASED = "from gale.dataplane.programs.takeover import remove; remove('public', 'private')"
 
 
@@ -59,10 +53,6 @@ def host_configuration() -> dict[str, str]:
         "tcx": str([TcHook(index).filters() for index, _ in socket.if_nameindex()]),
         "pinned": str(Pins("public").folder.exists()),
     }
-
-
-def run_release(folder: Path, script: str, *arguments: str) -> None:
-    subprocess.run([sys.executable, "-c", script, *arguments], cwd=folder, env={"PYTHONPATH": str(folder)}, check=True)
 
 
 def test_the_host_is_unchanged_after_detach(net: Network) -> None:
@@ -156,7 +146,7 @@ def test_the_qdisc_of_a_previous_private_interface_is_not_forgotten(net: Network
 def test_what_a_release_has_changed_is_undone(net: Network, tmp_path: Path, version: str) -> None:
     released.unpack(tmp_path, version)
     before = host_configuration()
-    run_release(tmp_path, START_AS_RELEASED, net.client, net.balancer, net.node)
+    start_from(tmp_path, net)
     assert host_configuration() != before
     detach("public", "private")
     assert host_configuration() == before
@@ -169,5 +159,6 @@ def test_the_last_release_can_undo_these_changes(net: Network, tmp_path: Path) -
     with pytest.MonkeyPatch.context() as patch:
         hide_tcx(patch)
         started(net, EVERYTHING).close()
-    run_release(tmp_path, DETACH_AS_RELEASED)
+    environment = {"PYTHONPATH": str(tmp_path)}
+    subprocess.run([sys.executable, "-c", DETACH_AS_RELEASED], cwd=tmp_path, env=environment, check=True)
     assert host_configuration() == before

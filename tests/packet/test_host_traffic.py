@@ -1,7 +1,6 @@
 """Test the packet path together with its host's other interfaces, own connections and firewall."""
 
 import socket
-import struct
 import time
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -45,11 +44,12 @@ from tests.packet.network import (
     run,
 )
 from tests.packet.restarts import start_of
+from tests.packet.sockets import reset_at_close, vanish
+from tests.packet.spliced import firewall
 from tests.support.timeouts import WAIT_S
 
 pytestmark = pytest.mark.thorough("each test builds a network")
 DATA = bytes(range(256)) * 400
-TCP_REPAIR = 19
 
 
 @pytest.mark.release
@@ -137,9 +137,8 @@ def test_resets_need_neither_the_firewall_nor_a_route(net: Network, offload: str
 
 @pytest.mark.parametrize(("service", "peer"), [(PUBLIC, CLIENT), (PUBLIC6, CLIENT6)])
 def test_the_machine_keeps_its_connections_on_ports_of_services(net: Network, service: str, peer: str) -> None:
-    with socket.create_server((service, WEB), family=socket.AF_INET6 if ":" in service else socket.AF_INET) as server:
-        client, (accepted, _) = net.connect(WEB, address=service), server.accept()
-    with client, accepted, net.datagrams(net.balancer, service, DNS) as own, closing(started(net)):
+    local = replace(net, node=net.balancer).connection(service, WEB, WEB)
+    with local as (client, accepted), net.datagrams(net.balancer, service, DNS) as own, closing(started(net)):
         assert send_both_directions(client, accepted, b"still") == (b"still", b"still")
         assert datagrams(net, service, 1, 8) == 1  # An unconnected socket takes no client away from the service.
         with net.datagrams(net.client, peer, 123) as far:
@@ -152,7 +151,7 @@ def test_connections_of_the_kernels_nat_go_on(net: Network) -> None:
     run("sysctl", "net.ipv4.ip_forward=1")
     run("nft", f"table ip t {{ chain c {{ type nat hook prerouting priority 0; tcp dport {WEB} dnat to {NODE}; }}; }}")
     net.ip(net.node, "route", "add", "default", "via", PRIVATE)
-    with net.listen(WEB) as server, net.connect(WEB) as client, server.accept()[0] as node, closing(started(net)):
+    with net.connection(server_port=WEB) as (client, node), closing(started(net)):
         assert send_both_directions(client, node, b"still") == (b"still", b"still")
 
 
@@ -160,8 +159,7 @@ def test_the_machine_reaches_a_node_from_the_port_of_an_ended_flow(net: Network)
     with closing(started(net)), net.listen(WEB_ON_NODES) as server:
         with net.connect(WEB) as client:
             node, seen = server.accept()
-            # Closing then sends a reset.
-            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            reset_at_close(client)
         time.sleep(0.6)
         with node, socket.create_connection((NODE, WEB_ON_NODES), WAIT_S, source_address=seen):
             pass
@@ -172,7 +170,6 @@ def test_on_one_interface_a_reply_may_arrive_at_the_port_of_a_service() -> None:
     settings = replace(SETTINGS, public_interface="arm", private_interface="arm", listeners=listeners)
     with (
         one_arm() as net,
-        namespace(net.balancer),
         closing(started(net, settings)),
         net.datagrams(net.client, CLIENT, 25_000) as client,
         net.datagrams(net.node, NODE, DNS_ON_NODES) as node,
@@ -229,8 +226,7 @@ def test_a_flow_skips_a_port_that_a_program_has_chosen(net: Network) -> None:
                 net.datagrams(net.balancer, own, 123),
                 net.datagrams(net.client, client_address, 123) as client,
                 net.datagrams(net.node, address, DNS_ON_NODES) as node,
-                namespace(net.client),
-                socket.create_connection((service, WEB), WAIT_S, (client_address, 5_000)),
+                net.connect(WEB, address=service, source=(client_address, 5_000)),
                 server.accept()[0] as first,
                 server.accept()[0] as second,
             ):
@@ -249,9 +245,8 @@ def test_a_flow_that_wants_the_port_of_a_program_gets_none_of_its_data(net: Netw
         server.accept()[0] as own_at_node,
     ):
         flows = Table(start_of(dataplane).program.maps["flows"])
-        with namespace(net.node):
-            run("nft", "table ip t { chain c { type filter hook input priority 0; tcp flags syn drop; }; }")
-        with namespace(net.client), socket.socket() as client:
+        with namespace(net.client), socket.socket() as client, ExitStack() as losing_syns:
+            losing_syns.enter_context(firewall(net.node, "tcp flags syn drop"))
             client.bind((CLIENT, port))
             client.setblocking(False)
             client.connect_ex((PUBLIC, WEB))
@@ -259,25 +254,20 @@ def test_a_flow_that_wants_the_port_of_a_program_gets_none_of_its_data(net: Netw
             assert (flows.entries()[0].source_port == port) == (port == 5_000)
             own_at_node.send(b"secret")
             assert own.recv(9) == b"secret"
-            with namespace(net.node):
-                run("nft", "delete table ip t")
+            losing_syns.close()
             client.settimeout(WAIT_S)
             with server.accept()[0] as node:
                 assert send_both_directions(client, node, b"data") == (b"data", b"data")
 
 
 def test_a_socket_that_the_node_has_forgotten_takes_nothing_from_a_flow(net: Network) -> None:
-    with (
-        closing(started(net)),
-        net.listen(WEB_ON_NODES) as server,
-        socket.create_connection((NODE, WEB_ON_NODES), WAIT_S, (PRIVATE, 5_000)),
-    ):
-        with server.accept()[0] as forgotten:
-            forgotten.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)  # Closing then sends nothing.
-        with namespace(net.client), socket.create_connection((PUBLIC, WEB), WAIT_S, (CLIENT, 5_000)) as client:
-            with server.accept()[0] as node:
-                assert node.getpeername() == (PRIVATE, 5_000)
-                time.sleep(1.6)  # The FIN of a quiet flow takes the full path, which finds the socket.
+    own = replace(net, client=net.balancer).connection(NODE, WEB_ON_NODES, source=(PRIVATE, 5_000))
+    with closing(started(net)), own as (_, forgotten):
+        vanish(forgotten)
+        with net.connection(source=(CLIENT, 5_000)) as (client, node):
+            assert node.getpeername() == (PRIVATE, 5_000)
+            time.sleep(1.6)  # The FIN of a quiet flow takes the full path, which finds the socket.
+            node.close()
             assert client.recv(9) == b""
 
 
@@ -287,9 +277,7 @@ def test_a_program_that_takes_the_port_of_an_idle_flow(net: Network) -> None:
         closing(started(net)),
         net.datagrams(net.client, CLIENT, 0) as asker,
         net.datagrams(net.node, NODE, DNS_ON_NODES) as name_server,
-        net.listen(WEB_ON_NODES) as server,
-        net.connect(WEB) as client,
-        server.accept()[0] as node,
+        net.connection() as (client, node),
     ):
         asker.sendto(b"?", (PUBLIC, DNS))
         name_server.sendto(b"!", flow := name_server.recvfrom(9)[1])
@@ -301,7 +289,7 @@ def test_a_program_that_takes_the_port_of_an_idle_flow(net: Network) -> None:
             own.connect((NODE, DNS_ON_NODES))
             name_server.sendto(b"connected", flow)
             assert own.recv(9) == b"connected"
-        with pytest.raises(TimeoutError):
+        with net.listen(WEB_ON_NODES), pytest.raises(TimeoutError):
             socket.create_connection((NODE, WEB_ON_NODES), 0.3, node.getpeername())
         assert send_both_directions(client, node, b"data") == (b"data", b"data")
 
@@ -318,13 +306,6 @@ def test_flows_get_half_of_the_ports_if_the_kernel_has_all(net: Network) -> None
 def test_on_one_interface_a_flow_works_from_the_port_number_of_a_spliced_service() -> None:
     spliced = Listener("web", PRIVATE, 8_443, "tcp", WEB_ON_NODES, cookies=Splicing.COOKIES_ALWAYS)
     listeners = (*COOKIES.listeners, spliced)
-    with (
-        one_arm() as net,
-        namespace(net.balancer),
-        closing(started(net, replace(SETTINGS, public_interface="arm", private_interface="arm", listeners=listeners))),
-        net.listen(WEB_ON_NODES) as server,
-        namespace(net.client),
-        socket.create_connection((PUBLIC, WEB), WAIT_S, (CLIENT, 8_443)) as client,
-        server.accept()[0] as node,
-    ):
-        assert send_both_directions(client, node, DATA) == (DATA, DATA)
+    settings = replace(SETTINGS, public_interface="arm", private_interface="arm", listeners=listeners)
+    with one_arm() as net, closing(started(net, settings)), net.connection(source=(CLIENT, 8_443)) as ends:
+        assert send_both_directions(*ends, DATA) == (DATA, DATA)

@@ -10,7 +10,6 @@ import pytest
 
 from bench.kernel_maps import _open_maps
 from gale.core.steps import at_once
-from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.next_hops import tracker
 from gale.linux.netlink import client, events
 from gale.linux.netlink.events import Freshness
@@ -19,13 +18,12 @@ from tests.packet.network import NODE, Network, eventually, namespace
 from tests.packet.two_balancers import (
     FOR_EVER_MS,
     SECOND_PRIVATE,
-    Pair,
+    Cluster,
     connections,
     in_ms,
     mirror_between,
+    running_pair,
     settled,
-    start,
-    switched,
 )
 
 WITHIN_S = 8.0
@@ -105,21 +103,14 @@ def test_the_sweep_of_next_hops_pauses_and_finishes_a_round_after_a_change(
 
 
 @pytest.fixture
-def pair(bpf: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
-    monkeypatch.setattr(events, "REREAD_S", 600)
-    with switched() as pair:
-        yield pair
+def cluster(bpf: None) -> Iterator[Cluster]:
+    with running_pair() as cluster, namespace(cluster[0].first.balancer):
+        yield cluster
 
 
-@pytest.fixture
-def both(pair: Pair) -> Iterator[tuple[BpfDataplane, BpfDataplane]]:
-    first, second = start(pair)
-    with closing(first), closing(second), namespace(pair.first.balancer):
-        yield first, second
-
-
-def test_an_idle_data_plane_asks_only_for_what_causes_no_event(pair: Pair, both: tuple[BpfDataplane, ...]) -> None:
+def test_an_idle_data_plane_asks_only_for_what_causes_no_event(cluster: Cluster) -> None:
     """That is the list of added MAC addresses and the XDP features of each side."""
+    pair, *both = cluster
     eventually(lambda: requests_of(both[0].refresh_neighbours) <= 4, WITHIN_S)
     eventually(lambda: requests_of(lambda: mirror_between(*both)) == 0, WITHIN_S)
     permanent = "lladdr", MAC, "dev", "private", "nud", "permanent"
@@ -128,8 +119,8 @@ def test_an_idle_data_plane_asks_only_for_what_causes_no_event(pair: Pair, both:
     assert MAC in [bytes(peer.macs)[:6].hex(":") for peer in both[0].sharing.mirror._state.peers]
 
 
-def test_a_killed_flow_counts_as_activity(pair: Pair, both: tuple[BpfDataplane, ...]) -> None:
-    holder = both[0]
+def test_a_killed_flow_counts_as_activity(cluster: Cluster) -> None:
+    pair, holder, _ = cluster
     holder.serve_address(0, in_ms(FOR_EVER_MS))
     settled(pair, pair.first)
     with ExitStack() as stack, mock.patch.object(holder.sharing, "_forwarded", int):
@@ -139,9 +130,8 @@ def test_a_killed_flow_counts_as_activity(pair: Pair, both: tuple[BpfDataplane, 
         assert holder.sharing.activity() != before
 
 
-def test_no_mapping_keeps_a_large_map_of_released_programs(pair: Pair) -> None:
-    first, second = start(pair)
-    with closing(first), closing(second), namespace(pair.first.balancer):
+def test_no_mapping_keeps_a_large_map_of_released_programs() -> None:
+    with running_pair() as (pair, first, _), namespace(pair.first.balancer):
         first.refresh_neighbours()
         own = {table.id: name for name, table in first._program.maps.items()}
     first.release()

@@ -94,10 +94,7 @@ async def test_listeners_follow_an_address_that_comes_and_goes_and_flows_continu
         net.ip(net.balancer, "address", "add", f"{OTHER}/24", "dev", "public")
         await until(dataplane, lambda: len(dataplane.settings.listeners) == 4)
         await asyncio.to_thread(connections.assert_alive)
-        with net.listen(WEB_ON_NODES) as listening:
-            client = await asyncio.to_thread(net.connect, WEB, 5, OTHER)
-            client.close()
-            listening.accept()[0].close()
+        await asyncio.to_thread(exchange, net, b"hello", OTHER)
         net.ip(net.balancer, "address", "del", f"{OTHER}/24", "dev", "public")
         await until(dataplane, lambda: len(dataplane.settings.listeners) == 2)
         await asyncio.to_thread(connections.assert_alive)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
-from scapy.layers.inet import UDP, IPOption_NOP
+from scapy.layers.inet import IPOption_NOP
 from scapy.layers.inet6 import IPv6ExtHdrDestOpt
 from scapy.packet import Packet
 
@@ -31,6 +31,7 @@ from tests.packet.packets import (
     FrameBuilder,
     builder_id,
     packet_of,
+    without_checksum,
 )
 
 KINDS = {
@@ -127,9 +128,6 @@ def test_the_quote_or_the_error_has_options_or_an_extension_header(flow: Balance
 
 
 def test_of_a_datagram_without_a_checksum(balancer: Balancer) -> None:
-    def without_checksum(packet: Packet) -> Packet:
-        packet[UDP].chksum = 0
-        return packet
 
     balancer.public(UDP4.from_client())
     must_be_translated(balancer, UDP4, without_checksum)

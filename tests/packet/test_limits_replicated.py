@@ -3,7 +3,7 @@
 import pytest
 
 from gale.core.config.service import read_service
-from tests.packet.balancer import with_listeners
+from tests.packet.balancer import wipe, with_listeners
 from tests.packet.floating import FLOATING, OTHERS, SOURCE, TCP4, SyncingBalancer, adopt, establish, move
 from tests.packet.packets import NEIGHBOUR
 
@@ -21,8 +21,7 @@ def loaded_pair(bpf: None) -> list[SyncingBalancer]:
 def pair(loaded_pair: list[SyncingBalancer]) -> list[SyncingBalancer]:
     """Return a holder and a standby, whose only member has six places."""
     for balancer in loaded_pair:
-        memory = balancer.table("limits").mmap()
-        memory[:] = bytes(len(memory))
+        wipe(balancer.program.maps, "limits")
         balancer.reset()
         balancer.table("leases").clear()
         balancer.maps.limits.set_maxima("web", {1: 6})

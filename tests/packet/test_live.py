@@ -18,6 +18,7 @@ from tests.packet.live import (
     SETTINGS4,
     WEB,
     WEB_ON_NODES,
+    assert_forwards,
     datagrams,
     exchange,
     remove_node,
@@ -38,6 +39,7 @@ from tests.packet.network import (
     one_arm,
     raw_socket,
 )
+from tests.packet.sockets import expect_reset
 from tests.packet.two_balancers import mac_of
 
 MEGABYTES = 4
@@ -100,17 +102,16 @@ def test_other_traffic_is_left_to_the_kernel(net: Network, dataplane: BpfDatapla
 def test_a_packet_without_a_flow_is_answered_with_a_reset(net: Network, dataplane: BpfDataplane) -> None:
     """This keeps a client from hanging, for example after the flow table is lost."""
     before = dataplane.verdicts()
-    with net.listen(WEB_ON_NODES) as listening, net.connect(WEB) as client, listening.accept()[0]:
+    with net.connection() as (client, _):
         remove_node(dataplane)
         client.sendall(b"hello")
-        with pytest.raises(ConnectionResetError):
-            client.recv(1)
+        expect_reset(client)
     assert verdicts_since(dataplane, before)["node_gone"] > 0
 
 
 def test_a_reply_out_of_a_vlan(net: Network, dataplane: BpfDataplane) -> None:
     """The kernel removes the tag before TC sees the frame. The client gets the reply untagged, like its own frames."""
-    with net.listen(WEB_ON_NODES) as server, net.connect(WEB) as client, server.accept()[0] as node:
+    with net.connection() as (client, node):
         mac = mac_of(net, "private")
         before = dataplane.verdicts()
         reply = IP(src=NODE, dst=PRIVATE) / TCP(sport=WEB_ON_NODES, dport=node.getpeername()[1], flags="A")
@@ -124,10 +125,7 @@ def test_a_reply_out_of_a_vlan(net: Network, dataplane: BpfDataplane) -> None:
 def test_one_interface_for_both_sides(bpf: None) -> None:
     with one_arm() as net:
         dataplane = started(net, replace(SETTINGS, public_interface="arm", private_interface="arm"))
-        data = os.urandom(MEGABYTES << 20)
-        for service, source in ((PUBLIC, PRIVATE), (PUBLIC6, PRIVATE6)):
-            assert exchange(net, data, service) == (data, data, source)
-            assert datagrams(net, service, count=100, size=1024) == 100
+        assert_forwards(net, os.urandom(MEGABYTES << 20))
         assert dataplane.attachments == {"arm": "native, tc"}
         counts = dataplane.verdicts()
         assert (counts["returned"] > 200, counts["no_service"], counts["not_a_reply"]) == (True, 0, 0)
@@ -152,7 +150,7 @@ def test_generic_xdp_is_used_if_the_driver_has_no_native_xdp(bpf: None) -> None:
 
 @pytest.mark.thorough("more programs to load")
 def test_explanations_match_real_flows_and_count_nothing(net: Network, dataplane: BpfDataplane) -> None:
-    with net.listen(WEB_ON_NODES) as server, net.connect(WEB) as client, server.accept()[0] as node:
+    with net.connection() as (client, node):
         port, source_port = client.getsockname()[1], node.getpeername()[1]
         # The first call compiles, which gives the connection time to settle.
         asyncio.run(dataplane.explain(PacketQuery(CLIENT, port, PUBLIC, WEB)))

@@ -8,7 +8,7 @@ import pytest
 from gale.core.flows.flow_rules import FlowRules
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.next_hops.tracker import NextHopChange
-from tests.packet.live import SIDES, WEB, WEB_ON_NODES, exchange, reachable, remove_node, started
+from tests.packet.live import SIDES, exchange, reachable, remove_node, started
 from tests.packet.network import NODE, NODE6, PRIVATE, PUBLIC, PUBLIC6, Network, eventually, namespace, network
 from tests.packet.sockets import assert_reset, connections
 from tests.packet.two_balancers import assert_alive
@@ -87,13 +87,8 @@ async def test_the_event_loop_resets_connections_by_itself(
 ) -> None:
     """All connections of a removed node are reset although they only wait, and none while the node is still there."""
     net, dataplane = followed
-    with (
-        net.listen(WEB_ON_NODES, address=SIDES[service][0]) as listening,
-        namespace(net.balancer),
-        ExitStack() as stack,
-    ):
-        clients = [stack.enter_context(net.connect(WEB, address=service)) for _ in range(50)]
-        accepted = [stack.enter_context(listening.accept()[0]) for _ in clients]
+    with namespace(net.balancer), ExitStack() as stack:
+        clients, accepted = zip(*(stack.enter_context(net.connection(service)) for _ in range(50)), strict=True)
         accepted[0].sendall(b"x")  # Only this connection has carried data.
         assert clients[0].recv(1) == b"x"
         dataplane.flows.follow(FlowRules())

@@ -207,7 +207,7 @@ def assert_keeps_cookies(small: BpfMap, large: BpfMap) -> None:
 async def test_the_first_service_with_the_proxy_protocol_is_served_at_once(machine: Machine) -> None:
     programs, small = machine.plane.inspection, maps_of(machine)
     machine.commit(SITE, NAMES, replace(MAIL, proxy_protocol=True))
-    with machine.net.listen(2525) as listening, machine.net.connect(25) as client, listening.accept()[0] as node:
+    with machine.net.connection(PUBLIC, 25, 2525) as (client, node):
         assert node.recv(100).startswith(b"\r\n\r\n\0\r\nQUIT\n")
         await replaced(machine, programs)
         client.sendall(b"hello")

@@ -5,8 +5,8 @@ import os
 
 import pytest
 
-from tests.packet.live import datagrams, exchange, started
-from tests.packet.network import PUBLIC, PUBLIC6, Network, namespace
+from tests.packet.live import assert_forwards, started
+from tests.packet.network import Network, namespace
 from tests.packet.spliced import statistic
 
 PACKETS = 100_000
@@ -49,9 +49,7 @@ def test_no_wrong_checksum_in_any_combination(net: Network) -> None:
         net.offload(net.balancer, "tx", public, interface="public")
         for interface in ("public", "private"):
             net.offload(net.balancer, "gro", gro, interface=interface)
-        for service in (PUBLIC, PUBLIC6):
-            assert exchange(net, data, service)[:2] == (data, data)
-            assert datagrams(net, service, DATAGRAMS, size=1200) == DATAGRAMS
+        assert_forwards(net, data, DATAGRAMS, size=1200)
         assert wrong_checksums(net) == 0, f"node tx {node}, public tx {public}, gro {gro}"
     assert segments(net) - before >= PACKETS
     dataplane.close()

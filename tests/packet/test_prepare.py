@@ -14,16 +14,15 @@ from scapy.layers.l2 import ARP, Dot1Q, Ether
 from scapy.packet import Packet
 
 from gale.dataplane.encoding.packets import solicitation
-from gale.dataplane.programs.program import load_source
 from gale.errors import HostError
 from gale.linux.host.plan import HostChange
-from gale.linux.netlink.attach import attach_xdp
 from gale.node.prepare.configurator import NodeConfigurator
 from gale.node.prepare.preparer import Preparer, Readiness
 from gale.node.prepare.programs import CLAMP, Attached
 from gale.node.prepare.requirements import ARP_ANNOUNCE, ARP_IGNORE, LoadBalancerConfig, OfferedService
 from gale.node.prepare.undo_log import UndoFile, exclusive_lock
 from tests.packet import needs
+from tests.packet.attached import attach_foreign_xdp
 from tests.packet.balancer import mac
 from tests.packet.network import namespace, raw_socket
 from tests.packet.node_host import CLIENT, CLIENT6, LB, LB6, MAC_CLIENT, NODE, NODE6, UNKNOWN_HOST, Net, machine
@@ -382,8 +381,7 @@ def test_an_interface_that_disappears_during_preparation_is_no_error(
 
 
 def test_another_xdp_program_is_not_touched(net: Net, tmp_path: Path) -> None:
-    foreign = load_source(b"int foreign(struct xdp_md *ctx) { return XDP_PASS; }", [], {"foreign": "xdp"})
-    attach_xdp("eth0", foreign.fds["foreign"], "foreign")
+    attach_foreign_xdp("eth0")
     with restored_afterwards(net, tmp_path) as instance:
         assert "another XDP program" in instance.prepare(L3).reasons[NAME]
 

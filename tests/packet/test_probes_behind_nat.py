@@ -5,10 +5,9 @@ The client's machine masquerades its connections, and the node's machine publish
 
 import asyncio
 import socket
-import struct
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 
 import pytest
@@ -21,27 +20,26 @@ from gale.dataplane.flows.table import forget, table_slices
 from gale.dataplane.settings import Listener, ListenerOption, Splicing
 from gale.types import FlowChoice
 from tests.packet.live import SLOTS, WEB, WEB_ON_NODES, add_node, reachable, verdicts_since
-from tests.packet.network import namespace, run
-from tests.packet.sockets import Ends
+from tests.packet.network import Ends, namespace, run
+from tests.packet.sockets import expect_reset, reset_at_close, vanish
 from tests.packet.two_balancers import (
     FIRST,
     FLOATING,
     FOR_EVER_MS,
+    Cluster,
     Pair,
     assert_alive,
     mirror_between,
+    running_pair,
     settled,
-    start,
-    switched,
 )
-from tests.support.timeouts import WAIT_S, eventually, is_readable
+from tests.support.timeouts import eventually, is_readable
 
 pytestmark = [pytest.mark.timeout(240), pytest.mark.thorough("waits")]
 
 PROXIED, SPLICED = 7001, 7002
 CONTAINER, CONTAINER_PORT = "172.17.0.2", 7003
 GIB = 1 << 30
-TCP_REPAIR = 19
 SETTINGS = replace(
     FIRST,
     listeners=(
@@ -78,10 +76,7 @@ class Site:
 
     def connect(self, port: int = WEB, client_port: int = 0) -> Ends:
         source = CONTAINER, client_port
-        with self.pair.first.listen(CONTAINER_PORT) as listening, namespace(self.pair.first.client):
-            client = self.stack.enter_context(socket.create_connection((FLOATING, port), WAIT_S, source))
-            node = self.stack.enter_context(listening.accept()[0])
-        node.settimeout(WAIT_S)
+        client, node = self.stack.enter_context(self.pair.first.connection(FLOATING, port, CONTAINER_PORT, source))
         if port == PROXIED:
             node.recv(100)
         talk([(client, node)])
@@ -136,24 +131,17 @@ def talk(connections: list[Ends]) -> None:
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)  # This sends any delayed ACK now.
 
 
-def vanish(end: socket.socket) -> None:
-    end.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)  # In this mode, closing sends nothing.
-    end.close()
-
-
 @pytest.fixture(scope="module")
-def machines(bpf: None) -> Iterator[tuple[Pair, BpfDataplane, BpfDataplane]]:
-    with switched() as pair:
+def machines(bpf: None) -> Iterator[Cluster]:
+    with running_pair(SETTINGS) as (pair, first, second):
         pair.first.ip(pair.first.client, "address", "add", CONTAINER, "dev", "lo")
         for machine in (pair.first.client, pair.first.node):
             run("ip", "netns", "exec", machine, "nft", NAT)
-        first, second = start(pair, SETTINGS)
-        with closing(first), closing(second):
-            yield pair, first, second
+        yield pair, first, second
 
 
 @pytest.fixture
-def site(machines: tuple[Pair, BpfDataplane, BpfDataplane], monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+def site(machines: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     monkeypatch.setattr(inherited, "SETTLED_S", 1.5)
     pair, first, second = machines
     mirror_between(first, second, is_on=False)
@@ -202,20 +190,17 @@ async def test_connections_that_have_lost_an_end_are_still_found(site: Site, cha
     site.filter(chain)
     without_client, without_node = site.connect(), site.connect()
     site.replicate()
-    for end in (without_client[0], without_node[1]):
-        vanish(end)
+    vanish(without_client[0], without_node[1])
     with site.moved():
         await eventually(lambda: site.count("ended") == 2, pause_s=0.3)
-    for end in (without_client[1], without_node[0]):
-        with pytest.raises(ConnectionResetError):
-            end.recv(1)
+    expect_reset(without_client[1], without_node[0])
 
 
 @pytest.mark.release("waits")
 async def test_a_connection_that_was_aborted_unnoticed_is_found(site: Site) -> None:
     client, _ = site.connect()
     site.replicate()
-    client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    reset_at_close(client)
     client.close()
     with site.moved():
         await eventually(lambda: site.count("ended"), pause_s=0.3)
@@ -239,9 +224,7 @@ async def test_both_ends_of_a_killed_flow_are_reset(site: Site, chain: str, has_
         await eventually(lambda: site.count("unproven") < len(ends) / 2, pause_s=0.1)
         assert await site.holder.flows.kill(FlowChoice()) == len(ends) / 2
         await eventually(lambda: all(map(is_readable, ends)))
-    for end in ends:
-        with pytest.raises(ConnectionResetError):
-            end.recv(1)
+    expect_reset(*ends)
 
 
 @pytest.mark.release("waits")

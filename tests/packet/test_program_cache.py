@@ -2,7 +2,6 @@
 
 import struct
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from scapy.layers.inet import IP
@@ -31,11 +30,6 @@ WORD = (1 << 64) - 1
 TEXT = b"#include <uapi/linux/bpf.h>\nint program(struct xdp_md *ctx) { return %s; }\n"
 
 pytestmark = [pytest.mark.thorough("compiles"), pytest.mark.usefixtures("bpf")]
-
-
-@pytest.fixture
-def empty_cache(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(program_cache, "DIRECTORY", tmp_path / "kept")
 
 
 def mixed(number: int) -> int:

@@ -10,9 +10,9 @@ from gale.core.machine.hooks import choose_hook
 from gale.core.machine.interface_checks import REDIRECTED
 from gale.dataplane.hairpin.pair import DetourPair
 from gale.dataplane.host.setup import detach
-from gale.dataplane.programs.program import load_source
 from gale.dataplane.replacing import attachment_monitor
 from gale.linux.netlink import attach, ethtool
+from tests.packet.attached import attach_foreign_xdp
 from tests.packet.live import SETTINGS4, exchange, loaded, reachable, started
 from tests.packet.network import PUBLIC, Network, eventually, run
 from tests.packet.restarts import (
@@ -124,8 +124,7 @@ def test_frames_are_redirected_once_a_driver_has_accepted_xdp(net: Network, monk
 
 
 def test_tc_leaves_another_xdp_program_alone(net: Network) -> None:
-    other = load_source(b"int other(struct xdp_md *ctx) { return XDP_PASS; }", [], {"other": "xdp"})
-    attach.attach_xdp("public", other.fds["other"], "other")
+    attach_foreign_xdp("public", "other")
     with closing(started(net, TC)):
         assert_new_connections_work(net)
         detach("public", "private")

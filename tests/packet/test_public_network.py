@@ -29,6 +29,7 @@ from tests.packet.network import (
     namespace,
     network,
     one_arm,
+    raw_socket,
 )
 from tests.packet.restarts import until
 from tests.packet.two_balancers import FIRST, FLOATING, FLOATING6, FOR_EVER_MS, SOURCE, SOURCE6, in_ms, resolve_mac
@@ -187,8 +188,7 @@ def test_askers_are_listed_newest_first(machine: Machine, until_ms: int) -> None
 
 def test_load_balancers_and_unspecified_senders_are_no_askers(machine: Machine) -> None:
     peer, stranger = b"\2peer1", b"\2other"
-    with namespace(machine.net.client), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as out:
-        out.bind(("eth0", 0))
+    with raw_socket(machine.net.client) as out:
         out.send(packets.solicitation(stranger, b"", "0.0.0.0", PUBLIC))
         out.send(packets.solicitation(stranger, b"", "::", FLOATING6))
         out.send(packets.solicitation(stranger, b"", ABSENT6, PUBLIC6))
@@ -199,14 +199,6 @@ def test_load_balancers_and_unspecified_senders_are_no_askers(machine: Machine) 
         eventually(lambda: ABSENT not in machine.public.askers())
 
 
-def connect(net: Network, host: str, address: str, port: int) -> None:
-    with (
-        net.listen(WEB_ON_NODES, address=NODE6 if ":" in address else NODE) as listening,
-        replace(net, client=host).connect(port, address=address),
-    ):
-        listening.accept()[0].close()
-
-
 @pytest.mark.parametrize(
     ("address", "port"), [(FLOATING, WEB), (FLOATING6, WEB), (FLOATING, SPLICED), (FLOATING, PROXIED)]
 )
@@ -215,10 +207,10 @@ def test_only_handshakes_from_the_public_side_count(machine: Machine, address: s
     for prefix in ("0.0.0.0/0", "::/0"):  # With one arm, the node replies to the public address.
         net.ip(net.node, "route", "replace", prefix, "dev", "eth0")
     before = machine.public.served_clients()
-    connect(net, net.balancer, address, port)
-    assert machine.public.served_clients() == before
-    connect(net, net.client, address, port)
-    assert machine.public.served_clients() == {**before, key: before[key] + 1}
+    with replace(net, client=net.balancer).connection(address, port):
+        assert machine.public.served_clients() == before
+    with net.connection(address, port):
+        assert machine.public.served_clients() == {**before, key: before[key] + 1}
 
 
 def test_syns_and_datagrams_do_not_count(machine: Machine) -> None:
@@ -263,15 +255,10 @@ def test_only_answered_traffic_is_evidence(
         with sampling(machine) as answered:
             server.sendto(*question)
             asking.recv(1)
-    with (
-        sampling(machine) as connected,
-        replace(net, node=host).listen(web_there, address=bound) as listening,
-        net.connect(web, address=address) as connection,
-        listening.accept()[0] as accepted,
-    ):
+    with sampling(machine) as connected, replace(net, node=host).connection(address, web, web_there) as (near, far):
         for _ in range(2):
-            accepted.send(b"hello")
-            connection.recv(5)
+            far.send(b"hello")
+            near.recv(5)
     assert (unanswered, answered, connected) == ({}, {(address, dns): False}, {(address, web): True})
 
 
@@ -306,8 +293,8 @@ def test_an_interface_without_addresses_can_probe_within_its_budget(bpf: None, m
 def test_everything_survives_a_new_interface_and_new_programs(bpf: None) -> None:
     async def scenario(machine: Machine) -> None:
         net, manager, public = machine.net, machine.manager, machine.public
-        connect(net, net.client, FLOATING, WEB)
-        assert await public.probe(CLIENT, FLOATING, False, WAIT_S)
+        with net.connection(FLOATING):
+            assert await public.probe(CLIENT, FLOATING, False, WAIT_S)
         programs = manager.inspection
         net.ip(net.balancer, "link", "del", "public")
         assert await public.probe(CLIENT, "", False, SILENCE_S) is False

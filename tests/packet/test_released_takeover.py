@@ -1,7 +1,5 @@
 """Test takeovers under live traffic: from released builds, and while packets are forwarded through TC."""
 
-import subprocess
-import sys
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -10,26 +8,11 @@ import pytest
 
 from tests.packet.live import SETTINGS4, replies_use_xdp, started, with_private_card
 from tests.packet.network import Network, eventually, run
-from tests.packet.restarts import assert_new_connections_work, continuous_traffic, restarted
+from tests.packet.restarts import assert_new_connections_work, continuous_traffic, restarted, start_from
 from tests.support import released
 from tests.support.about import ROOT
 
 pytestmark = [pytest.mark.release("it compiles the released builds"), pytest.mark.timeout(400)]
-
-START = """
-import os, sys
-from tests.packet.live import SETTINGS4, started
-from tests.packet.network import Network
-dataplane = started(Network(*sys.argv[1:]), SETTINGS4)
-print({result}, flush=True)
-os._exit(0)
-"""
-
-
-def start_from(folder: Path, net: Network, result: str = "None") -> bytes:
-    """Start the version in this folder in another process, which leaves its programs. Return a value that it prints."""
-    command = [sys.executable, "-c", START.format(result=result), net.client, net.balancer, net.node]
-    return subprocess.check_output(command, cwd=folder, env={"PYTHONPATH": str(folder)}).splitlines()[-1]
 
 
 @pytest.mark.parametrize("version", released.COMMITS)

@@ -1,7 +1,6 @@
 """Test with real sockets that replies are forwarded in XDP where the cards allow it, and in TC everywhere else."""
 
 import os
-import sys
 from contextlib import ExitStack, closing
 from dataclasses import replace
 
@@ -10,15 +9,13 @@ import pytest
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.host.reply_hook import ReplyCard, forward_replies
 from gale.dataplane.host.setup import detach
-from gale.dataplane.programs.program import load_source
 from gale.errors import DataplaneError
 from gale.linux.netlink import attach
+from tests.packet.attached import attach_foreign_xdp
 from tests.packet.live import (
     SETTINGS,
     SETTINGS4,
-    SIDES,
-    datagrams,
-    exchange,
+    assert_forwards,
     loaded,
     receive,
     replies_use_xdp,
@@ -26,8 +23,14 @@ from tests.packet.live import (
     started,
     with_private_card,
 )
-from tests.packet.network import UNIT_RIGHTS, Network, one_arm, run
-from tests.packet.restarts import continuous_traffic, restarted, start_of
+from tests.packet.network import Network, one_arm, run
+from tests.packet.restarts import (
+    continuous_traffic,
+    detach_with_unit_rights,
+    restarted,
+    start_of,
+    start_with_unit_rights,
+)
 from tests.packet.sockets import connections
 
 pytestmark = pytest.mark.thorough("loads the programs many times")
@@ -50,9 +53,7 @@ def checked(dataplane: BpfDataplane) -> str:
 def test_two_cards(net: Network) -> None:
     with closing(started(net)) as dataplane:
         assert dataplane.hook_reason.endswith(IN_XDP)
-        for service in SIDES:
-            assert exchange(net, DATA, service)[:2] == (DATA, DATA)
-            assert datagrams(net, service, 64, 1000) == 64
+        assert_forwards(net, DATA, 64, 1000)
         assert sent_by_xdp(net) > 0.98 * dataplane.verdicts()["returned"] > 500
 
 
@@ -60,8 +61,7 @@ def test_one_card(bpf: None) -> None:
     settings = replace(SETTINGS, public_interface="arm", private_interface="arm")
     with one_arm() as net, closing(started(net, settings)) as dataplane:
         assert dataplane.hook_reason.endswith(IN_XDP)
-        for service in SIDES:
-            assert exchange(net, DATA, service)[:2] == (DATA, DATA)
+        assert_forwards(net, DATA)
         counted = dataplane.verdicts()
         assert sent_by_xdp(net, "arm") > counted["forwarded"] + 0.9 * counted["returned"]
         assert counted["no_service"] == 0
@@ -70,8 +70,7 @@ def test_one_card(bpf: None) -> None:
 def test_a_node_that_leaves_its_checksums_to_the_card_gets_tc(net: Network) -> None:
     net.offload(net.node, "tx", "on")
     with closing(started(net)):
-        for service in SIDES:
-            assert exchange(net, DATA, service)[:2] == (DATA, DATA)
+        assert_forwards(net, DATA)
         assert not replies_use_xdp(net)
         assert sent_by_xdp(net) == 0
 
@@ -97,28 +96,14 @@ def test_restarts_lose_nothing_and_leave_the_private_cards_program_alone(net: Ne
     assert attach.xdp_program_id("private") is None
 
 
-START = """
-from gale.dataplane.dataplane import BpfDataplane
-from tests.packet.live import SETTINGS4, add_node, reachable
-from tests.packet.network import eventually
-dataplane = BpfDataplane(SETTINGS4)
-add_node(dataplane)
-eventually(lambda: reachable(dataplane))
-dataplane.attach()
-dataplane.monitor.poll()
-print(dataplane.hook_reason)
-"""
-DETACH = "from gale.dataplane.host.setup import detach; detach('public', 'private')"
-
-
 def test_the_units_capabilities_are_enough_to_start_restart_and_detach(net: Network) -> None:
     programs = set()
     for _ in range(2):
-        assert run(*UNIT_RIGHTS, sys.executable, "-c", START).strip().endswith(IN_XDP)
+        assert start_with_unit_rights("xdp").endswith(IN_XDP)
         assert replies_use_xdp(net)
         programs.add(attach.xdp_program_id("private"))
     assert len(programs) == 1
-    run(*UNIT_RIGHTS, sys.executable, "-c", DETACH)
+    detach_with_unit_rights()
     assert attach.xdp_program_id("private") is None
 
 
@@ -135,13 +120,12 @@ def test_replies_follow_traffic_shaping_and_refusals(net: Network) -> None:
 
 
 def test_a_removed_program_is_attached_again_but_a_foreign_one_stays(net: Network) -> None:
-    foreign = load_source(b"int foreign(struct xdp_md *ctx) { return 2; }", [], {"foreign": "xdp"})
     with closing(started(net, SETTINGS4)) as dataplane:
         net.ip(net.balancer, "link", "set", "private", "xdp", "off")
         assert not replies_use_xdp(net)
         assert checked(dataplane).endswith(IN_XDP)
         assert replies_use_xdp(net)
-        attach.attach_xdp("private", foreign.fds["foreign"], "foreign")
+        attach_foreign_xdp("private")
         assert "through TC: private: another XDP program is attached, 'foreign'" in checked(dataplane)
         assert not replies_use_xdp(net)
         net.ip(net.balancer, "link", "set", "private", "xdp", "off")
@@ -149,10 +133,9 @@ def test_a_removed_program_is_attached_again_but_a_foreign_one_stays(net: Networ
 
 
 def test_two_load_balancers_do_not_fight_over_a_card(net: Network) -> None:
-    others = load_source(b"int gale_pass(struct xdp_md *ctx) { return 2; }", [], {"gale_pass": "xdp"})
     with closing(started(net, SETTINGS4)) as dataplane:
         for expected in (IN_XDP, "private has got another XDP program"):
-            attach.attach_xdp("private", others.fds["gale_pass"], "gale_pass")
+            attach_foreign_xdp("private", "gale_pass")
             assert checked(dataplane).endswith(expected)
 
 

@@ -29,7 +29,7 @@ from gale.dataplane.next_hops.client_routes import RouteKind, entry, key
 from gale.dataplane.programs.key_slots import write_keys
 from gale.dataplane.settings import DataplaneSettings, Listener, ListenerOption, Splicing
 from tests.packet import balancer as plain
-from tests.packet.balancer import Balancer, Outcome, clear_globals
+from tests.packet.balancer import Balancer, Outcome, clear_globals, wipe
 from tests.packet.network import namespace, namespaces
 from tests.packet.packets import (
     CLIENT,
@@ -457,8 +457,7 @@ def test_a_named_connection_with_a_proxy_header_outlives_its_nodes_cookie(lb: Sp
     header_size = FIRST - 1 - tcp_of(ends.send_first(hello)).seq
     assert lb.private(ends.from_node("SA", -1, -header_size)).verdict == "hello_sent"
     assert lb.private(ends.from_node("A", 0, len(hello))).verdict == "returned"
-    with lb.table("cookie_filter").mmap() as cookies:
-        cookies[:] = bytes(len(cookies))
+    wipe(lb.program.maps, "cookie_filter")
     for _ in range(3):
         lb.idle(2)
         assert lb.public(ends.from_client("A", len(hello))).verdict == "forwarded"

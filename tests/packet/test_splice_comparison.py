@@ -23,6 +23,7 @@ from gale.lb.checks.splice_offers import SpliceOffers
 from gale.runtime.clock import SystemClock
 from tests.packet.live import SIDES, SLOTS, verdicts_since
 from tests.packet.network import NODE, PRIVATE, PRIVATE6, PUBLIC, PUBLIC6, Network, namespace
+from tests.packet.sockets import expect_reset
 from tests.packet.spliced import (
     ADDRESSES,
     SERVICES,
@@ -283,6 +284,5 @@ def test_a_server_that_has_lost_the_connection_resets_its_client_at_once(site: S
         for service in ("ordinary", case.service):
             with site.net.connect(LISTENERS[service].port, address=case.address) as client:
                 client.sendall(hello)
-                with pytest.raises(ConnectionResetError):
-                    client.recv(1)
+                expect_reset(client)
     assert verdicts_since(site.dataplane, before)["hello_sent"] <= 8

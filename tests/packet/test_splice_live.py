@@ -3,9 +3,8 @@
 import random
 import socket
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from dataclasses import replace
-from ipaddress import ip_address
 from itertools import product
 
 import pytest
@@ -15,7 +14,8 @@ from tests.packet.live import receive, send_both_directions, verdicts_since
 from tests.packet.network import PRIVATE, PRIVATE6, PUBLIC, Network, eventually, network, one_arm
 from tests.packet.oracle.parse import ACK
 from tests.packet.oracle.proxy import header
-from tests.packet.raw_client import PORTS, RawClient, hide_ports_from_kernel
+from tests.packet.raw_client import PORTS, RawClient, hide_ports_from_kernel, replays_cookie
+from tests.packet.sockets import expect_reset
 from tests.packet.spliced import (
     ADDRESSES,
     SERVICES,
@@ -89,8 +89,7 @@ def test_a_server_can_speak_first(site: Site, service: str) -> None:
 def test_an_unknown_name_gets_a_reset(site: Site, address: str) -> None:
     with site.net.connect(TLS, address=address) as client:
         client.sendall(client_hello("other.example"))
-        with pytest.raises(ConnectionResetError):
-            client.recv(1)
+        expect_reset(client)
 
 
 @pytest.mark.parametrize("service", ["named", "mail"])
@@ -176,29 +175,15 @@ def test_the_client_and_the_server_can_be_on_the_load_balancer(site: Site, servi
 @pytest.mark.parametrize("is_guarded", [True, False])
 def test_a_nodes_cookie_cannot_be_replayed_to_forge_a_header(site: Site, is_guarded: bool) -> None:
     """The server resets the connection, and that reset is lost. Without the guard, the replay must succeed."""
-    first, listening = 1_000_000, site.listening["mail"]
+    listening, unguarded = site.listening["mail"], None if is_guarded else site.dataplane
     with (
         sysctl(site.net.node, "tcp_syncookies", "2"),
         firewall(site.net.node, "tcp flags & rst == rst drop", "output"),
         closing(RawClient(site.net, PUBLIC, SERVICES["mail"].port, next(RAW_PORTS))) as client,
     ):
-        right, wrong = header(*client.ends), header((ip_address("192.0.2.7").packed, 7), client.ends[1])
-        ack = client.begin(first)
-        client.send(ACK, first, ack)
-        with site.accept("mail") as server:
-            assert receive(server, len(right)) == right
-            client.receive(ACK)
-            server.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, bytes([1, 0, 0, 0, 0, 0, 0, 0]))
-        if not is_guarded:
-            with site.dataplane._program.maps["cookie_filter"].mmap() as table:
-                table[:] = bytes(len(table))
-        client.send(ACK, first - len(right), ack, wrong)
-        believed = b""
-        listening.settimeout(0.1 if is_guarded else WAIT_S)
-        with suppress(TimeoutError), site.accept("mail") as server:
-            believed = receive(server, len(wrong))
-        listening.settimeout(WAIT_S)
-    assert believed == (b"" if is_guarded else wrong)
+        is_misled = replays_cookie(client, listening, "server resets", "at once", unguarded=unguarded)
+    listening.settimeout(WAIT_S)
+    assert is_misled != is_guarded
 
 
 @pytest.mark.parametrize("address", ADDRESSES)

@@ -2,7 +2,6 @@
 
 import asyncio
 import socket
-import struct
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -23,6 +22,7 @@ from gale.errors import DataplaneError
 from gale.linux.bpf.test_run import run_program
 from gale.rpc.flow_messages import flow_batch, flows_from_batch
 from gale.types import FlowChoice, FlowSyncMessage, SharedFlows
+from tests.packet.balancer import wipe
 from tests.packet.live import (
     SETTINGS,
     SLOTS,
@@ -34,10 +34,10 @@ from tests.packet.live import (
     send_both_directions,
     started,
 )
-from tests.packet.network import PUBLIC, PUBLIC6, Network, eventually, namespace, run
+from tests.packet.network import PUBLIC, PUBLIC6, Ends, Network, eventually, namespace, run
 from tests.packet.packets import ROUTER_MAC
 from tests.packet.restarts import restarted
-from tests.packet.sockets import Ends, assert_reset
+from tests.packet.sockets import assert_reset, expect_reset, reset_at_close
 from tests.packet.spliced import client_hello, firewall
 from tests.packet.two_balancers import (
     FIRST,
@@ -46,7 +46,8 @@ from tests.packet.two_balancers import (
     FOR_EVER_MS,
     SECOND_PRIVATE,
     SECOND_PRIVATE6,
-    Pair,
+    Cluster,
+    give_to_first,
     mirror_between,
     moves,
     settled,
@@ -62,7 +63,6 @@ HELLO = client_hello(SERVER_NAME)
 NAMED_PORT, OTHER_ON_NODES = 443, 8443
 OTHER_NODE = "10.0.0.12"
 DATA = bytes(range(256)) * 200
-Cluster = tuple[Pair, BpfDataplane, BpfDataplane]
 
 
 def spliced(settings: DataplaneSettings) -> DataplaneSettings:
@@ -128,8 +128,7 @@ async def test_flows_are_listed_and_both_of_their_ends_are_reset(net: Network, s
         dataplane.flows.follow(FlowRules())
         connections = connect(net, stack, (PUBLIC, PUBLIC6), (WEB, NAMED_PORT))
         # Neither end of this one has sent a byte, so its client's ACK still has a valid cookie.
-        with net.listen(WEB_ON_NODES) as listening:
-            connections.append((stack.enter_context(net.connect(WEB)), stack.enter_context(listening.accept()[0])))
+        connections.append(stack.enter_context(net.connection()))
         flows, _ = await dataplane.flows.list_flows(FlowChoice(state="established"), 10)
         assert sorted((flow.service, flow.port) for flow in flows) == 2 * [("shop", NAMED_PORT)] + 3 * [("web", WEB)]
         assert await dataplane.flows.kill(FlowChoice()) == len(connections)
@@ -196,15 +195,7 @@ def cluster(bpf: None) -> Iterator[Cluster]:
 
 @pytest.fixture
 def held(cluster: Cluster) -> Cluster:
-    """Give the address to the first load balancer, and empty the flow tables."""
-    pair, first, second = cluster
-    for dataplane in (first, second):
-        for name in ("flows", "returns"):
-            dataplane._program.maps[name].clear()
-    mirror_between(first, second, is_on=False)
-    second.serve_address(0, 0)
-    first.serve_address(0, FOR_EVER_MS)
-    settled(pair, pair.first)
+    give_to_first(*cluster)
     return cluster
 
 
@@ -224,9 +215,7 @@ def test_replicated_connections_survive_a_failover_and_younger_ones_are_reset(he
     for client, _ in young:
         client.sendall(b"request")
     assert_transfers(replicated)
-    for client, _ in young:
-        with pytest.raises(ConnectionResetError):
-            client.recv(1)
+    expect_reset(*(client for client, _ in young))
     flows, _ = asyncio.run(second.flows.list_flows(FlowChoice(), 10))
     assert sorted(flow.service for flow in flows) == ["shop", "shop", "web", "web"]
 
@@ -252,11 +241,9 @@ def test_the_new_holder_does_not_open_a_connection_that_a_node_has_accepted_a_se
     client = stack.enter_context(pair.first.connect(WEB, address=FLOATING))
     stack.enter_context(listening.accept()[0])
     moves(pair, first, second)
-    for name in ("flows", "returns"):
-        second._program.maps[name].clear()
+    wipe(second._program.maps, "flows", "returns")
     client.sendall(b"request")
-    with pytest.raises(ConnectionResetError):
-        client.recv(1)
+    expect_reset(client)
 
 
 def test_a_request_is_not_repeated_if_the_message_and_the_nodes_acknowledgement_are_lost(
@@ -271,8 +258,7 @@ def test_a_request_is_not_repeated_if_the_message_and_the_nodes_acknowledgement_
         moves(pair, first, second)
     eventually(lambda: is_readable(client) or is_readable(listening))
     assert not is_readable(listening), "the node has got the request again"
-    with pytest.raises(ConnectionResetError):
-        client.recv(1)
+    expect_reset(client)
 
 
 @pytest.mark.thorough("loads more programs")
@@ -284,9 +270,7 @@ def test_a_former_holder_does_not_forward_first_bytes_that_the_next_one_would_ac
     holder = stack.enter_context(closing(start(pair.first, replace(spliced(FIRST), hook=hook))))
     holder.serve_address(0, FOR_EVER_MS)
     settled(pair, pair.first)
-    listening = stack.enter_context(pair.first.listen(WEB_ON_NODES, address="0.0.0.0"))
-    client = stack.enter_context(pair.first.connect(WEB, address=FLOATING))
-    node = stack.enter_context(listening.accept()[0])
+    client, node = stack.enter_context(pair.first.connection(FLOATING))
     holder.serve_address(0, 0)
     before = holder.verdicts()["not_held"]
     client.sendall(b"request")
@@ -344,15 +328,14 @@ def test_a_port_that_was_reused_for_another_name_survives_a_failover(held: Clust
     port = 0
     for hello, target in ((client_hello("other.example"), OTHER_ON_NODES), (HELLO, WEB_ON_NODES)):
         stack.close()
-        with namespace(pair.first.client):
-            client = socket.create_connection((FLOATING, NAMED_PORT), WAIT_S, ("", port))
-        stack.enter_context(client).setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        client = pair.first.connect(NAMED_PORT, address=FLOATING, source=("", port))
+        reset_at_close(stack.enter_context(client))
         port = client.getsockname()[1]
         with pair.first.listen(target, address="0.0.0.0") as listening:
             client.sendall(hello)
             node = stack.enter_context(listening.accept()[0])
         node.settimeout(WAIT_S)
-        node.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        reset_at_close(node)
         assert receive(node, len(hello)) == hello
         assert_transfers([(client, node)])
         assert not any(second.sharing.adopt(part) for part in sent_by(first))

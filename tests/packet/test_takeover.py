@@ -21,7 +21,7 @@ from gale.dataplane.hairpin.pair import VethPair
 from gale.dataplane.host.interface_lock import lock_interfaces
 from gale.dataplane.host.setup import detach
 from gale.dataplane.programs.pins import REUSED_MAPS, Pins, PreviousInstance
-from gale.dataplane.programs.program import PRIVATE_PROGRAM, PUBLIC_PROGRAM, load_source
+from gale.dataplane.programs.program import PRIVATE_PROGRAM, PUBLIC_PROGRAM
 from gale.dataplane.replacing.state import Need
 from gale.dataplane.settings import Listener
 from gale.errors import DataplaneError
@@ -29,7 +29,7 @@ from gale.linux.bpf import compiler, jiffies
 from gale.linux.bpf.headers import BPF_DIRECTORY, verdicts
 from gale.linux.bpf.syscall import map_info, pin, pinned, program_info
 from gale.linux.netlink import attach
-from tests.packet.attached import detach_filter, xdp_program
+from tests.packet.attached import attach_foreign_xdp, detach_filter, xdp_program
 from tests.packet.live import SETTINGS, SETTINGS4, SLOTS, WEB, WEB_ON_NODES, loaded, started
 from tests.packet.network import PUBLIC, PUBLIC6, UNIT_RIGHTS, Network, namespace, one_arm, run
 from tests.packet.restarts import OpenConnections, assert_new_connections_work, ids, killed_at, restarted, start_of
@@ -349,12 +349,10 @@ def test_another_public_interface(net: Network) -> None:
 
 def test_foreign_programs_and_qdiscs_stay(net: Network) -> None:
     """The foreign objects here are an XDP program and a clsact qdisc."""
-    source = b"#include <uapi/linux/bpf.h>\nint foreign(struct xdp_md *ctx) { return XDP_PASS; }"
-    foreign = load_source(source, [], {"foreign": "xdp"})
     run("tc", "qdisc", "add", "dev", "private", "clsact")
     before = private_programs()
     dataplane = loaded(net, SETTINGS4)
-    attach.attach_xdp("public", foreign.fds["foreign"], "foreign")
+    attach_foreign_xdp("public")
     with pytest.raises(DataplaneError, match="another XDP program is attached, 'foreign'"):
         dataplane.attach()
     assert attach.filters("private", PRIVATE_PROGRAM) == []

@@ -20,12 +20,13 @@ from gale.dataplane.inspection.taps import Taps
 from gale.linux.bpf.headers import Action, verdicts
 from gale.types import CapturedPacket, PacketFilter, PacketSample
 from tests.packet import spliced
+from tests.packet.balancer import wipe
 from tests.packet.live import (
     SETTINGS,
-    SIDES,
     SLOTS,
     WEB,
     WEB_ON_NODES,
+    assert_forwards,
     datagrams,
     exchange,
     sent_by_xdp,
@@ -102,9 +103,7 @@ def test_every_packet_has_one_record(net: Network, kind: str, hook: str) -> None
     with arranged(net, kind, hook) as (net, dataplane):
 
         def traffic() -> None:
-            for service in SIDES:
-                assert exchange(net, DATA, service)[:2] == (DATA, DATA)
-                assert datagrams(net, service, 4, 100) == 4
+            assert_forwards(net, DATA, 4, 100)
             assert datagrams(net, PUBLIC, 1, 2000) == 1
 
         packets, samples = watched(dataplane, traffic)
@@ -124,13 +123,8 @@ def test_every_packet_has_one_record(net: Network, kind: str, hook: str) -> None
 
 @pytest.mark.parametrize("hook", ["xdp", "tc"])
 def test_a_reset_follows_the_segment_without_a_flow(net: Network, hook: str) -> None:
-    with (
-        arranged(net, "two interfaces", hook) as (net, dataplane),
-        net.listen(WEB_ON_NODES),
-        net.connect(WEB) as client,
-    ):
-        with dataplane.tapped.program.maps["flows"].mmap() as flows:
-            flows[:] = bytes(len(flows))
+    with arranged(net, "two interfaces", hook) as (net, dataplane), net.connection() as (client, _):
+        wipe(dataplane.tapped.program.maps, "flows")
         packets, _ = watched(dataplane, lambda: client.send(b"x"), PacketFilter(ip_network(CLIENT)))
         port = client.getsockname()[1]
     assert [(packet.verdict, bool(packet.before), bool(packet.after)) for packet in packets] == [

@@ -24,13 +24,10 @@ from gale.dataplane.flows.classifier import FlowClassifier
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.records import KernelRecords
 from gale.dataplane.hairpin.pair import DetourPair, VethPair
-from gale.dataplane.programs.program import load_source
 from gale.dataplane.replacing.state import Need
 from gale.dataplane.settings import Listener, ListenerOption
-from gale.linux.bpf.compiler import source
-from gale.linux.netlink.attach import attach_filter, attach_xdp
 from tests.packet import live, spliced, two_balancers
-from tests.packet.decap_live import VIP, VIP6, fill
+from tests.packet.decap_live import VIP, VIP6, prepare_node
 from tests.packet.live import DNS, DNS_ON_NODES, WEB_ON_NODES, receive, send_both_directions, verdicts_since
 from tests.packet.network import (
     CLIENT,
@@ -50,7 +47,7 @@ from tests.packet.network import (
 from tests.packet.restarts import start_of
 from tests.packet.spliced import ADDRESSES, Site, firewall, header_for, statistic, sysctl
 from tests.packet.two_balancers import FLOATING, FLOATING6, FOR_EVER_MS, mac_of, resolve_mac
-from tests.support.timeouts import WAIT_S, is_readable
+from tests.support.timeouts import is_readable
 
 DATA = random.Random(1).randbytes(2 << 20)
 SEGMENTS = len(DATA) // 1500
@@ -98,18 +95,6 @@ def packets_through(net: Network, pair: VethPair) -> int:
     return int(link["stats64"]["tx"]["packets"])
 
 
-@contextmanager
-def connection(
-    client_host: str, server_host: str, address: str, port: int, server_port: int = WEB_ON_NODES
-) -> Iterator[tuple[socket.socket, socket.socket]]:
-    with Network(client_host, "", server_host).listen_anywhere(server_port) as listening, namespace(client_host):
-        client = socket.create_connection((address, port), WAIT_S)
-        server = listening.accept()[0]
-    server.settimeout(WAIT_S)
-    with client, server:
-        yield client, server
-
-
 def assert_stays_whole(net: Network, client: socket.socket, server: socket.socket, pair: VethPair) -> None:
     """Send data both ways, and check that hardly any of it went through the XDP program."""
     assert send_both_directions(client, server, b"first") == (b"first", b"first")
@@ -136,8 +121,8 @@ def test_uploads_stay_whole(site: Site, place: str, service: str, address: str) 
     """`place` names the end that is on the load balancer, if any."""
     net = site.net
     site.give_slots(service, THIS_MACHINE if place == "server" else 1)
-    hosts = net.balancer if place == "client" else net.client, net.balancer if place == "server" else net.node
-    with connection(*hosts, address, ORDINARY[service].port) as (client, server):
+    hosts = {"outside": net, "client": replace(net, client=net.balancer), "server": replace(net, node=net.balancer)}
+    with hosts[place].connection(address, ORDINARY[service].port) as (client, server):
         if service == "proxied":
             expect_header(client, server)
         assert_stays_whole(net, client, server, (VethPair if place == "client" else DetourPair)("public"))
@@ -153,7 +138,9 @@ def test_a_local_server_can_join_segments_that_arrive_one_by_one(site: Site, add
     with ExitStack() as stack:
         net.offload(net.client, "tso", "off")
         stack.callback(net.offload, net.client, "tso", "on")
-        client, server = stack.enter_context(connection(net.client, net.balancer, address, ORDINARY["plain"].port))
+        client, server = stack.enter_context(
+            replace(net, node=net.balancer).connection(address, ORDINARY["plain"].port)
+        )
         assert send_both_directions(client, server, b"first") == (b"first", b"first")
         before = statistic(net.balancer, "TcpExtTCPRcvCoalesce")
         client.sendall(data)
@@ -208,7 +195,7 @@ def test_merged_segments_above_64_kib_are_forwarded_and_counted(site: Site, serv
             stack.enter_context(big_tcp(host))
         captures = [stack.enter_context(big_packets_at(net, interface)) for interface in ("public", "private")]
         if service in ORDINARY:
-            client, server = stack.enter_context(connection(net.client, net.node, address, ORDINARY[service].port))
+            client, server = stack.enter_context(net.connection(address, ORDINARY[service].port))
         else:
             client, server = stack.enter_context(site.connection(service, address))
         if service == "proxied":
@@ -242,7 +229,7 @@ def test_xdp_checks_merged_segments_that_could_begin_a_proxy_header(site: Site, 
     """The packet begins harmlessly, but each later segment in it could replay a SYN cookie with a forged header."""
     net, pair, data = site.net, DetourPair("public"), b"data" + signature * 1000
     site.give_slots("proxied", 1)
-    with connection(net.client, net.node, PUBLIC, ORDINARY["proxied"].port) as (client, server):
+    with net.connection(PUBLIC, ORDINARY["proxied"].port) as (client, server):
         expect_header(client, server)
         assert send_both_directions(client, server, b"first") == (b"first", b"first")
         before = packets_through(net, pair)
@@ -254,7 +241,7 @@ def test_xdp_checks_merged_segments_that_could_begin_a_proxy_header(site: Site, 
 def test_the_connection_log_counts_merged_segments(site: Site) -> None:
     start = start_of(site.dataplane)
     records = KernelRecords(start.program, lambda: FlowClassifier(FlowTables(start.program, start.maps, SETTINGS)))
-    with connection(site.net.client, site.net.node, PUBLIC, ORDINARY["logged"].port) as (client, server):
+    with site.net.connection(PUBLIC, ORDINARY["logged"].port) as (client, server):
         assert_stays_whole(site.net, client, server, DetourPair("public"))
         at_once(records.sweep())
         query = Query(client_port=client.getsockname()[1])  # Other tests use the same load balancer.
@@ -273,7 +260,7 @@ def test_a_new_access_list_stops_an_open_flow(site: Site, host: str) -> None:
     site.give_slots("plain", 1)
     access = AccessList.of(deny=(f"{CLIENT}/32", f"{PUBLIC}/32"))
     denying = tuple(replace(one, access=access) if one.service == "plain" else one for one in SETTINGS.listeners)
-    with connection(getattr(net, host), net.node, PUBLIC, ORDINARY["plain"].port) as (client, server):
+    with replace(net, client=getattr(net, host)).connection(PUBLIC, ORDINARY["plain"].port) as (client, server):
         assert send_both_directions(client, server, b"first") == (b"first", b"first")
         with namespace(net.balancer):
             start = start_of(dataplane)
@@ -291,7 +278,7 @@ def test_a_new_access_list_stops_an_open_flow(site: Site, host: str) -> None:
 def test_merged_segments_that_are_too_big_get_an_icmp_error(site: Site) -> None:
     net = site.net
     site.give_slots("plain", 1)
-    with connection(net.client, net.node, PUBLIC, ORDINARY["plain"].port) as (client, server), ExitStack() as stack:
+    with net.connection(PUBLIC, ORDINARY["plain"].port) as (client, server), ExitStack() as stack:
         stack.callback(net.ip, net.client, "route", "flush", "cache")
         stack.callback(site.add_node, 1, NODE, NODE6)
         net.ip(net.balancer, "route", "add", NODE, "dev", "private", "mtu", "1300")
@@ -308,7 +295,7 @@ def test_merged_segments_that_are_too_big_get_an_icmp_error(site: Site) -> None:
 
 def test_the_machine_keeps_its_own_traffic_and_unknown_flows_get_a_reset(site: Site) -> None:
     net, pair = site.net, DetourPair("public")
-    with connection(net.client, net.balancer, PUBLIC, 9000, 9000) as (client, server):
+    with replace(net, node=net.balancer).connection(PUBLIC, 9000, 9000) as (client, server):
         assert_stays_whole(net, client, server, pair)
     before = site.dataplane.verdicts()
     with raw_socket(net.client) as raw:
@@ -355,19 +342,14 @@ def test_l2_and_l3(net: Network) -> None:
     net.address(net.node, "back", ("198.18.0.1", "fd01::1"))
     net.address(net.client, "back", ("198.18.0.2", "fd01::2"))
     for address, front, client, back in ((VIP, PUBLIC, CLIENT, "198.18.0.2"), (VIP6, PUBLIC6, CLIENT6, "fd01::2")):
-        net.ip(net.node, "address", "add", address, "dev", "lo")
         net.ip(net.node, "route", "add", client, "via", back)
         net.ip(net.client, "route", "add", address, "via", front)
-    decap = load_source(source("node/decap.c"), [], {"gale_decap": "xdp", "gale_clamp": "tc"})
-    fill(decap)
-    with namespace(net.node):
-        attach_xdp("eth0", decap.fds["gale_decap"], "gale_decap")
-        attach_filter("back", decap.fds["gale_clamp"], "gale_clamp", "egress")
+    prepare_node(net, "back")
     with closing(live.started(net, replace(live.SETTINGS, hook="tc", listeners=listeners))) as dataplane:
         Site(net, dataplane, {}).give_slots("outer6", 1)
         for (mode, _, port), address in product(ports.values(), (VIP, VIP6)):
             before = dataplane.verdicts()
-            with connection(net.client, net.node, address, port, port) as (client, server):
+            with net.connection(address, port, port) as (client, server):
                 assert_stays_whole(net, client, server, DetourPair("public"))
             assert verdicts_since(dataplane, before)["bridged" if mode == "l2" else "tunnelled"]
     assert statistic(net.node, "TcpInCsumErrors") == 0
@@ -384,22 +366,21 @@ def test_floating_addresses_on_one_interface(hook: str) -> None:
         dataplane.serve_address(0, FOR_EVER_MS)
         pairs = {net.balancer: VethPair("arm")} | ({net.client: DetourPair("arm")} if hook == "tc" else {})
         for (host, pair), address in product(pairs.items(), (FLOATING, FLOATING6)):
-            with connection(host, net.node, address, live.WEB) as (client, server):
+            with replace(net, client=host).connection(address) as (client, server):
                 assert_stays_whole(net, client, server, pair)
 
 
 @pytest.mark.thorough("loads more programs")
 def test_another_load_balancer_passes_new_flows_to_the_holder() -> None:
     settings = replace(two_balancers.FIRST, hook="tc")
-    with two_balancers.switched() as pair, ExitStack() as stack:
-        holder, other = (stack.enter_context(closing(one)) for one in two_balancers.start(pair, settings))
+    with two_balancers.running_pair(settings) as (pair, holder, other):
         net = pair.first
         with namespace(net.balancer):
             holder.serve_address(0, FOR_EVER_MS)
         two_balancers.settled(pair, net)
         eventually(lambda: knows_holder(pair.second, other))
         net.ip(net.client, "neigh", "replace", FLOATING, "lladdr", mac_of(pair.second), "dev", "eth0")
-        with connection(net.client, net.node, FLOATING, live.WEB) as (client, server):
+        with net.connection(FLOATING) as (client, server):
             assert send_both_directions(client, server, DATA) == (DATA, DATA)
         assert other.verdicts()["to_holder"] > 0
 

@@ -11,13 +11,13 @@ from scapy.layers.l2 import Ether
 
 from gale.dataplane.flows.probe_numbers import Numbers
 from tests.packet.balancer import Outcome
-from tests.packet.floating import TCP4, TCP6, SyncingBalancer, adopt, move, source_of
+from tests.packet.cases import every_tcp
+from tests.packet.floating import TCP4, SyncingBalancer, adopt, move, source_of
 from tests.packet.packets import CLIENT, FrameBuilder
 
 pytestmark = pytest.mark.thorough("it loads programs of its own")
 
 Pair = tuple[SyncingBalancer, SyncingBalancer]
-both_versions = pytest.mark.parametrize("builder", [TCP4, TCP6], ids=["IPv4", "IPv6"])
 
 
 @dataclass
@@ -61,7 +61,7 @@ def assert_withheld(outcome: Outcome) -> None:
     assert outcome.verdict == "wrong_connection" or not Ether(outcome.packet)[TCP].payload
 
 
-@both_versions
+@every_tcp
 @pytest.mark.parametrize("last_of_client", ["", "A", "S", "FA", "R"])
 def test_an_outdated_copy_delivers_nothing(floating_pair: Pair, builder: FrameBuilder, last_of_client: str) -> None:
     """A node that reuses a port in TIME-WAIT continues just after its old numbers. Here the client's are close too."""
@@ -136,7 +136,7 @@ def test_a_flow_in_one_direction_needs_nothing_from_its_client(floating_pair: Pa
     assert inherited(floating_pair).later(up, down).node_sends(floating_pair[1]).verdict == "returned"
 
 
-@both_versions
+@every_tcp
 def test_a_listening_client_is_asked_for_its_numbers(floating_pair: Pair, builder: FrameBuilder) -> None:
     now, holder = inherited(floating_pair, builder).later(700, 1 << 30), floating_pair[1]
     outcome = now.node_sends(holder)

@@ -12,7 +12,7 @@ from gale.errors import DataplaneError
 from gale.linux.netlink import attach
 from gale.node.prepare import programs
 from gale.node.prepare.programs import DECAP, Contents
-from tests.packet.live import DNS, SETTINGS, SETTINGS4, datagrams, exchange, reachable, started
+from tests.packet.live import DNS, SETTINGS, SETTINGS4, assert_forwards, exchange, reachable, started
 from tests.packet.network import (
     CLIENT,
     CLIENT6,
@@ -44,10 +44,7 @@ def tun(net: Network) -> Iterator[Tunnel]:
 def test_requests_and_datagrams(net: Network, tun: Tunnel, hook: str) -> None:
     net.offload(net.client, "tx", "on" if hook == "tc" else "off")
     dataplane = started(net, replace(TUNNELLED, hook=hook))
-    data = os.urandom(SIZE)
-    for service, seen in ((PUBLIC, PRIVATE), (PUBLIC6, PRIVATE6)):
-        assert exchange(net, data, service) == (data, data, seen)
-        assert datagrams(net, service, count=100, size=1024) == 100
+    assert_forwards(net, os.urandom(SIZE))
     assert {hop.handover for hop in dataplane.nodes.next_hops(1)} == {f"{NAME} has no MAC addresses"}
     dataplane.close()
     detach("public", NAME)

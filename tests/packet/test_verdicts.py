@@ -46,6 +46,7 @@ from tests.packet.packets import (
     FrameBuilder,
     builder_id,
     packet_of,
+    without_checksum,
 )
 
 Make = Callable[[FrameBuilder], Packet | bytes]
@@ -401,10 +402,6 @@ def test_while_tables_are_migrated_a_flow_may_only_seem_to_be_missing(
 @every_udp
 def test_a_datagram_without_a_checksum_is_left_without_one(balancer: Balancer, builder: FrameBuilder) -> None:
     """RFC 768 allows a zero checksum in IPv4, and RFC 6936 in IPv6."""
-
-    def without_checksum(packet: Packet) -> Packet:
-        packet[UDP].chksum = 0
-        return packet
 
     balancer.public(without_checksum(syn(builder))).must_be("opened", without_checksum(builder.to_node("S")))
     balancer.public(without_checksum(builder.from_client())).must_be("forwarded", without_checksum(builder.to_node()))

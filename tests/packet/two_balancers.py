@@ -9,7 +9,7 @@ import asyncio
 import socket
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from itertools import permutations
 from pathlib import Path
@@ -17,6 +17,7 @@ from pathlib import Path
 from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.settings import DataplaneSettings, Listener
+from tests.packet.balancer import wipe
 from tests.packet.live import DNS, DNS_ON_NODES, SETTINGS, WEB, WEB_ON_NODES, started
 from tests.packet.network import (
     CLIENT,
@@ -27,12 +28,12 @@ from tests.packet.network import (
     PRIVATE6,
     PUBLIC,
     PUBLIC6,
+    Ends,
     Network,
     eventually,
     namespace,
     namespaces,
 )
-from tests.support.timeouts import WAIT_S
 
 FLOATING, FLOATING6 = "198.51.100.50", "2001:db8:1::50"
 SOURCE, SOURCE6 = "10.0.0.50", "fd00::50"
@@ -62,6 +63,9 @@ class Pair:
     switch: str = ""
 
 
+Cluster = tuple[Pair, BpfDataplane, BpfDataplane]
+
+
 @contextmanager
 def switched() -> Iterator[Pair]:
     with namespaces("client", "first", "second", "node", "switch") as (client, first, second, node, switch):
@@ -87,10 +91,16 @@ def switched() -> Iterator[Pair]:
         yield pair
 
 
-def start(pair: Pair, settings: DataplaneSettings = FIRST) -> tuple[BpfDataplane, BpfDataplane]:
-    """Start and attach both load balancers. Neither holds the address yet."""
-    second = replace(settings, source_address=SECOND_PRIVATE, source_address6=SECOND_PRIVATE6)
-    return started(pair.first, settings), started(pair.second, second)
+@contextmanager
+def running_pair(settings: DataplaneSettings = FIRST) -> Iterator[Cluster]:
+    """Start and attach both load balancers in a network of their own. Neither holds the address yet."""
+    others = replace(settings, source_address=SECOND_PRIVATE, source_address6=SECOND_PRIVATE6)
+    with (
+        switched() as pair,
+        closing(started(pair.first, settings)) as first,
+        closing(started(pair.second, others)) as second,
+    ):
+        yield pair, first, second
 
 
 def mirror_between(first: BpfDataplane, second: BpfDataplane, is_on: bool = True) -> None:
@@ -137,6 +147,16 @@ def settled(pair: Pair, holder: Network) -> None:
         eventually(lambda: resolve_mac(holder, host, address) == mac_of(holder, interface))  # noqa: B023
 
 
+def give_to_first(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:
+    """Give the address to the first load balancer, empty the flow tables, and stop the mirroring."""
+    for dataplane in (first, second):
+        wipe(dataplane._program.maps, "flows", "returns")
+    mirror_between(first, second, is_on=False)
+    second.serve_address(0, 0)
+    first.serve_address(0, FOR_EVER_MS)
+    settled(pair, pair.first)
+
+
 def moves(pair: Pair, first: BpfDataplane, second: BpfDataplane) -> None:
     """Move the address from the first load balancer to the second, and let that one announce it a few times."""
 
@@ -155,13 +175,7 @@ def assert_alive(client: socket.socket, node: socket.socket, word: bytes = b"hel
         assert receiver.recv(100) == word
 
 
-def connections(pair: Pair, stack: ExitStack, many: int, address: str = FLOATING) -> list[tuple[socket.socket, ...]]:
-    pairs = []
-    listening = stack.enter_context(pair.first.listen(WEB_ON_NODES, address="::" if ":" in address else "0.0.0.0"))
-    for _ in range(many):
-        client = stack.enter_context(pair.first.connect(WEB, address=address))
-        node, (seen, *_) = listening.accept()
-        node.settimeout(WAIT_S)
-        assert seen == (SOURCE6 if ":" in address else SOURCE)
-        pairs.append((client, stack.enter_context(node)))
+def connections(pair: Pair, stack: ExitStack, many: int, address: str = FLOATING) -> list[Ends]:
+    pairs = [stack.enter_context(pair.first.connection(address)) for _ in range(many)]
+    assert {node.getpeername()[0] for _, node in pairs} == {SOURCE6 if ":" in address else SOURCE}
     return pairs
