@@ -9,6 +9,7 @@ from gale.core.config.config_change import SERVICES_MAX
 from gale.core.config.endpoints import LISTENERS_MAX
 from gale.dataplane.flows.sharing import BATCH_FLOWS, FLOATING_NUMBERS
 from gale.dataplane.listening.directory_map import CHAIN_MAX
+from gale.dataplane.programs import program
 from gale.linux.bpf.headers import BPF_DIRECTORY, VERDICT_SLOTS, Action, verdicts
 from tests.packet.balancer import Balancer
 
@@ -30,6 +31,9 @@ def test_the_verdict_map_has_a_counter_for_every_verdict(balancer: Balancer) -> 
     [
         ("lookup/listeners.c", "CHAIN_MAX", CHAIN_MAX),
         ("failover/flow_batch.h", "BATCH_FLOWS", BATCH_FLOWS),
+        ("flows/flow.h", "FLOW_WAYS", program.FLOW_WAYS),
+        ("abi.h", "SERVICES", program.SERVICES),
+        ("nat/handshake_counters.h", "HANDSHAKE_KINDS", program.HANDSHAKE_KINDS),
         # Number 0 means none, and a new service never reuses the number of one that the same change removes.
         ("abi.h", "FLOATING_ADDRESSES", FLOATING_NUMBERS),
         ("abi.h", "LISTENERS", LISTENERS_MAX + 1),

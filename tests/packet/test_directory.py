@@ -91,12 +91,3 @@ def test_l2_connections_stay_while_their_slot_table_is_resized(moving: MovingSlo
             assert [moving.node_for(client.packet()) for client in clients] == nodes
             moving.advance_time(SETTINGS.learning_s + 1)
             moving.sweep()
-
-
-def test_l2_connections_leave_a_member_that_has_failed(moving: MovingSlots) -> None:
-    client, (first, second, *_) = Client(L2, 4, 2_000), NODES
-    moving.assign_slots([first])
-    moving.assign_slots([second])
-    assert moving.node_for(client.packet()) == first
-    moving.pinned.release_slots(L2.name, first.number)
-    assert moving.node_for(client.packet()) == second

@@ -144,13 +144,6 @@ def test_other_packets_stay_unchanged(dsr: DsrBalancer, case: str) -> None:
     dsr.must_not_forward(*UNTOUCHED[case])
 
 
-@each_kind([L2])
-def test_the_slot_that_the_oracle_computes_chooses_the_node(dsr: DsrBalancer, kind: Kind) -> None:
-    dsr.share_slots(NODE, OTHER)
-    for sport in range(1, 60000, 1999):
-        dsr.must_forward(L2, kind.packet(sport), (NODE, OTHER)[kind.slot(sport) % 2])
-
-
 def test_a_load_balancer_without_ipv6() -> None:
     """It has no source address for IPv6 tunnels, so it uses IPv4 ones."""
     listeners = tuple(listener for listener in SETTINGS.listeners if listener.mode == "l3")

@@ -23,9 +23,9 @@ from gale.dataplane.floating.announcement_socket import AnnouncementSocket
 from gale.dataplane.floating.announcer import AddressAnnouncer
 from gale.dataplane.listening.local_addresses import set_macs
 from gale.dataplane.settings import DataplaneSettings
-from tests.packet.balancer import Balancer, clear_globals, hold_for_ever, mac
+from tests.packet.balancer import Balancer, clear_globals, mac
 from tests.packet.cases import every_builder, every_tcp, every_udp
-from tests.packet.floating import FLOATING, OTHERS, SOURCE, SOURCE6, TCP4, TCP6, source_of
+from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6, source_of
 from tests.packet.packets import (
     PRIVATE_MAC,
     PUBLIC_MAC,
@@ -270,20 +270,6 @@ def test_each_source_address_has_its_own_ports(balancer: Floating, builder: Fram
     assert [flow.source_port for flow in balancer.returns.entries()] == [SPORT, SPORT]
     for to, frame in ((VIP, from_node(builder, "SA")), (SECOND_VIP, builder.from_node("SA"))):
         balancer.private(frame).must_be("returned", builder.to_client("SA", source=to))
-
-
-@pytest.mark.thorough("it opens many flows")
-def test_every_load_balancer_finds_the_same_port() -> None:
-    """The clients share a port, and the listeners have different numbers on the two load balancers."""
-    ports_by_client = []
-    for settings in (FLOATING, OTHERS):
-        other = Balancer(settings, with_dsr=False)
-        hold_for_ever(settings, other.program.maps)
-        for client in ("198.51.100.7", "198.51.100.8", "198.51.100.9"):
-            assert other.public(TCP4.from_client("S", client=client)).verdict == "opened"
-        ports_by_client.append({flow.client: flow.source_port for flow in other.returns.entries()})
-    assert ports_by_client[0] == ports_by_client[1]
-    assert len(set(ports_by_client[0].values())) == 3
 
 
 @every_builder

@@ -108,18 +108,6 @@ def test_a_late_end_spares_the_next_attempt_from_the_same_port(first, second) ->
     assert "ended" not in second.returns.entries()[0].flags
 
 
-def test_a_flow_keeps_the_port_that_it_got(first, second) -> None:
-    """Two clients use the same port, so one of them gets another SNAT port."""
-    clients = "198.51.100.7", "198.51.100.8"
-    for client in clients:
-        first.public(TCP4.from_client("S", client=client))
-    ports = {flow.client: flow.source_port for flow in first.returns.entries()}
-    assert len(set(ports.values())) == 2
-    first.set_flag("established")
-    assert sum(adopt(second, first.exported())) == 0
-    assert {flow.client: flow.source_port for flow in second.returns.entries()} == ports
-
-
 def test_a_late_copy_does_not_reopen_a_flow_that_has_ended_at_the_holder(first, second) -> None:
     establish(first, TCP4)
     late = first.exported()

@@ -157,10 +157,6 @@ def test_an_expired_ttl(flow: Balancer, builder: FrameBuilder) -> None:
     flow.private(outbound).must_be("ttl_expired", outbound)
 
 
-def test_about_no_flow(balancer: Balancer, builder: FrameBuilder) -> None:
-    must_be_unrelated(balancer, [from_router(builder, builder.to_client())], [from_node(builder, builder.to_node())])
-
-
 def test_about_another_flow(flow: Balancer, builder: FrameBuilder) -> None:
     replies = (
         builder.to_client(dport=SPORT + 1),

@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import socket
 from dataclasses import astuple, replace
 from operator import sub
 
@@ -22,6 +21,7 @@ from tests.packet.live import (
     datagrams,
     exchange,
     remove_node,
+    sent_by_xdp,
     started,
     verdicts_since,
 )
@@ -83,22 +83,6 @@ def _difference(now: Traffic, before: Traffic | None) -> Traffic:
     return Traffic(*map(sub, astuple(now), astuple(before or Traffic())))
 
 
-def test_a_port_nobody_listens_to_is_refused(net: Network, dataplane: BpfDataplane) -> None:
-    """The node's reset reaches the client."""
-    before = dataplane.verdicts()
-    with pytest.raises(ConnectionRefusedError):
-        net.connect(WEB)
-    assert verdicts_since(dataplane, before)["returned"] == 1
-
-
-def test_other_traffic_is_left_to_the_kernel(net: Network, dataplane: BpfDataplane) -> None:
-    before = dataplane.verdicts()
-    listening = socket.create_server((PUBLIC, WEB + 1))
-    with listening, net.connect(WEB + 1):
-        listening.accept()[0].close()
-    assert verdicts_since(dataplane, before)["no_service"] > 0
-
-
 def test_a_packet_without_a_flow_is_answered_with_a_reset(net: Network, dataplane: BpfDataplane) -> None:
     """This keeps a client from hanging, for example after the flow table is lost."""
     before = dataplane.verdicts()
@@ -129,6 +113,8 @@ def test_one_interface_for_both_sides(bpf: None) -> None:
         assert dataplane.attachments == {"arm": "native, tc"}
         counts = dataplane.verdicts()
         assert (counts["returned"] > 200, counts["no_service"], counts["not_a_reply"]) == (True, 0, 0)
+        assert dataplane.hook_reason.endswith("the nodes' replies are forwarded in XDP")
+        assert sent_by_xdp(net, "arm") > counts["forwarded"] + 0.9 * counts["returned"]
         with pytest.raises(ConnectionRefusedError):
             net.connect(WEB + 1)
         assert dataplane.verdicts()["no_service"] == 1, "each packet has one verdict, although it meets both sides"

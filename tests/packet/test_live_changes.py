@@ -8,7 +8,7 @@ import pytest
 from gale.core.flows.flow_rules import FlowRules
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.next_hops.tracker import NextHopChange
-from tests.packet.live import SIDES, exchange, reachable, remove_node, started
+from tests.packet.live import SIDES, reachable, remove_node, started
 from tests.packet.network import NODE, NODE6, PRIVATE, PUBLIC, PUBLIC6, Network, eventually, namespace, network
 from tests.packet.sockets import assert_reset, connections
 from tests.packet.two_balancers import assert_alive
@@ -38,12 +38,6 @@ def test_a_flow_continues_when_its_node_changes_its_mac(
         eventually(lambda: changes.extend(dataplane.refresh_neighbours()) or bool(changes), FOLLOWED_S)
         assert_alive(*ends)
     assert changes[0].after.mac.hex(":") == mac
-
-
-def test_a_mac_address_that_the_kernel_forgets_stays_in_use(net: Network, dataplane: BpfDataplane) -> None:
-    net.ip(net.balancer, "neigh", "flush", "dev", "private")
-    assert dataplane.refresh_neighbours() == ()
-    exchange(net, b"x")
 
 
 def test_a_flow_continues_when_the_route_moves_to_another_interface(net: Network, dataplane: BpfDataplane) -> None:

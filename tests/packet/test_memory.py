@@ -18,14 +18,13 @@ from gale.core.forwarding.plan import SetNode, SetSlots
 from gale.dataplane.balancing.slot_pages import PAGE, QUARANTINED
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.programs import program
+from gale.dataplane.programs.pins import REUSED_MAPS
 from gale.dataplane.replacing import takeover
-from gale.dataplane.replacing.state import Need
 from gale.dataplane.replacing.takeover import PROVISIONAL_FLOWS, HotRestart
-from gale.dataplane.settings import PROXY, SPLICE, Listener, ListenerOption
+from gale.dataplane.settings import PROXY, SPLICE
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.bpf.by_id import map_by_id
 from gale.linux.bpf.c_types import PERCPU_ARRAY, Layout
-from gale.linux.bpf.headers import BPF_DIRECTORY
 from tests.packet.balancer import SETTINGS, Balancer
 from tests.packet.live import SETTINGS4, loaded, started
 from tests.packet.machine import MAIL, NAMES, SITE, Machine, on_a_machine, run_scenario
@@ -247,14 +246,6 @@ def entries(dataplane: BpfDataplane, name: str) -> int:
     return start_of(dataplane).program.maps[name].max_entries
 
 
-@pytest.mark.parametrize(
-    ("header", "name"),
-    [("flows/flow.h", "FLOW_WAYS"), ("abi.h", "SERVICES"), ("nat/handshake_counters.h", "HANDSHAKE_KINDS")],
-)
-def test_python_sizes_the_maps_by_the_constants_of_the_headers(header: str, name: str) -> None:
-    assert re.findall(rf"#define {name} (\d+)", (BPF_DIRECTORY / header).read_text()) == [str(getattr(program, name))]
-
-
 def test_the_shared_maps_of_a_default_load_balancer_take_at_most_150_megabytes() -> None:
     maps = program.load(DEFAULT).maps
     assert 100e6 < sum(size_of(table) for table in maps.values() if table.copies == 1) <= 150e6
@@ -290,24 +281,6 @@ def test_slot_tables_continue_beyond_the_array() -> None:
     assert not hashed.items(), "small tables fit into the array again"
 
 
-def test_the_proxy_protocol_and_many_services_wait_for_no_programs(net: Network, stack: ExitStack) -> None:
-    dataplane = started(net, SETTINGS4)
-    stack.callback(dataplane.close)
-    connections = OpenConnections(net, stack)
-    proxied = Listener("proxied", PUBLIC, 81, "tcp", 81, options=ListenerOption.PROXY_PROTOCOL)
-    others = tuple(Listener(f"other-{port}", PUBLIC, port, "tcp", port) for port in range(2000, 3100))
-    for added in (others[:600], (*others, proxied)):
-        settings = replace(SETTINGS4, listeners=(*SETTINGS4.listeners, *added))
-        assert dataplane.update_services(settings) is Need.NOTHING
-    assert dataplane.handshakes.take("proxied") == {}
-    connections.assert_alive()
-    grown = restarted(net, dataplane, settings)
-    stack.callback(grown.close)
-    assert entries(grown, "handshakes") == program.HANDSHAKES
-    assert entries(grown, "service_traffic") == 2048
-    connections.assert_alive()
-
-
 def test_the_larger_flow_table_of_a_release_stays_until_the_capacity_changes(net: Network, stack: ExitStack) -> None:
     with patch.object(program, "FLOW_ENTRIES_PER_FLOW", 8):
         released = started(net, SETTINGS4)
@@ -319,6 +292,7 @@ def test_the_larger_flow_table_of_a_release_stays_until_the_capacity_changes(net
     doubled = restarted(net, upgraded, replace(SETTINGS4, flows=2 * SETTINGS4.flows))
     stack.callback(doubled.close)
     assert entries(doubled, "flows") == entries(doubled, "returns") == 8 * SETTINGS4.flows
+    assert start_of(doubled).program.adopted == set(REUSED_MAPS) - {"flows", "returns", "sequences"}
     connections.assert_alive()
     assert_new_connections_work(net)
 

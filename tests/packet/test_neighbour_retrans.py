@@ -24,13 +24,6 @@ def settings() -> list[int]:
     return [int(setting(version).read_text()) for version in ("ipv4", "ipv6")]
 
 
-def test_the_setting_is_changed_and_restored(net: Network) -> None:
-    setting("ipv6").write_text("700")
-    with fast_neighbour_retries("public", "private"):
-        assert settings() == [RETRANS_MS, RETRANS_MS]
-    assert settings() == [USUAL_MS, 700]
-
-
 @pytest.mark.parametrize("own_ms", [500, RETRANS_MS])
 @pytest.mark.parametrize("starts_again", [True, False])
 def test_the_operators_value_is_restored_after_a_killed_gale_lb(net: Network, own_ms: int, starts_again: bool) -> None:

@@ -1,6 +1,5 @@
 """Test services with port ranges. Each port is a listener, so there are more listeners than the map has structs."""
 
-import struct
 from dataclasses import replace
 
 import pytest
@@ -97,21 +96,13 @@ def test_ports_of_ranges_are_explained(ranged: DsrBalancer, client: str, address
     assert len({(explanation.slot, explanation.node) for explanation in explanations}) == 1
 
 
-def test_the_map_is_read_as_it_was_written(ranged: DsrBalancer) -> None:
-    directory = assign_numbers(RANGES.listeners, RANGES.services)
-    assert max(directory.entries) == len(RANGES.listeners) > 256
-    table = ranged.program.maps["directory"]
-    assert read(table[0]) == directory
-    assert struct.calcsize("H") * (1 << 16) < table.value_size
-
-
 @pytest.mark.thorough("fills the table")
 def test_the_largest_number_of_listeners(bpf: None) -> None:
     """The kernel accepts a map of that size, and a restart can take it over."""
     listeners = tuple(Listener("web", VIP, port, "tcp", port) for port in range(1, LISTENERS_MAX + 1))
     most = DsrBalancer(DataplaneSettings("lo", "lo", SOURCE, SOURCE6, listeners, SLOTS, 1 << 10))
     directory = read(most.program.maps["directory"][0])
-    assert len(directory.entries) == LISTENERS_MAX
+    assert (directory, len(directory.entries)) == (assign_numbers(listeners, ("web",)), LISTENERS_MAX)
     after = assign_numbers(listeners[1:], ("web",), directory)
     assert after.entries[LISTENERS_MAX] == directory.entries[LISTENERS_MAX]
     sent = from_client(ip(4) / TCP(dport=LISTENERS_MAX, flags="S"))

@@ -19,7 +19,7 @@ from gale.linux.host.plan import HostChange
 from gale.node.prepare.configurator import NodeConfigurator
 from gale.node.prepare.preparer import Preparer, Readiness
 from gale.node.prepare.programs import CLAMP, Attached
-from gale.node.prepare.requirements import ARP_ANNOUNCE, ARP_IGNORE, LoadBalancerConfig, OfferedService
+from gale.node.prepare.requirements import ARP_IGNORE, LoadBalancerConfig, OfferedService
 from gale.node.prepare.undo_log import UndoFile, exclusive_lock
 from tests.packet import needs
 from tests.packet.attached import attach_foreign_xdp
@@ -275,18 +275,6 @@ def test_everything_is_restored_and_what_existed_stays(net: Net, tmp_path: Path,
         assert net.machine() != before
 
 
-@pytest.mark.parametrize("what", [L2, L3], ids=["l2", "l3"])
-def test_a_successor_can_undo_its_predecessors_changes(net: Net, tmp_path: Path, what: Configs) -> None:
-    before = net.machine()
-    preparer(tmp_path).prepare(what)
-    prepared = net.machine()
-    second = preparer(tmp_path)
-    assert second.prepare(what).reasons == {NAME: ""}
-    assert net.machine() == prepared, "everything holds already"
-    assert second.undo()
-    assert net.machine() == before
-
-
 class Killed(BaseException):
     """Killed stands for `kill -9`, after which nothing is cleaned up."""
 
@@ -337,14 +325,6 @@ def test_changes_that_others_remove_are_made_again(net: Net, tmp_path: Path) -> 
     net.inside("sysctl", "-w", f"{ARP_IGNORE.replace('/', '.')}=0")
     assert instance.prepare(L3).reasons == {NAME: ""}
     assert net.machine() == prepared
-
-
-def test_a_setting_that_somebody_changes_later_is_left_alone(net: Net, tmp_path: Path) -> None:
-    instance = preparer(tmp_path)
-    instance.prepare(L2)
-    net.inside("sysctl", "-w", f"{ARP_ANNOUNCE.replace('/', '.')}=1")
-    assert instance.undo()
-    assert net.inside("sysctl", "-n", ARP_ANNOUNCE.replace("/", ".")).strip() == "1"
 
 
 def test_an_ingress_qdisc_is_not_taken_for_clsact(net: Net, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,7 +13,6 @@ from gale.errors import DataplaneError
 from gale.linux.netlink import attach
 from tests.packet.attached import attach_foreign_xdp
 from tests.packet.live import (
-    SETTINGS,
     SETTINGS4,
     assert_forwards,
     loaded,
@@ -23,7 +22,7 @@ from tests.packet.live import (
     started,
     with_private_card,
 )
-from tests.packet.network import Network, one_arm, run
+from tests.packet.network import Network, run
 from tests.packet.restarts import (
     continuous_traffic,
     detach_with_unit_rights,
@@ -55,16 +54,6 @@ def test_two_cards(net: Network) -> None:
         assert dataplane.hook_reason.endswith(IN_XDP)
         assert_forwards(net, DATA, 64, 1000)
         assert sent_by_xdp(net) > 0.98 * dataplane.verdicts()["returned"] > 500
-
-
-def test_one_card(bpf: None) -> None:
-    settings = replace(SETTINGS, public_interface="arm", private_interface="arm")
-    with one_arm() as net, closing(started(net, settings)) as dataplane:
-        assert dataplane.hook_reason.endswith(IN_XDP)
-        assert_forwards(net, DATA)
-        counted = dataplane.verdicts()
-        assert sent_by_xdp(net, "arm") > counted["forwarded"] + 0.9 * counted["returned"]
-        assert counted["no_service"] == 0
 
 
 def test_a_node_that_leaves_its_checksums_to_the_card_gets_tc(net: Network) -> None:

@@ -8,19 +8,17 @@ import pytest
 from structlog.testing import capture_logs
 
 from gale.dataplane import manager
-from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.manager import DataplaneManager
-from gale.dataplane.programs.pins import REUSED_MAPS
 from gale.dataplane.programs.program import Secrets
 from gale.dataplane.replacing import attachment_monitor
 from gale.dataplane.replacing.takeover import BUCKET_COLLISION
 from gale.dataplane.settings import DataplaneSettings
 from tests.packet.balancer import Balancer, hold_for_ever
-from tests.packet.floating import FLOATING
-from tests.packet.live import SETTINGS, add_node, started
+from tests.packet.floating import FLOATING, OTHERS
+from tests.packet.live import SETTINGS, add_node
 from tests.packet.network import PUBLIC, PUBLIC6, Network
 from tests.packet.packets import FrameBuilder
-from tests.packet.restarts import OpenConnections, assert_new_connections_work, restarted, start_of, until
+from tests.packet.restarts import OpenConnections, start_of, until
 
 SECRET = bytes(range(32))
 OWN = replace(SETTINGS, flows=1 << 16)  # The table is so large that ports seldom collide.
@@ -30,8 +28,9 @@ pytestmark = [pytest.mark.thorough("it loads programs of its own"), pytest.mark.
 
 
 def test_a_flow_has_the_same_indexes_at_every_load_balancer(bpf: None) -> None:
+    """The clients share a port. With other numbers for the listeners, each flow still gets the same SNAT port."""
     indexes = []
-    for settings in (FLOATING, replace(FLOATING, source_address="10.0.0.2", source_address6="2001:db8:1::2")):
+    for settings in (FLOATING, replace(FLOATING, source_address="10.0.0.2", source_address6="2001:db8:1::2"), OTHERS):
         balancer = Balancer(settings, with_dsr=False)
         hold_for_ever(settings, balancer.program.maps)
         for version in (4, 6):
@@ -41,35 +40,8 @@ def test_a_flow_has_the_same_indexes_at_every_load_balancer(bpf: None) -> None:
         tables = balancer.flows, balancer.returns
         indexes.append([{(flow.client, flow.source_port): flow.index for flow in table.entries()} for table in tables])
     assert indexes[0] == indexes[1]
+    assert indexes[0][1].keys() == indexes[2][1].keys()
     assert len(indexes[0][1]) == 40
-
-
-def ports(dataplane: BpfDataplane) -> set[tuple[bytes, int, int]]:
-    """Return the client's address, the client's port and the SNAT port of every flow."""
-    entries = (leaf for _, leaf in dataplane._program.maps["returns"].entries() if leaf.word)
-    return {(bytes(leaf.client), leaf.client_port, leaf.source_port) for leaf in entries}
-
-
-@pytest.mark.release("CI adopts the secret while gale-lb runs")
-def test_open_flows_survive_a_start_with_the_shared_secret(net: Network) -> None:
-    with ExitStack() as stack:
-        first = started(net, OWN)
-        connection_sets = [OpenConnections(net, stack, [PUBLIC, PUBLIC6], udp=not number) for number in range(3)]
-        before = ports(first)
-        second = restarted(net, first, SHARED)
-        assert start_of(second).secrets == Secrets.shared(SECRET) != start_of(first).secrets
-        assert start_of(second).program.adopted == set(REUSED_MAPS) - {"flows", "returns", "sequences", "splices"}
-        for connections in connection_sets:
-            connections.assert_alive()
-        assert ports(second) == before
-        assert_new_connections_work(net)
-        assert second.verdicts()["no_flow"] == 0
-        third = restarted(net, second, OWN)  # At its start, gale-lb does not know the secret yet.
-        assert start_of(third).secrets == Secrets.shared(SECRET)
-        assert {"flows", "returns"} <= start_of(third).program.adopted
-        for connections in connection_sets:
-            connections.assert_alive()
-        third.close()
 
 
 async def test_the_secret_is_adopted_while_gale_lb_runs(net: Network) -> None:
@@ -83,6 +55,7 @@ async def test_the_secret_is_adopted_while_gale_lb_runs(net: Network) -> None:
         assert dataplane.awaits_secret
         await until(dataplane, lambda: dataplane.settled and not dataplane.awaits_secret)
         assert dataplane.settings == SHARED
+        assert start_of(dataplane.inspection).secrets == Secrets.shared(SECRET)
         await asyncio.to_thread(connections.assert_alive)
         assert dataplane.inspection.verdicts()["no_flow"] == 0
         dataplane.close()

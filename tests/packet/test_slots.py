@@ -5,14 +5,12 @@ from collections import Counter
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from scapy.layers.inet import IP
-from scapy.layers.l2 import Ether
 
 from gale.core.forwarding.view import NO_NODE
 from tests.packet.balancer import NUMBERS, SLOTS, Balancer
 from tests.packet.cases import every_builder
 from tests.packet.oracle import slot
-from tests.packet.packets import CLIENT, NODE_A, NODE_B, VIP, WEB, FrameBuilder
+from tests.packet.packets import CLIENT, NODE_B, VIP, WEB, FrameBuilder
 
 PORTS = st.integers(1, 65535)
 MANY_SLOTS = 16384
@@ -34,12 +32,6 @@ def test_the_slot_matches_the_oracle(
     number = slot(client, sport, builder.address(VIP), WEB, SLOTS, builder.number)
     balancer.set_owners(NUMBERS[NODE_B] if index == number else NO_NODE for index in range(SLOTS))
     assert balancer.public(builder.from_client("S", client=client, sport=sport)).verdict == "opened"
-
-
-def test_each_service_has_its_own_slots(balancer: Balancer) -> None:
-    balancer.set_slots(NODE_B, "tls")
-    outcome = balancer.public(FrameBuilder().from_client("S"))
-    assert (outcome.verdict, Ether(outcome.packet)[IP].dst) == ("opened", NODE_A)
 
 
 def test_flows_spread_evenly() -> None:

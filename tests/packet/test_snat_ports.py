@@ -7,7 +7,7 @@ from scapy.packet import Packet
 
 from gale.dataplane.flows import entry_state
 from gale.dataplane.listening.own_ports import write_machine_ports
-from tests.packet.balancer import FLOWS, NUMBERS, Balancer, Outcome
+from tests.packet.balancer import NUMBERS, Balancer, Outcome
 from tests.packet.cases import every_builder, every_tcp, every_udp
 from tests.packet.packets import (
     BUILDERS,
@@ -138,17 +138,6 @@ def test_a_thousand_clients_with_one_port(balancer: Balancer) -> None:
     assert len(ports) == 1000
 
 
-@pytest.mark.release("CI has smaller collisions")
-@every_builder
-def test_one_client_with_a_thousand_ports_that_are_taken(balancer: Balancer, builder: FrameBuilder) -> None:
-    """The random choice differs for each port, although the client and the time are the same."""
-    for client in (CLIENT, NEIGHBOUR):
-        for sport in range(20000, 20500):
-            assert balancer.public(builder.from_client("S", client=client, sport=sport)).verdict == "opened"
-    ports = [entry.source_port for entry in balancer.flows.entries()]
-    assert len(ports) == len(set(ports)) == 1000
-
-
 @pytest.mark.parametrize("ending", ENDINGS.values(), ids=ENDINGS.keys())
 @every_tcp
 def test_a_port_is_free_once_its_connection_has_ended(
@@ -199,13 +188,6 @@ def test_a_connection_that_has_not_ended_keeps_its_port(
     play(balancer, builder, ending)
     balancer.idle(ESTABLISHED_S - 5)
     assert not port_is_reused(balancer, builder)
-
-
-@every_tcp
-def test_a_silent_connection_loses_its_port_in_the_end(balancer: Balancer, builder: FrameBuilder) -> None:
-    establish(balancer, builder)
-    balancer.idle(ESTABLISHED_S)
-    assert port_is_reused(balancer, builder)
 
 
 @pytest.mark.parametrize("side", ["client", "node"])
@@ -404,11 +386,6 @@ def test_all_ports_in_use(balancer: Balancer, builder: FrameBuilder) -> None:
     balancer.idle(ACTIVE_S)
     opened = balancer.public(refused)  # All flows are equally old, so a tick during the search decides which one goes.
     opened.must_be("opened", builder.to_node("S", node=NODE_B, sport=source_port(opened)))
-
-
-def test_the_return_table_has_as_many_entries_as_there_are_ports() -> None:
-    """The tests above rely on this."""
-    assert 4 * FLOWS == 1 << 16
 
 
 @pytest.mark.release

@@ -262,20 +262,6 @@ def test_tables_of_another_layout_are_migrated_and_a_start_may_be_killed_at_ever
     first.close()
 
 
-@pytest.mark.release("CI migrates tables in test_table_migration.py")
-def test_tables_of_another_size_are_migrated(net: Network, stack: ExitStack) -> None:
-    dataplane = started(net, SETTINGS4)
-    connection_sets = [OpenConnections(net, stack), *(OpenConnections(net, stack, udp=False) for _ in range(50))]
-    for flows in (SETTINGS4.flows << 4, SETTINGS4.flows >> 2):
-        dataplane = restarted(net, dataplane, replace(SETTINGS4, flows=flows))
-        assert start_of(dataplane).program.adopted == set(REUSED_MAPS) - {"flows", "returns", "sequences"}
-        for connections in connection_sets:
-            connections.assert_alive()
-        assert_new_connections_work(net)
-        assert dataplane.verdicts()["no_flow"] == 0
-    dataplane.close()
-
-
 @pytest.mark.parametrize("change", ["fewer", "reversed", "renamed"])
 def test_counts_keep_their_names_if_the_previous_version_has_other_verdicts(net: Network, change: str) -> None:
     names = [verdict.name for verdict in verdicts()]

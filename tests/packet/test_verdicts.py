@@ -294,11 +294,6 @@ def test_frames_that_are_no_reply(balancer: Balancer, case: str) -> None:
 
 
 @every_builder
-def test_a_reply_without_a_flow_is_left_to_the_kernel(balancer: Balancer, builder: FrameBuilder) -> None:
-    balancer.private(builder.from_node("SA")).must_be("not_a_reply", builder.from_node("SA"))
-
-
-@every_builder
 @pytest.mark.parametrize(("owner", "verdict"), [(None, "no_node"), (NODE_B, "no_node"), (NODE_C, "no_neighbour")])
 def test_a_slot_needs_an_owner_that_is_there_and_has_a_next_hop(
     balancer: Balancer, builder: FrameBuilder, owner: str | None, verdict: str

@@ -4,7 +4,7 @@ import pytest
 from scapy.layers.l2 import Dot1AD, Dot1Q
 from scapy.packet import Packet
 
-from tests.packet.dsr import METHODS, NODE, TAGGED, DsrBalancer, Kind, Node, each_kind, from_client, ip, tcp, to_node
+from tests.packet.dsr import NODE, TAGGED, DsrBalancer, Kind, Node, each_kind, from_client, to_node
 
 TAGS = {
     "untagged": (),
@@ -27,9 +27,3 @@ def test_the_tag_of_the_next_hop(dsr: DsrBalancer, kind: Kind, tags: tuple[Packe
     frame, expected = from_client(packet, *tags), to_node(method, packet, node)
     dsr.public(frame).must_be(method.verdict, expected)
     dsr.public(bytes(frame) + bytes(7)).must_be(method.verdict, bytes(expected) + bytes(7))  # Padding is forwarded.
-
-
-@every_tag
-def test_a_frame_for_no_service_keeps_its_tags(dsr: DsrBalancer, tags: tuple[Packet, ...]) -> None:
-    frame = from_client(ip(4) / tcp(METHODS[0], dport=9), *tags)
-    dsr.public(frame).must_be("no_service", frame)

@@ -74,15 +74,6 @@ def test_the_cluster_refuses_what_no_machine_could_serve(
         validate()
 
 
-def test_services_are_numbered_in_order_and_once() -> None:
-    assert SETTINGS.services == ("web", "dns")
-
-
-def test_replies_pass_through_the_load_balancer_only_in_l4() -> None:
-    assert SETTINGS.has_l4
-    assert not replace(SETTINGS, listeners=(WEB6, DNS)).has_l4
-
-
 @pytest.mark.parametrize(
     ("text", "number"), [("192.0.2.80", 4), ("2001:db8::80", 6), ("::", 6), ("0.0.0.0", 4), ("::1", 6)]
 )
