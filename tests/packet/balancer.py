@@ -268,6 +268,12 @@ class Balancer:
         assert self.private(reply).verdict == "returned"
         assert self.public(builder.from_client("A", sport=client_port, seq=2, ack=10)).verdict == "forwarded"
 
+    def shake_hands(self, builder: FrameBuilder) -> None:
+        """Make a handshake with the builder's default numbers, which later frames with those numbers fit."""
+        self.public(builder.from_client("S")).must_be("opened", builder.to_node("S"))
+        self.private(builder.from_node("SA"))
+        self.public(builder.from_client())
+
     def reset_nodes(self) -> None:
         for address, number in NUMBERS.items():
             self.set_node(number, address)

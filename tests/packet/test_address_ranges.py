@@ -81,38 +81,37 @@ def test_an_address_is_answered_while_a_service_has_it_and_then_its_clients_are_
         assert not resolve_mac(net, net.client, address, 0.2)
 
 
-def test_flows_from_one_port_to_several_addresses_stay_apart_and_move(both: Cluster) -> None:
+def test_flows_from_one_port_to_several_addresses_stay_apart_and_move(both: Cluster, stack: ExitStack) -> None:
     pair, first, second = both
     net, used, pairs = pair.first, FOUR[-3:] + SIX[-3:], []
-    with ExitStack() as stack:
-        for address in used:
-            with net.listen(WEB_ON_NODES, address="::" if ":" in address else "0.0.0.0") as listening:
-                with namespace(net.client):
-                    client = stack.enter_context(socket.socket(listening.family))
-                client.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                client.settimeout(WAIT_S)
-                client.bind(("", 20_000))
-                client.connect((address, WEB))
-                node, (seen, *_) = listening.accept()
-            node.settimeout(WAIT_S)
-            assert seen in POOL.source
-            pairs.append((client, stack.enter_context(node), address.encode()))
-        for connection in pairs:
-            assert_alive(*connection)
-        for part in first.sharing.everything():
-            assert not second.sharing.adopt(part)
-        assert sorted(chain(*active_addresses(second._program.maps["returns"], second._maps.directory))) == used[:3]
+    for address in used:
+        with net.listen(WEB_ON_NODES, address="::" if ":" in address else "0.0.0.0") as listening:
+            with namespace(net.client):
+                client = stack.enter_context(socket.socket(listening.family))
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            client.settimeout(WAIT_S)
+            client.bind(("", 20_000))
+            client.connect((address, WEB))
+            node, (seen, *_) = listening.accept()
+        node.settimeout(WAIT_S)
+        assert seen in POOL.source
+        pairs.append((client, stack.enter_context(node), address.encode()))
+    for connection in pairs:
+        assert_alive(*connection)
+    for part in first.sharing.everything():
+        assert not second.sharing.adopt(part)
+    assert sorted(chain(*active_addresses(second._program.maps["returns"], second._maps.directory))) == used[:3]
 
-        net.ip(net.balancer, "link", "set", "public", "down")
-        first.serve_address(0, 0)
-        second.serve_address(0, FOR_EVER_MS)
-        mac = mac_of(pair.second)
+    net.ip(net.balancer, "link", "set", "public", "down")
+    first.serve_address(0, 0)
+    second.serve_address(0, FOR_EVER_MS)
+    mac = mac_of(pair.second)
 
-        def all_are_announced() -> bool:
-            second.floating.begin()  # No event loop runs here, so announcements are sent only when this is called.
-            learned = [line.split()[0] for line in net.ip(net.client, "neigh").splitlines() if mac in line]
-            return set(used) <= set(learned)
+    def all_are_announced() -> bool:
+        second.floating.begin()  # No event loop runs here, so announcements are sent only when this is called.
+        learned = [line.split()[0] for line in net.ip(net.client, "neigh").splitlines() if mac in line]
+        return set(used) <= set(learned)
 
-        eventually(all_are_announced)
-        for connection in pairs:
-            assert_alive(*connection)
+    eventually(all_are_announced)
+    for connection in pairs:
+        assert_alive(*connection)

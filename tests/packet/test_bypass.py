@@ -1,6 +1,6 @@
 """Test that a bypassed service leaves new connections to the machine, and keeps forwarding its open ones."""
 
-import socket
+from dataclasses import replace
 
 import pytest
 
@@ -19,9 +19,7 @@ def must_pass(balancer, packet):
 
 @every_builder
 def test_only_open_flows_are_forwarded(balancer, builder):
-    balancer.public(builder.from_client("S"))
-    balancer.private(builder.from_node("SA"))
-    balancer.public(builder.from_client())
+    balancer.shake_hands(builder)
     balancer.change_listeners(bypass=True)
     for flags in ("S", "A"):
         must_pass(balancer, builder.from_client(flags, sport=SPORT + 1))
@@ -40,8 +38,7 @@ def test_only_open_flows_are_forwarded(balancer, builder):
 @pytest.mark.parametrize("address", spliced.ADDRESSES)
 def test_ports_whose_handshakes_gale_answers(net, service, address):
     port, bypassed = spliced.SERVICES[service].port, with_listeners(spliced.SETTINGS, bypass=True)
-    proxy = socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True)
-    proxy.settimeout(WAIT_S)
+    proxy = replace(net, node=net.balancer).listen_anywhere(port)
     with proxy, spliced.spliced_site(net) as site, site.connection(service, address) as through_gale:
         assert site.dataplane.update_services(bypassed) is Need.NOTHING
         with net.connect(port, address=address) as client, proxy.accept()[0] as accepted:

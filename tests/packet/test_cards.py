@@ -171,13 +171,12 @@ def test_the_status_has_the_reason_why_the_private_card_refuses_a_program(net: N
         assert_new_connections_work(net)
 
 
-def test_a_start_waits_for_a_link_that_it_has_reset(net: Network) -> None:
-    with ExitStack() as stack:
-        with egress.awaiting_links({"private"}):
-            net.ip(net.node, "link", "set", "eth0", "down")
-            later = ["ip", "netns", "exec", net.node, "sh", "-c", "sleep 0.5; ip link set eth0 up"]
-            stack.enter_context(subprocess.Popen(later))
-        assert "LOWER_UP" in net.ip(net.balancer, "link", "show", "private")
+def test_a_start_waits_for_a_link_that_it_has_reset(net: Network, stack: ExitStack) -> None:
+    with egress.awaiting_links({"private"}):
+        net.ip(net.node, "link", "set", "eth0", "down")
+        later = ["ip", "netns", "exec", net.node, "sh", "-c", "sleep 0.5; ip link set eth0 up"]
+        stack.enter_context(subprocess.Popen(later))
+    assert "LOWER_UP" in net.ip(net.balancer, "link", "show", "private")
 
 
 @pytest.fixture
@@ -261,21 +260,20 @@ async def test_the_drops_of_a_qdisc_are_counted_in_tc(net: Network, machine, mon
     assert (watched.codes, list(watched.feature._totals)) == (["overload"], [("private", "dropped")])
 
 
-def test_losses_in_another_namespace_are_not_counted(net: Network) -> None:
-    with ExitStack() as stack:
-        counters = {}
-        for name in (net.balancer, net.node):
-            with namespace(name):
-                counters[name] = stack.enter_context(closing(LossCounters()))
-                counters[name].trace(load_tracer())
-        stack.enter_context(closing(started(net, SETTINGS4)))
-        net.offload(net.node, "gro", "off")
-        client = stack.enter_context(net.datagrams(net.client, "0.0.0.0"))
-        for _ in range(7):
-            client.sendto(b"lost", (PUBLIC, DNS))
-        lost = Counter()
-        eventually(lambda: lost.update(counters[net.balancer].traced()) or lost == {("private", "refused"): 7})
-        assert counters[net.node]._tracer.maps["lost_frames"].items() == []
+def test_losses_in_another_namespace_are_not_counted(net: Network, stack: ExitStack) -> None:
+    counters = {}
+    for name in (net.balancer, net.node):
+        with namespace(name):
+            counters[name] = stack.enter_context(closing(LossCounters()))
+            counters[name].trace(load_tracer())
+    stack.enter_context(closing(started(net, SETTINGS4)))
+    net.offload(net.node, "gro", "off")
+    client = stack.enter_context(net.datagrams(net.client, "0.0.0.0"))
+    for _ in range(7):
+        client.sendto(b"lost", (PUBLIC, DNS))
+    lost = Counter()
+    eventually(lambda: lost.update(counters[net.balancer].traced()) or lost == {("private", "refused"): 7})
+    assert counters[net.node]._tracer.maps["lost_frames"].items() == []
 
 
 def test_the_speed_of_a_link_is_read(net: Network) -> None:

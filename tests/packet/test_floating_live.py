@@ -23,7 +23,7 @@ from gale.types import SHARED_FLOW_SIZE, FlowChoice, FlowSyncMessage
 from tests.packet.balancer import mac
 from tests.packet.live import WEB, loaded, started, verdicts_since
 from tests.packet.network import CLIENT, CLIENT6, PUBLIC, PUBLIC6, Network, eventually, namespace, one_arm, raw_socket
-from tests.packet.restarts import start_of
+from tests.packet.restarts import restarted, start_of
 from tests.packet.sockets import assert_reset, vanish
 from tests.packet.spliced import firewall
 from tests.packet.two_balancers import (
@@ -45,7 +45,6 @@ from tests.packet.two_balancers import (
     resolve_mac,
     running_pair,
     settled,
-    switched,
 )
 from tests.support import timeouts
 from tests.support.timeouts import WAIT_S, is_readable
@@ -466,19 +465,16 @@ def test_generic_xdp_is_used_if_the_driver_has_no_native_xdp(net: Network) -> No
 
 
 @pytest.mark.release
-def test_a_larger_table_keeps_the_numbers_of_its_flows(bpf: None) -> None:
-    with switched() as pair, ExitStack() as stack:
-        dataplane = stack.enter_context(closing(started(pair.first, FIRST)))
-        dataplane.serve_address(0, FOR_EVER_MS)
-        settled(pair, pair.first)
-        ((client, node),) = connections(pair, stack, 1)
+def test_a_larger_table_keeps_the_numbers_of_its_flows(net: Network) -> None:
+    first = started(net, FIRST)
+    first.serve_address(0, FOR_EVER_MS)
+    with net.connection(FLOATING) as (client, node):
         assert_alive(client, node)
-        dataplane.close()
-        dataplane = stack.enter_context(closing(started(pair.first, replace(FIRST, flows=2 * FIRST.flows))))
-        dataplane.serve_address(0, FOR_EVER_MS)
-        node.sendall(b"hello")
-        assert client.recv(9) == b"hello"
-        assert not dataplane.verdicts().get("client_probed")
+        with closing(restarted(net, first, replace(FIRST, flows=2 * FIRST.flows))) as second:
+            second.serve_address(0, FOR_EVER_MS)
+            node.sendall(b"hello")
+            assert client.recv(9) == b"hello"
+            assert not second.verdicts().get("client_probed")
 
 
 def test_no_step_of_a_start_lets_the_kernel_refuse_a_client(net: Network) -> None:
@@ -487,6 +483,6 @@ def test_no_step_of_a_start_lets_the_kernel_refuse_a_client(net: Network) -> Non
     dataplane = loaded(net, FIRST)
     for step in start_of(dataplane).steps():
         step()
-        with namespace(net.client), pytest.raises(TimeoutError):
-            socket.create_connection((FLOATING, WEB), timeout=0.1)
+        with pytest.raises(TimeoutError):
+            net.connect(WEB, 0.1, FLOATING)
     dataplane.close()

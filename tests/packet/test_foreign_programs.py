@@ -88,17 +88,16 @@ def test_gale_precedes_a_program_that_was_there_before_and_passes_the_rest_on(ne
 
 
 @needs.TCX
-def test_an_appended_program_or_an_earlier_filter_costs_no_packet(net: Network) -> None:
-    with ExitStack() as stack:
-        dataplane = stack.enter_context(closing(started(net, TC)))
-        classic, appended = (stack.enter_context(ForeignProgram(ACCEPT, FRAME_LENGTH)) for _ in range(2))
-        with continuous_traffic(net, stack):
-            classic.add_filter("private", priority=1)
-            send_to_host(net, net.node, PRIVATE, 10)
-            appended.link(*INTERFACES)
-            send_to_host(net, net.node, PRIVATE, 20)
-            assert settle(dataplane) == []
-        assert (classic.packets, appended.packets) == (10, 20)
+def test_an_appended_program_or_an_earlier_filter_costs_no_packet(net: Network, stack: ExitStack) -> None:
+    dataplane = stack.enter_context(closing(started(net, TC)))
+    classic, appended = (stack.enter_context(ForeignProgram(ACCEPT, FRAME_LENGTH)) for _ in range(2))
+    with continuous_traffic(net, stack):
+        classic.add_filter("private", priority=1)
+        send_to_host(net, net.node, PRIVATE, 10)
+        appended.link(*INTERFACES)
+        send_to_host(net, net.node, PRIVATE, 20)
+        assert settle(dataplane) == []
+    assert (classic.packets, appended.packets) == (10, 20)
 
 
 @needs.TCX

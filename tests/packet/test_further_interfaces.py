@@ -136,18 +136,17 @@ def test_other_networks_hear_no_announcement_and_get_no_answer(office: Office) -
             assert resolve_mac(net, host, address) == ""
 
 
-def test_connections_survive_a_move_and_a_client_that_has_missed_it(office: Office) -> None:
+def test_connections_survive_a_move_and_a_client_that_has_missed_it(office: Office, stack: ExitStack) -> None:
     old = office.move_to(0)
-    with ExitStack() as stack:
-        opened = [office.connect(stack, address, old.node) for address in office.addresses]
-        new = office.move_to(1)
-        for address, ends in zip(office.addresses, opened, strict=True):
-            assert mac_of(new, office.interface) in new.ip(office.client, "neigh", "show", address)
-            assert_alive(*ends)
-            old.ip(office.client, "neigh", "replace", address, "dev", "eth0", "lladdr", mac_of(old, office.interface))
-            stack.callback(old.ip, office.client, "neigh", "delete", address, "dev", "eth0")
-            assert_alive(*ends)
-            office.connect(stack, address, old.node)
+    opened = [office.connect(stack, address, old.node) for address in office.addresses]
+    new = office.move_to(1)
+    for address, ends in zip(office.addresses, opened, strict=True):
+        assert mac_of(new, office.interface) in new.ip(office.client, "neigh", "show", address)
+        assert_alive(*ends)
+        old.ip(office.client, "neigh", "replace", address, "dev", "eth0", "lladdr", mac_of(old, office.interface))
+        stack.callback(old.ip, office.client, "neigh", "delete", address, "dev", "eth0")
+        assert_alive(*ends)
+        office.connect(stack, address, old.node)
 
 
 def test_other_ports_lead_to_the_holders_own_programs(office: Office) -> None:

@@ -14,7 +14,7 @@ from gale.dataplane.floating.public_routes import PublicRoutes
 from gale.dataplane.host.records import PinnedUndoLog
 from gale.dataplane.host.setup import detach
 from gale.dataplane.programs.pins import Pins
-from gale.dataplane.settings import Listener
+from gale.dataplane.settings import DataplaneSettings, Listener
 from gale.linux.host.interfaces import ClsactQdisc
 from gale.linux.host.reconcile import HostState, reconcile
 from gale.linux.host.sysctls import Sysctl, read_sysctl
@@ -90,25 +90,21 @@ def test_detach_removes_the_floating_addresses_before_the_program(net: Network, 
     assert set(seen) == {before}
 
 
-def test_detach_keeps_what_the_operator_has_changed_since(net: Network) -> None:
-    dataplane = started(net, SETTINGS4)
+@pytest.mark.parametrize("settings", [SETTINGS4, EVERYTHING], ids=["plain", "floating"])
+def test_detach_keeps_what_the_operator_has_changed_since(net: Network, settings: DataplaneSettings) -> None:
+    dataplane = started(net, settings)
     (SYSCTLS / "conf/all/arp_ignore").write_text("2")
     local_route = ("local", PRIVATE, "dev", "private", "table", "local", "proto", "kernel", "src", PRIVATE)
     run("ip", "route", "change", *local_route, "mtu", "1300")
     assert dataplane.verify() == ()
     dataplane.close()
-    detach("public", "private")
-    assert read_sysctl("net/ipv4/conf/all/arp_ignore") == 2
-    assert "mtu 1300" in run("ip", "route", "show", "table", "local", PRIVATE)
-
-
-def test_detach_also_keeps_changed_settings_of_floating_addresses(net: Network) -> None:
-    values = {"all/arp_ignore": 2, "all/arp_announce": 1, "lo/accept_local": 2}
-    started(net, EVERYTHING).close()
+    values = {"all/arp_announce": 1, "lo/accept_local": 2}
     for name, value in values.items():
         (SYSCTLS / "conf" / name).write_text(str(value))
     detach("public", "private")
+    assert read_sysctl("net/ipv4/conf/all/arp_ignore") == 2
     assert {name: read_sysctl(f"net/ipv4/conf/{name}") for name in values} == values
+    assert "mtu 1300" in run("ip", "route", "show", "table", "local", PRIVATE)
 
 
 @pytest.mark.parametrize("routed", ["198.51.100.77", "2001:db8:9::77"])

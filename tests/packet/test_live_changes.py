@@ -1,16 +1,23 @@
-"""Test nodes that change their MAC address or route, or are removed, while real sockets have flows to them."""
+"""Test nodes that change their MAC address or route, or are removed, while real sockets have flows to them.
 
+Flows also end between a change and the scan that follows it, and behind firewalls.
+"""
+
+import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, closing
 
 import pytest
 
 from gale.core.flows.flow_rules import FlowRules
+from gale.core.forwarding.plan import SetNode
 from gale.dataplane.dataplane import BpfDataplane
 from gale.dataplane.next_hops.tracker import NextHopChange
-from tests.packet.live import SIDES, reachable, remove_node, started
+from gale.types import FlowChoice
+from tests.packet.live import SIDES, add_node, reachable, remove_node, started
 from tests.packet.network import NODE, NODE6, PRIVATE, PUBLIC, PUBLIC6, Network, eventually, namespace, network
 from tests.packet.sockets import assert_reset, connections
+from tests.packet.spliced import firewall
 from tests.packet.two_balancers import assert_alive
 from tests.support import timeouts
 from tests.support.loop_turns import run_job
@@ -91,3 +98,55 @@ async def test_the_event_loop_resets_connections_by_itself(
         remove_node(dataplane)
         dataplane.flows.follow(FlowRules())
         await assert_reset(*clients, *accepted)
+
+
+@pytest.fixture
+async def without_flows(dataplane: BpfDataplane) -> AsyncIterator[None]:
+    """Remove the flows that earlier tests have left, and stop the resets before the event loop ends."""
+    dataplane.flows.follow(FlowRules())
+    await dataplane.flows.kill(FlowChoice())
+    dataplane.flows.ender.counts.clear()
+    yield
+    dataplane.flows.ender.close()
+
+
+@pytest.mark.usefixtures("without_flows")
+async def test_a_node_that_is_back_before_the_scan_loses_its_old_flows_and_keeps_its_new_ones(
+    net: Network, dataplane: BpfDataplane
+) -> None:
+    with connections(net) as [old]:
+        await asyncio.sleep(0.1)  # Wait for the last ACK, and for a tick of the kernel's clock.
+        remove_node(dataplane)
+        add_node(dataplane)
+        with connections(net, service=PUBLIC6) as [new]:
+            dataplane.flows.follow(FlowRules())
+            await assert_reset(*old)
+            await run_job(dataplane.flows.ender.scans)
+            assert_alive(*new)
+            assert dataplane.flows.ended == {"node_removed": 1}
+
+
+@pytest.mark.usefixtures("without_flows")
+async def test_the_server_at_a_nodes_former_address_is_reset(net: Network, dataplane: BpfDataplane) -> None:
+    with connections(net) as [four], connections(net, service=PUBLIC6) as [six]:
+        dataplane.perform(SetNode(1, NODE))
+        dataplane.flows.follow(FlowRules())
+        await assert_reset(*six)
+        assert_alive(*four)
+        dataplane.perform(SetNode(1, "10.0.0.77"))
+        dataplane.flows.follow(FlowRules())
+        await assert_reset(*four)
+
+
+@pytest.mark.usefixtures("without_flows")
+@pytest.mark.parametrize("service", [PUBLIC, PUBLIC6])
+async def test_resets_pass_stateful_firewalls_on_all_three_machines(
+    net: Network, dataplane: BpfDataplane, service: str
+) -> None:
+    with ExitStack() as stack:
+        for machine in (net.client, net.balancer, net.node):
+            stack.enter_context(firewall(machine, "meta l4proto tcp ct state invalid drop"))
+        pairs = stack.enter_context(connections(net, 100, service))
+        assert await dataplane.flows.kill(FlowChoice()) == len(pairs)
+        await assert_reset(*(end for pair in pairs for end in pair))
+        await timeouts.eventually(lambda: not dataplane.flows.ender.servers._backlogs)

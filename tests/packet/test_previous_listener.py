@@ -41,12 +41,6 @@ def bridged(packet: Packet) -> Packet:
     return frame
 
 
-def establish(balancer: Balancer, builder: FrameBuilder) -> None:
-    balancer.public(builder.from_client("S"))
-    balancer.private(builder.from_node("SA"))
-    balancer.public(builder.from_client())
-
-
 def must_continue(balancer: Balancer, builder: FrameBuilder) -> None:
     """Check that the flow works in both directions, also on the full path after a second, and for ICMP errors."""
     for seconds in (0, 2, 0):
@@ -59,7 +53,7 @@ def must_continue(balancer: Balancer, builder: FrameBuilder) -> None:
 
 @every_builder
 def test_another_target_port(balancer: Balancer, builder: FrameBuilder) -> None:
-    establish(balancer, builder)
+    balancer.shake_hands(builder)
     start_again(balancer, target_port=OTHER_PORT)
     must_continue(balancer, builder)
     new = builder.from_client("S", sport=SPORT + 1)
@@ -72,7 +66,7 @@ def test_another_target_port(balancer: Balancer, builder: FrameBuilder) -> None:
 @every_builder
 def test_a_change_that_is_reverted(balancer: Balancer, builder: FrameBuilder) -> None:
     """Flows of both target ports are open afterwards."""
-    establish(balancer, builder)
+    balancer.shake_hands(builder)
     start_again(balancer, target_port=OTHER_PORT)
     balancer.public(builder.from_client("S", sport=SPORT + 1))
     start_again(balancer, target_port=WEB_ON_NODES)
@@ -84,7 +78,7 @@ def test_a_change_that_is_reverted(balancer: Balancer, builder: FrameBuilder) ->
 
 @every_builder
 def test_from_l4_to_l2(balancer: Balancer, builder: FrameBuilder) -> None:
-    establish(balancer, builder)
+    balancer.shake_hands(builder)
     start_again(balancer, mode="l2")
     must_continue(balancer, builder)
     new = builder.from_client("S", sport=SPORT + 1)
@@ -107,7 +101,7 @@ def test_from_l2_to_l4(balancer: Balancer, builder: FrameBuilder) -> None:
 @every_tcp
 def test_a_syn_opens_a_flow_of_the_current_listener(balancer: Balancer, builder: FrameBuilder) -> None:
     """It does so even if the client has a flow of the previous listener."""
-    establish(balancer, builder)
+    balancer.shake_hands(builder)
     start_again(balancer, target_port=OTHER_PORT)
     balancer.public(builder.from_client("S")).must_be("opened", builder.to_node("S", dport=OTHER_PORT))
     balancer.public(builder.from_client()).must_be("forwarded", builder.to_node(dport=OTHER_PORT))
@@ -116,7 +110,7 @@ def test_a_syn_opens_a_flow_of_the_current_listener(balancer: Balancer, builder:
 @every_tcp
 def test_the_last_ack_reaches_the_previous_port(balancer: Balancer, builder: FrameBuilder) -> None:
     """The node closes some time after the client. It stays in LAST-ACK until the client's acknowledgement arrives."""
-    establish(balancer, builder)
+    balancer.shake_hands(builder)
     start_again(balancer, target_port=OTHER_PORT)
     balancer.public(builder.from_client("FA")).must_be("forwarded", builder.to_node("FA"))
     for _ in range(2):  # The second round is a retransmission, as if the first acknowledgement had been lost.
@@ -128,7 +122,7 @@ def test_the_last_ack_reaches_the_previous_port(balancer: Balancer, builder: Fra
 @every_tcp
 def test_the_wait_for_the_last_ack_starts_with_the_fin_of_the_node(balancer: Balancer, builder: FrameBuilder) -> None:
     """An entry that still had the time of the client's last packet would count as expired at once."""
-    establish(balancer, builder)
+    balancer.shake_hands(builder)
     balancer.public(builder.from_client("FA"))
     balancer.idle(600)
     balancer.private(builder.from_node("FA"))

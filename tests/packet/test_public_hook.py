@@ -49,17 +49,16 @@ def test_changing_the_hook_loses_no_packet(net: Network) -> None:
     dataplane.close()
 
 
-def test_a_start_in_tc_may_be_killed_at_every_step(net: Network) -> None:
-    with ExitStack() as stack:
-        first = stack.enter_context(closing(started(net, XDP)))
-        connections = OpenConnections(net, stack)
-        for _ in ("from XDP", "from TC"):
-            second = stack.enter_context(closing(loaded(net, TC)))
-            assert ids(start_of(second), "flows") == ids(start_of(first), "flows")
-            for steps in range(len(start_of(second).steps()) + 1):
-                killed_at(start_of(second), steps)
-                connections.assert_alive()
-                assert_new_connections_work(net)
+def test_a_start_in_tc_may_be_killed_at_every_step(net: Network, stack: ExitStack) -> None:
+    first = stack.enter_context(closing(started(net, XDP)))
+    connections = OpenConnections(net, stack)
+    for _ in ("from XDP", "from TC"):
+        second = stack.enter_context(closing(loaded(net, TC)))
+        assert ids(start_of(second), "flows") == ids(start_of(first), "flows")
+        for steps in range(len(start_of(second).steps()) + 1):
+            killed_at(start_of(second), steps)
+            connections.assert_alive()
+            assert_new_connections_work(net)
 
 
 def test_repairs_and_detaching(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:

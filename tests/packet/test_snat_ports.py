@@ -54,9 +54,7 @@ def source_port(outcome: Outcome) -> int:
 
 def establish(balancer: Balancer, builder: FrameBuilder) -> None:
     """Complete a handshake, and check that the flow keeps the client's port."""
-    balancer.public(builder.from_client("S")).must_be("opened", builder.to_node("S"))
-    balancer.private(builder.from_node("SA"))
-    balancer.public(builder.from_client())
+    balancer.shake_hands(builder)
     balancer.private(builder.from_node())
 
 

@@ -245,22 +245,21 @@ def test_bytes_that_gale_has_acknowledged_are_sent_again(site: Site, cookies: st
 
 @pytest.mark.thorough("networks of its own")
 @pytest.mark.parametrize("layout", ["tunnel", "bridge", "one arm"])
-def test_connections_work_with_every_kind_of_private_interface(layout: str) -> None:
+def test_connections_work_with_every_kind_of_private_interface(layout: str, stack: ExitStack) -> None:
     """The tunnel has no Ethernet headers and a small MTU, like WireGuard. It and the bridge are reached through TC."""
-    with ExitStack() as stack:
-        net = stack.enter_context(one_arm() if layout == "one arm" else network())
-        if layout == "tunnel":
-            stack.enter_context(tun.tunnel(net))
-            for host in (net.balancer, net.node):
-                net.ip(host, "link", "set", tun.NAME, "mtu", "1420")
-            settings = replace(SETTINGS, private_interface=tun.NAME)
-        elif layout == "bridge":
-            net.bridge("bridge0", "private", (PRIVATE, PRIVATE6))
-            settings = replace(SETTINGS, private_interface="bridge0")
-        else:
-            settings = replace(SETTINGS, public_interface="arm", private_interface="arm")
-        site = stack.enter_context(spliced_site(net, settings))
-        for service, address in product(("text", "cookies"), ADDRESSES):
-            with site.connection(service, address, padding=4000) as (client, server):
-                assert send_both_directions(client, server, DATA) == (DATA, DATA)
-        assert not site.dataplane.verdicts()["too_big"], "the client was told a segment size that does not fit"
+    net = stack.enter_context(one_arm() if layout == "one arm" else network())
+    if layout == "tunnel":
+        stack.enter_context(tun.tunnel(net))
+        for host in (net.balancer, net.node):
+            net.ip(host, "link", "set", tun.NAME, "mtu", "1420")
+        settings = replace(SETTINGS, private_interface=tun.NAME)
+    elif layout == "bridge":
+        net.bridge("bridge0", "private", (PRIVATE, PRIVATE6))
+        settings = replace(SETTINGS, private_interface="bridge0")
+    else:
+        settings = replace(SETTINGS, public_interface="arm", private_interface="arm")
+    site = stack.enter_context(spliced_site(net, settings))
+    for service, address in product(("text", "cookies"), ADDRESSES):
+        with site.connection(service, address, padding=4000) as (client, server):
+            assert send_both_directions(client, server, DATA) == (DATA, DATA)
+    assert not site.dataplane.verdicts()["too_big"], "the client was told a segment size that does not fit"

@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 
 from tests.packet.balancer import Balancer, Table
-from tests.packet.live import WEB, WEB_ON_NODES, send_both_directions, started
-from tests.packet.network import NODE, PUBLIC, Network, eventually
+from tests.packet.live import WEB, send_both_directions, started
+from tests.packet.network import PUBLIC, Network, eventually
 from tests.packet.oracle.parse import RST
 from tests.packet.packets import FrameBuilder
 from tests.packet.raw_client import RawClient
@@ -98,13 +98,13 @@ def test_any_reset_counts_while_the_numbers_are_unknown(connection: Connection) 
 
 
 def test_between_real_stacks_only_real_resets_end_flows(net: Network) -> None:
-    with closing(started(net)) as dataplane, net.listen(WEB_ON_NODES, address=NODE) as listening:
+    with closing(started(net)) as dataplane:
         returns = Table(dataplane._program.maps["returns"])
 
         def ended() -> list[bool]:
             return ["ended" in entry.flags for entry in returns.entries()]
 
-        with net.connect(WEB) as client, listening.accept()[0] as server:
+        with net.connection() as (client, server):
             send_both_directions(client, server, b"hello")
             with closing(RawClient(net, PUBLIC, WEB, client.getsockname()[1])) as spoofer:
                 spoofer.send(RST, 12_345)

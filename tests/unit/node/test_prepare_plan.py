@@ -81,18 +81,12 @@ def test_changes_are_made_once_with_the_address_last_and_reverted_in_the_opposit
 
 
 @pytest.mark.parametrize(
-    ("address", "tunnel", "segment"), [(VIP, 4, 1440), (VIP, 6, 1420), (VIP6, 4, 1420), (VIP6, 6, 1400)]
+    ("address", "tunnels", "segment"),
+    [(VIP, [4], 1440), (VIP, [6], 1420), (VIP6, [4], 1420), (VIP6, [6], 1400), (VIP, [6, 4], 1420)],
 )
-def test_a_segment_fits_the_tunnel(address: str, tunnel: int, segment: int) -> None:
-    config = LoadBalancerConfig((OfferedService("web", (address,), "l3", tunnel),), (LB,))
-    assert needs([config], HOST).mss_by_address == {address: segment}
-
-
-def test_with_two_tunnels_for_one_address_the_larger_header_counts() -> None:
-    config = LoadBalancerConfig(
-        (OfferedService("web", (VIP,), "l3", 6), OfferedService("mail", (VIP,), "l3", 4)), (LB,)
-    )
-    assert needs([config], HOST).mss_by_address == {VIP: 1420}
+def test_a_segment_fits_the_largest_tunnel_of_its_address(address: str, tunnels: list[int], segment: int) -> None:
+    offers = tuple(OfferedService(f"web{tunnel}", (address,), "l3", tunnel) for tunnel in tunnels)
+    assert needs([LoadBalancerConfig(offers, (LB,))], HOST).mss_by_address == {address: segment}
 
 
 def test_the_smallest_mtu_counts() -> None:
