@@ -1,7 +1,5 @@
 """Test ICMP in modes l2 and l3: oversized packets are answered, and errors about a node's packets reach that node."""
 
-import time
-
 import pytest
 from scapy.layers.inet import ICMP
 from scapy.layers.inet6 import (
@@ -15,9 +13,7 @@ from scapy.layers.inet6 import (
 from scapy.layers.l2 import Dot1AD, Dot1Q
 from scapy.packet import Packet, Raw
 
-from gale.linux.bpf.test_run import run_program
 from tests.packet.dsr import (
-    L2,
     L3_4,
     L3_6,
     LOW_MTU,
@@ -33,7 +29,6 @@ from tests.packet.dsr import (
     fragments,
     from_client,
     ip,
-    on_one_cpu,
     swap_addresses,
     tcp,
     too_big,
@@ -43,9 +38,6 @@ from tests.packet.dsr import (
 from tests.packet.packets import HEADER, NOT_A_VIP, SPORT
 
 pytestmark = pytest.mark.thorough("many cases")
-
-
-ANSWERS_PER_S = 1000
 
 
 def of_size(packet: Packet, size: int) -> Packet:
@@ -101,22 +93,6 @@ def test_long_extension_headers_are_quoted(dsr: DsrBalancer) -> None:
     dsr.set_owner(LOW_MTU_NODE)
     packet = of_size(ip(6) / IPv6ExtHdrDestOpt(options=[PadN(optdata=bytes(250))] * 3) / tcp(L3_4), 1500)
     must_be_answered(dsr, packet, LOW_MTU - 20)
-
-
-@pytest.mark.parametrize("version", [4, 6])
-def test_errors_are_rate_limited(dsr: DsrBalancer, version: int) -> None:
-    """The limit applies to each CPU. Packets beyond it are dropped silently, and counted."""
-    dsr.set_owner(LOW_MTU_NODE)
-    packet = bytes(from_client(of_size(ip(version) / tcp(L2), 1500)))
-    before = dsr.counters()
-    begin = time.monotonic()
-    with on_one_cpu():
-        for _ in range(ANSWERS_PER_S + 200):
-            run_program(dsr.program.public_fd, packet)
-    took_s = time.monotonic() - begin
-    replied, suppressed = (dsr.counters()[name] - before[name] for name in ("too_big", "too_big_quiet"))
-    assert replied + suppressed == ANSWERS_PER_S + 200
-    assert replied == ANSWERS_PER_S or took_s >= 1
 
 
 ERRORS = {

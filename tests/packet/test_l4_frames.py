@@ -9,7 +9,7 @@ from scapy.packet import Packet
 
 from gale.linux.bpf import jiffies
 from tests.packet.balancer import MTU, NUMBERS, Balancer
-from tests.packet.cases import TCP4, every_builder, every_udp
+from tests.packet.cases import every_builder, every_udp
 from tests.packet.dsr import on_one_cpu, too_big
 from tests.packet.packets import (
     BUILDERS,
@@ -227,9 +227,10 @@ def test_a_packet_above_the_mtu_opens_no_flow(balancer: Balancer, builder: Frame
     assert balancer.flows.entries() == balancer.returns.entries() == []
 
 
-def test_errors_are_rate_limited(balancer: Balancer) -> None:
-    """Each CPU sends a limited number per second."""
-    packet = TCP4.from_client("S", payload=payload_for(TCP4, MTU + 1))
+@every_udp
+def test_errors_are_rate_limited(balancer: Balancer, builder: FrameBuilder) -> None:
+    """Each CPU sends a limited number per second. The limit is the same code in every mode."""
+    packet = builder.from_client(payload=payload_for(builder, MTU + 1))
     with on_one_cpu():
         balancer.public(packet)
         table = balancer.table("scratches")
