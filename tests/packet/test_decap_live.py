@@ -2,6 +2,7 @@
 
 import socket
 import struct
+from collections.abc import Iterator
 from ipaddress import ip_address
 from time import monotonic
 
@@ -11,7 +12,7 @@ from scapy.layers.inet6 import IPv6
 from scapy.packet import Packet
 
 from tests.packet.decap_live import PORT, SEGMENT, VIP, VIP6, prepare_node
-from tests.packet.network import NODE, NODE6, Network
+from tests.packet.network import NODE, NODE6, Network, namespace
 from tests.packet.oracle import ones_complement_sum
 from tests.support.timeouts import WAIT_S
 
@@ -22,12 +23,13 @@ SYN_ACK = 0x12
 
 
 @pytest.fixture(scope="module")
-def net(shared_net: Network) -> Network:
-    """Provide a node that has VIP and the programs. The load balancer's namespace acts as its client."""
+def net(shared_net: Network) -> Iterator[Network]:
+    """Provide a node that has VIP and the programs. The test runs on the load balancer, as its client."""
     prepare_node(shared_net, "eth0")
     for address, through in ((VIP, NODE), (VIP6, NODE6)):
         shared_net.ip(shared_net.balancer, "route", "add", address, "via", through)
-    return shared_net
+    with namespace(shared_net.balancer):
+        yield shared_net
 
 
 @pytest.mark.parametrize("offload", ["on", "off"])
