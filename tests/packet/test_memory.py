@@ -292,7 +292,7 @@ def test_the_larger_flow_table_of_a_release_stays_until_the_capacity_changes(net
     doubled = restarted(net, upgraded, replace(SETTINGS4, flows=2 * SETTINGS4.flows))
     stack.callback(doubled.close)
     assert entries(doubled, "flows") == entries(doubled, "returns") == 8 * SETTINGS4.flows
-    assert start_of(doubled).program.adopted == set(REUSED_MAPS) - {"flows", "returns", "sequences"}
+    assert start_of(doubled).program.adopted == set(REUSED_MAPS) - {"returns", "sequences"}
     connections.assert_alive()
     assert_new_connections_work(net)
 
