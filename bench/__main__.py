@@ -23,7 +23,6 @@ PARTS = {
     "packet": 340,
     "control": 350,
     "scale": 270,
-    "floods": 100,
     "cluster_size": 200,
     "sustained": 6_900,
 }

@@ -41,7 +41,6 @@ SUMMARIES: dict[str, Callable[[Results], str]] = {
 }
 TABLES: dict[str, Callable[[Any], str]] = {
     "capacity": lambda stored: summary.comparison(CapacityResults.from_stored(stored)),
-    "floods": tables.floods,
     "packet": tables.packets,
     "control": tables.control,
     "idle": tables.idle,

@@ -94,10 +94,6 @@ def idle(figures: Mapping[str, Figure]) -> str:
     return by_row([daemons, commands])
 
 
-def floods(figures: Mapping[str, Figure]) -> str:
-    return by_row(_with_ratio(figures, "medians, flooded ÷ control", "flooded: median, ms", "control: median, ms"))
-
-
 def _with_ratio(figures: Mapping[str, Figure], label: str, dividend: str, divisor: str) -> dict[str, Figure]:
     """Add a column with the quotient of two others, in the rows that have both."""
     return {

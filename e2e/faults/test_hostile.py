@@ -1,7 +1,4 @@
-"""Sends hostile data to every port of a load balancer, and tests that no code runs and commands still commit.
-
-bench/floods.py measures how long the commands take meanwhile.
-"""
+"""Sends hostile data to every port of a load balancer, and tests that no code runs and commands still commit."""
 
 import resource
 import time

@@ -1,4 +1,4 @@
-"""Runs attacks.py against a load balancer of a lab, so that the fault tests and a benchmark send the same floods."""
+"""Runs attacks.py against a load balancer of a lab, for the fault tests."""
 
 import json
 import subprocess
