@@ -1,6 +1,7 @@
 """Provides a TCP server that answers every request in the same way."""
 
 import asyncio
+from asyncio import all_tasks
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
 
@@ -35,4 +36,4 @@ async def server(*pieces: bytes, closes: bool = True, requests: list[bytes] | No
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as listener:
         yield listener.sockets[0].getsockname()[1]
         listener.close()
-        await eventually(lambda: not any(task.get_coro().__name__ == "answer" for task in asyncio.all_tasks()))
+        await eventually(lambda: all(getattr(task.get_coro(), "__name__", "") != "answer" for task in all_tasks()))
