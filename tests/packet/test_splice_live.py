@@ -262,4 +262,4 @@ def test_connections_work_with_every_kind_of_private_interface(layout: str, stac
     for service, address in product(("text", "cookies"), ADDRESSES):
         with site.connection(service, address, padding=4000) as (client, server):
             assert send_both_directions(client, server, DATA) == (DATA, DATA)
-    assert not site.dataplane.verdicts()["too_big"], "the client was told a segment size that does not fit"
+    assert not site.dataplane.verdicts()["too_big"], "the client was sent a segment size that does not fit"

@@ -1,4 +1,4 @@
-"""Tests the keys of checks: their rules, their secrets, and their way through the log."""
+"""Tests the keys of checks: their rules, their secrets, and their path through the log."""
 
 import msgspec
 import pytest
