@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -18,11 +19,21 @@ from gale_lab.cluster import Lab
 from gale_lab.faults import Faults
 from tests.support import helpers
 from tests.support.commands import run
-from tests.support.connections import Endpoint, ask, await_served_by, connect, service_endpoint, serving, web_page
+from tests.support.connections import (
+    Endpoint,
+    ask,
+    await_served_by,
+    connect,
+    listen,
+    open_socket,
+    service_endpoint,
+    serving,
+    web_page,
+)
 from tests.support.faults import HostFaults
 from tests.support.floating import wait_for_holder
 from tests.support.labs import COLOCATED
-from tests.support.listed_nodes import edit
+from tests.support.listed_nodes import edit, service_table, wait_for_members
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until_shown
 
@@ -114,6 +125,41 @@ def test_every_machine_reaches_every_server(lab: Lab, interfaces: int) -> None:
             route_through(lab, "node-0", gateway, endpoint[0])
             reaches_all(lab, "node-0", endpoint, servers)
         run(lab, "node-0", f"ip route del {endpoint[0]}")
+
+
+@pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, pytest.param(socket.SOCK_STREAM, marks=pytest.mark.release)])
+@pytest.mark.parametrize("machines", [2, pytest.param(1, marks=[pytest.mark.lab(ALONE), pytest.mark.release])])
+def test_a_snat_port_may_be_in_use_on_the_servers_machine(lab: Lab, machines: int, kind: socket.SocketKind) -> None:
+    """The servers listen on all addresses. A client's port leads to the same SNAT port for each of them."""
+    ports, protocol = count(7_500 + 100 * kind), "udp" if kind == socket.SOCK_DGRAM else "tcp"
+
+    def snat_port_at(name: str, server: socket.socket, client_port: int) -> int:
+        port, keys = next(ports), f'protocols = ["{protocol}"]\ncheck.ping = true'
+        member = str(lab.topology.instance(name).private)
+        edit(lab, lambda text: text + service_table(f"at-{port}", port, server.getsockname()[1], member, keys))
+        wait_for_members(lab, [f"at-{port}"], 1)
+        with open_socket(lab, "client", member, kind) as client:
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            client.bind(("", client_port))
+            client.connect(service_endpoint(lab, port))
+            client.send(b"?")
+            with server.accept()[0] if protocol == "tcp" else server.dup() as accepted:
+                peer = accepted.recvfrom(1)[1] or accepted.getpeername()
+                accepted.sendto(b"!", peer)
+                assert client.recv(1) == b"!"
+        return peer[1]
+
+    holder = wait_for_holder(lab) if machines > 1 else "lb-0"
+    for number, name in enumerate([holder, *helpers.others(lab, holder)][:machines]):
+        with listen(lab, name, 7_400, kind) as first, listen(lab, name, 7_401, kind) as second:
+            taken = snat_port_at(name, first, 40_000 + number)
+            with listen(lab, name, taken, kind) as local:
+                snat_ports = {snat_port_at(name, server, 40_000 + number) for server in (second, local)}
+                if machines > 1 and protocol == "udp":  # A local client with that port still gets its own replies.
+                    assert snat_ports == {taken}
+                    local.sendto(b"?", (f"::ffff:{lab.topology.sources[0]}", 7_401))
+                    second.sendto(b"direct", second.recvfrom(1)[1])
+                    assert local.recv(9) == b"direct"
 
 
 @pytest.mark.release

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from contextlib import ExitStack
-from functools import partial
 
 import pytest
 
@@ -14,7 +13,15 @@ from tests.support.commands import further_addresses
 from tests.support.connections import connect, further_server, listen, service_endpoint
 from tests.support.faults import HostFaults
 from tests.support.labs import CLUSTER
-from tests.support.listed_nodes import edit, mismatch, phases, relax_checks, status_page
+from tests.support.listed_nodes import (
+    edit,
+    mismatch,
+    phases,
+    relax_checks,
+    service_table,
+    status_page,
+    wait_for_members,
+)
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import until
 
@@ -30,26 +37,10 @@ def _further_members(lab: Lab) -> Iterator[None]:
         yield
 
 
-def table(name: str, port: int, target_port: int, member: str, more: str = "") -> str:
-    return f'\n[[service]]\nname = "{name}"\nport = {port}\ntarget_port = {target_port}\nnodes = ["{member}"]\n{more}\n'
-
-
-def wait_for_members(lab: Lab, names: list[str], count: int) -> None:
-    """Wait until each of these services has so many members with slots, in the kernel of every load balancer."""
-
-    def missing(lb: str) -> str | None:
-        shown = status_page(lab, lb)
-        members = {service["name"]: service["nodes"] for service in shown["services"] if service["name"] in names}
-        written = shown["cluster"]["generation"] == shown["cluster"]["committed"]
-        return mismatch((members, written), (dict.fromkeys(names, count), True))
-
-    for lb in lab.topology.lbs:
-        until(partial(missing, lb.name), within_s=20, pause_s=0.2)
-
-
 @pytest.mark.release("CI changes members in the packet tests")
 def test_members_are_replaced_together_with_their_target_port(lab: Lab) -> None:
-    old, new = table("moving", 7100, 7101, "node-1"), table("moving", 7100, 7102, OTHER, "check = { tcp = true }")
+    old = service_table("moving", 7100, 7101, "node-1")
+    new = service_table("moving", 7100, 7102, OTHER, "check = { tcp = true }")
     first = str(lab.topology.instance("node-1").private)
     with further_server(lab, "node-1", (first, 7101), "old"), further_server(lab, "node-2", (OTHER, 7102), "new"):
         edit(lab, lambda text: text + old)
@@ -76,7 +67,10 @@ def test_connections_outlive_a_closed_port_but_not_a_dead_machine(lab: Lab, faul
     with ExitStack() as stack:
         listeners = {name: stack.enter_context(listen(lab, name, PORT)) for name in ("node-0", "node-1", "node-2")}
         edit(lab, lambda text: f'{text}\n[health]\ntcp = {PORT}\ninterval = "300ms"\nfall = 3\n', "node-0")
-        edit(lab, lambda text: text + "".join(table(n, ports[n], PORT, *spec[1:]) for n, spec in services.items()))
+        edit(
+            lab,
+            lambda text: text + "".join(service_table(n, ports[n], PORT, *spec[1:]) for n, spec in services.items()),
+        )
         wait_for_members(lab, list(services), 1)
         clients, servers = {}, {}
         for number, (name, (machine, _, _)) in enumerate(services.items()):

@@ -34,23 +34,73 @@ static __always_inline const union address *counterpart_of(const union address *
     return aliases.lookup(&key);
 }
 
+/* Return the key in `hairpin_notes` that records that DNAT has led a connection to a local socket. */
+static __always_inline __u64 accepted_key(const union address *client, __be16 client_port, __be16 server_port) {
+    return hash_mix(flow_hash(client, client_port, NO_LISTENER) + server_port);
+}
+
+/* Return the key that records when a flow last sent a datagram from a SNAT port that is also in local use. */
+static __always_inline __u64 shared_port_key(const struct packet_meta *meta, __be16 snat_port, __be16 server_port) {
+    return ~accepted_key(&meta->source, snat_port, server_port);
+}
+
+/* Return true if a service or a socket of this machine would receive a datagram. */
+static __always_inline bool has_local_receiver(struct __sk_buff *skb, struct packet_meta *meta) {
+    return CALL(find_listener, meta) != NO_LISTENER || CALL_ON(find_socket, skb, meta) != NO_SOCKET;
+}
+
+/*
+ * Note a flow's datagram to a local server if its SNAT port is also that of a service or a socket, which may be the
+ * server's own. The search for a port cannot avoid these, because it may have run on another load balancer.
+ */
+long note_shared_port(struct call call) {
+    const struct packet_meta *meta = call.values;
+
+    if (!meta || meta->protocol != IPPROTO_UDP || address_equal(&meta->source, &meta->destination))
+        return 0;
+
+    struct packet_meta reply = *meta;
+    __u64 key = shared_port_key(meta, meta->source_port, meta->destination_port);
+    __u32 now = bpf_jiffies64();
+
+    reply.destination = meta->source;
+    reply.source_port = meta->destination_port;
+    reply.destination_port = meta->source_port;
+    return has_local_receiver(call.ctx, &reply) ? hairpin_notes.update(&key, &now) : 0;
+}
+
+/* Return true if a local server's datagram to a SNAT address is a reply in a flow. */
+static __always_inline bool replies_to_flow(struct __sk_buff *skb, struct packet_meta *meta) {
+    if (!has_local_receiver(skb, meta))
+        return true;
+
+    __u64 key = shared_port_key(meta, meta->destination_port, meta->source_port);
+    const __u32 *noted = hairpin_notes.lookup(&key);
+
+    return noted && was_within(*noted, bpf_jiffies64(), TIMEOUT_ANSWERED);
+}
+
 /*
  * Give a local UDP server's reply the server's address. If its socket is bound to all addresses, the kernel has used
- * the destination as the source, because that is local. Datagrams for a service or a local client stay as they are.
+ * the destination as the source, because that is local. Datagrams for a service or a local client stay as they are. If
+ * a flow and a local client have the same port, the reply goes to the one that has sent to the server last.
  */
 long restore_reply_source(struct call call) {
     struct packet_meta *meta = call.values;
 
-    if (!meta || meta->protocol != IPPROTO_UDP || !address_equal(&meta->source, &meta->destination))
+    if (!meta || meta->protocol != IPPROTO_UDP || !address_equal(&meta->source, &meta->destination) ||
+        !counterpart_of(&meta->destination))
         return 0;
 
     union address key = {
         .words = {bpf_htonl(1 << 24), 0, 0, bpf_htonl(meta->version << 16 | bpf_ntohs(meta->source_port))}};
     const union address *server = aliases.lookup(&key); /* The key is 100::VERSION:PORT. */
 
-    if (!server || address_equal(server, &meta->source) || !counterpart_of(&meta->destination) ||
-        CALL(find_listener, meta) != NO_LISTENER || CALL_ON(find_socket, call.ctx, meta) != NO_SOCKET)
-        return 0;
+    if (!server || address_equal(server, &meta->source) || !replies_to_flow(call.ctx, meta)) {
+        __u64 request = shared_port_key(meta, meta->source_port, meta->destination_port);
+
+        return hairpin_notes.delete(&request);
+    }
     meta->source = *server;
     return CALL_ON(rewrite_hairpin, call.ctx, meta);
 }
@@ -105,11 +155,6 @@ static __always_inline bool tests_again(const struct packet_meta *meta) {
     return true;
 }
 
-/* Return the key in `hairpin_notes` that records that DNAT has led a connection to a local socket. */
-static __always_inline __u64 accepted_key(const union address *client, __be16 client_port, __be16 server_port) {
-    return hash_mix(flow_hash(client, client_port, NO_LISTENER) + server_port);
-}
-
 /* Handle a packet on lo that may be for a server on this machine, and return its TC action. */
 long to_local_server(struct call call) {
     struct __sk_buff *skb = call.ctx;
@@ -118,6 +163,7 @@ long to_local_server(struct call call) {
 
     if (!flags || *flags & IN_CONTAINER || !counterpart_of(&meta->source))
         return TC_ACT_UNSPEC;
+    CALL_ON(note_shared_port, skb, meta);
     if (*flags & PUBLISHED && !tests_again(meta)) {
         __u64 key = accepted_key(&meta->source, meta->source_port, meta->destination_port);
         bool is_local = is_connected(CALL_ON(find_socket, skb, meta)) ||

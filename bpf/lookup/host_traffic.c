@@ -81,7 +81,10 @@ static __always_inline bool is_connected(__u32 state) {
     return !(unconnected >> (state & 31) & 1);
 }
 
-/* Return true if the port that a new flow is trying has a socket that may be waiting for replies from its node. */
+/*
+ * Return true if the port that a new flow is trying has a socket that may be waiting for replies from its node. A
+ * listening socket counts only at the node's own port, because a server on this machine would be connected to itself.
+ */
 long has_socket(struct call call) {
     struct new_flow *new_flow = call.values;
     __u32 version = new_flow ? new_flow->version : 0;
@@ -96,7 +99,7 @@ long has_socket(struct call call) {
 
     __u32 state = tuple_state(call.ctx, (struct bpf_sock_tuple *)new_flow->reply, new_flow->path.protocol, version);
 
-    return state == BPF_TCP_CLOSE || is_connected(state);
+    return state == BPF_TCP_CLOSE || is_connected(state) || (state == BPF_TCP_LISTEN && ports[0] == ports[1]);
 }
 
 /*

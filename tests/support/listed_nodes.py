@@ -31,6 +31,23 @@ def member_counts(lab: Lab) -> dict[str, int]:
     return {service["name"]: service["nodes"] for service in status_page(lab)["services"]}
 
 
+def service_table(name: str, port: int, target_port: int, member: str, more: str = "") -> str:
+    return f'\n[[service]]\nname = "{name}"\nport = {port}\ntarget_port = {target_port}\nnodes = ["{member}"]\n{more}\n'
+
+
+def wait_for_members(lab: Lab, names: list[str], count: int) -> None:
+    """Wait until each of these services has so many members with slots, in the kernel of every load balancer."""
+
+    def missing(lb: str) -> str | None:
+        shown = status_page(lab, lb)
+        members = {service["name"]: service["nodes"] for service in shown["services"] if service["name"] in names}
+        written = shown["cluster"]["generation"] == shown["cluster"]["committed"]
+        return mismatch((members, written), (dict.fromkeys(names, count), True))
+
+    for lb in lab.topology.lbs:
+        until(partial(missing, lb.name), within_s=20, pause_s=0.2)
+
+
 def rewrite(lab: Lab, change: Callable[[str], str], name: str = "lb-0") -> Path:
     """Change a machine's configuration file without a reload, and return its path."""
     file = lab.store.config(name)
