@@ -5,8 +5,9 @@
   twice that time, because TCP backs off. In KNOWN_OUTAGES, KNOWN_OUTAGE_S takes the place of the other site's outage.
 - No client reaches the backup, because the primary never fails. A guest may while it is cut off with the backup.
 - The clients outside a group that is cut off notice nothing, and the address stays. If the group has the holder, this
-  applies from the repair on. A guest in the group loses no more connections than with the peers, and is served again
-  after the repair. It may wait until then, because a standby that hears no known neighbour takes no address.
+  applies from the repair on. A guest in the group is served again after the repair. It may wait until then, because a
+  standby that hears no known neighbour takes no address. It loses no more connections than with the peers, apart from
+  its connection to the primary if the backup has served it instead.
 - Without an event, no request fails, the address stays, and the status has no problem.
 - The status has a problem once an outage has lasted ten seconds, and says "NOT SERVING" only when clients notice.
 - In a day with at least four long quiet stretches, gale-lb's memory, descriptors, flows and log stay level.
@@ -154,7 +155,8 @@ def judge_period(records: Records, period: Period) -> Iterator[str]:
         if (period.title.partition(". ")[2], kind) in KNOWN_OUTAGES:
             peers = peers._replace(outage_s=KNOWN_OUTAGE_S, failed=gale.failed)
         elif kind.startswith(GUEST):  # `noticed` limits its outage, and its time with the backup.
-            gale = Cell(gale.broken)
+            # The peers move it to the backup about when the link is repaired, so they sometimes keep its connection.
+            gale, peers = Cell(gale.broken), peers._replace(broken=max(peers.broken, min(gale.on_backup, 1)))
         yield from (f"{kind}: {text}" for text in compare(kind, gale, peers, is_quiet=period.is_quiet))
     statuses = [status for status in records.statuses if period.has(status.at_s)]
     for partition in (one for one in records.partitions if period.has(one.start_s)):

@@ -88,6 +88,8 @@ def test_nothing_may_happen_without_an_event(seen: dict[str, list], is_quiet: bo
         (Request(GALE, "DNS", "", 13, 13, "timed out"), ["standby", "holder"]),
         (Request(GALE, "guest keep", "", 13, 13, server=ON_BACKUP), []),
         (Request(GALE, "guest keep", "", 16, 16, server=ON_BACKUP), ["standby", "holder"]),
+        (Request(GALE, "guest keep", "redis 0", 5, 5, "reset"), ["standby", "holder"]),
+        (Request(GALE, "guest keep", "redis 0", 5, 5, "reset", ON_BACKUP), []),
         (Request(GALE, "guest keep", "", 1, 13), []),
         (Request(GALE, "guest keep", "", 1, 16), ["standby", "holder"]),
         (Move(GALE, 5, "lb-1"), ["standby"]),
