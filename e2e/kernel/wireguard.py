@@ -25,6 +25,7 @@ def main() -> None:
     prepare()
     variables = ["env", f"{forks.WANTED}=yes", "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1"]
     command = vm.in_this_folder([*variables, sys.executable, *PYTEST, *(chosen or TESTS)])
+    command += " || { tail -v -n 30 build/failures/*wireguard*/*/*.log; exit 1; }"  # The guest keeps no files.
     sys.exit(vm.run(options.kernel, command, seconds=3600, steady=True))
 
 

@@ -2,6 +2,7 @@
 
 import gc
 import importlib
+import logging
 import os
 import pkgutil
 import secrets
@@ -82,6 +83,7 @@ def _fork(namespace: str, command: Sequence[str], output: int, errors: int, envi
             os.dup2(descriptor, target)
         gc.freeze()  # Collecting inherited objects would copy their memory, and close descriptors that are reused.
         os.closerange(3, os.sysconf("SC_OPEN_MAX"))  # The parent's locks and pipes must not stay open here.
+        logging.root.handlers.clear()  # pytest's handler has just lost its file.
         setns(str(netns.path(namespace)))
         os.environ.update(environment)
         sys.stdin, sys.stdout, sys.stderr = os.fdopen(0), os.fdopen(1, "w"), os.fdopen(2, "w", buffering=1)
