@@ -94,14 +94,6 @@ def idle(figures: Mapping[str, Figure]) -> str:
     return by_row([daemons, commands])
 
 
-def _with_ratio(figures: Mapping[str, Figure], label: str, dividend: str, divisor: str) -> dict[str, Figure]:
-    """Add a column with the quotient of two others, in the rows that have both."""
-    return {
-        name: {**row, label: short(row[dividend] / row[divisor])} if row.get(divisor) else row
-        for name, row in figures.items()
-    }
-
-
 def control(figures: Mapping[str, Mapping[str, float]]) -> str:
     return by_row({label: {"measured": figures[case][name]} for (case, name), label in CONTROL.items()})
 

@@ -19,6 +19,7 @@ from gale_lab import processes
 from gale_lab.cluster import Lab
 from gale_lab.options import IPERF, IPERF_NODE
 from gale_lab.topology import endpoint
+from tests.packet.restarts import swap_fields
 from tests.support import clients, helpers
 from tests.support.clients import keep_flows, wait_for_round
 from tests.support.labs import SINGLE
@@ -113,18 +114,7 @@ def test_kill_and_start(lab: Lab, results: Results, long: bool) -> None:
 def other_build(tmp_path: Path) -> Path:
     """Return a folder for PYTHONPATH with a copy of gale whose flow tables have some fields swapped."""
     shutil.copytree(Path(gale.__file__).parent, tmp_path / "gale")
-    header = tmp_path / "gale" / "bpf" / "abi.h"
-    text = header.read_text()
-    for struct, field, other_field in (
-        ("struct return_path {", "__be16 node_port;", "__be16 source_port;"),
-        ("struct flow {", "__u16 node;", "__be16 source_port;"),
-    ):
-        first = text.index(field, text.index(struct))
-        second = text.index(other_field, first)
-        text = (
-            text[:first] + other_field + text[first + len(field) : second] + field + text[second + len(other_field) :]
-        )
-    header.write_text(text)
+    swap_fields(tmp_path / "gale" / "bpf" / "abi.h")
     return tmp_path
 
 

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -90,30 +91,39 @@ async def until(dataplane: DataplaneManager, condition: Callable[[], bool]) -> N
 
 
 @contextmanager
+def repeating(work: Callable[[], object]) -> Iterator[list[object]]:
+    """Call `work` in a thread until the block ends or it fails, and yield the growing list of its results."""
+    done, results = threading.Event(), list[object]()
+
+    def repeat() -> None:
+        while not done.is_set():
+            results.append(work())
+
+    with ThreadPoolExecutor(1) as thread:
+        running = thread.submit(repeat)
+        try:
+            yield results
+        finally:
+            done.set()
+    running.result()
+
+
+@contextmanager
 def continuous_traffic(net: Network, stack: ExitStack) -> Iterator[None]:
     """Send TCP and UDP in both directions without a pause. A single lost datagram fails the test."""
-    connections, failures, rounds = OpenConnections(net, stack), list[BaseException](), 0
-    running = threading.Event()
-    running.set()
-
-    def send_traffic() -> None:
-        nonlocal rounds
-        try:
-            while running.is_set():
-                connections.assert_alive()
-                rounds += 1
-        except BaseException as error:
-            failures.append(error)
-
-    thread = threading.Thread(target=send_traffic)
-    thread.start()
-    try:
+    with repeating(OpenConnections(net, stack).assert_alive) as rounds:
         yield
-    finally:
-        running.clear()
-        thread.join()
-    assert not failures, failures
-    assert rounds > 10
+    assert len(rounds) > 10
+
+
+def swap_fields(header: Path) -> None:
+    """Swap some fields of the flow tables in a copy of abi.h."""
+    text = header.read_text()
+    for struct, field in (("struct return_path {", "__be16 node_port;"), ("struct flow {", "__u16 node;")):
+        first, other = text.index(field, text.index(struct)), "__be16 source_port;"
+        second = text.index(other, first)
+        text = text[:first] + other + text[first + len(field) : second] + field + text[second + len(other) :]
+    header.write_text(text)
 
 
 def ids(maps: "PreviousInstance | HotRestart", *names: str) -> list[int]:

@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import socket
-import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
@@ -30,6 +29,7 @@ from tests.packet.restarts import (
     assert_new_connections_work,
     continuous_traffic,
     detach_with_unit_rights,
+    repeating,
     restarted,
     start_with_unit_rights,
 )
@@ -140,21 +140,10 @@ def test_a_program_that_is_put_in_front_is_overtaken(net: Network) -> None:
 @contextmanager
 def counting_host_traffic(net: Network, dataplane: BpfDataplane) -> Iterator[None]:
     """Keep sending datagrams that gale counts and passes on, and check that each was counted exactly once."""
-    before, done, sent = dataplane.verdicts()["no_service"], threading.Event(), count()
-
-    def send() -> None:
-        while not done.is_set():
-            send_to_host(net, net.client, PUBLIC, 10)
-            next(sent)
-
-    thread = threading.Thread(target=send)
-    thread.start()
-    try:
+    before = dataplane.verdicts()["no_service"]
+    with repeating(lambda: send_to_host(net, net.client, PUBLIC, 10)) as rounds:
         yield
-    finally:
-        done.set()
-        thread.join()
-    assert dataplane.verdicts()["no_service"] - before == 10 * next(sent) > 100
+    assert dataplane.verdicts()["no_service"] - before == 10 * len(rounds) > 100
 
 
 @needs.TCX

@@ -32,7 +32,15 @@ from gale.linux.netlink import attach
 from tests.packet.attached import attach_foreign_xdp, detach_filter, xdp_program
 from tests.packet.live import SETTINGS, SETTINGS4, SLOTS, WEB, WEB_ON_NODES, loaded, started
 from tests.packet.network import PUBLIC, PUBLIC6, UNIT_RIGHTS, Network, namespace, one_arm, run
-from tests.packet.restarts import OpenConnections, assert_new_connections_work, ids, killed_at, restarted, start_of
+from tests.packet.restarts import (
+    OpenConnections,
+    assert_new_connections_work,
+    ids,
+    killed_at,
+    restarted,
+    start_of,
+    swap_fields,
+)
 
 pytestmark = [pytest.mark.thorough("many programs"), pytest.mark.timeout(240)]
 
@@ -222,18 +230,7 @@ def test_learning_begins_at_the_swap_however_long_the_start_takes(net: Network, 
 def older_build(monkeypatch: pytest.MonkeyPatch, folder: Path) -> Iterator[None]:
     """Compile from a copy of bpf/ in which some fields of the flow tables are swapped."""
     shutil.copytree(BPF_DIRECTORY, folder / "bpf")
-    header = folder / "bpf" / "abi.h"
-    text = header.read_text()
-    for struct, field, other_field in (
-        ("struct return_path {", "__be16 node_port;", "__be16 source_port;"),
-        ("struct flow {", "__u16 node;", "__be16 source_port;"),
-    ):
-        first = text.index(field, text.index(struct))
-        second = text.index(other_field, first)
-        text = (
-            text[:first] + other_field + text[first + len(field) : second] + field + text[second + len(other_field) :]
-        )
-    header.write_text(text)
+    swap_fields(folder / "bpf" / "abi.h")
     with monkeypatch.context() as patch:
         patch.setattr(compiler, "BPF_DIRECTORY", folder / "bpf")
         yield
