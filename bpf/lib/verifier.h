@@ -22,12 +22,15 @@
 /*
  * Return a number unchanged, but make the verifier forget its value and its bounds. The verifier takes the difference
  * of two pointers to be unknown, while the CPU knows that a register minus itself is zero, and does not wait for it.
+ *
+ * The XOR is assembly too. LLVM 19 would otherwise move a caller's mask in front of it, and Linux 6.1 then sees no
+ * bound.
  */
 static __always_inline __u64 unknown_to_verifier(__u64 number) {
     __u64 zero;
 
-    asm volatile("%0 = r10; %0 -= %0" : "=r"(zero));
-    return number ^ zero;
+    asm volatile("%1 = r10; %1 -= %1; %0 ^= %1" : "+r"(number), "=&r"(zero));
+    return number;
 }
 
 /* Return 1 if `left` is less than `right`, and otherwise 0. LLVM would compile a comparison to a branch. */
