@@ -25,7 +25,7 @@ from tests.support.timeouts import WAIT_S
 
 HERE = Path.cwd()
 WAIT_FOR_EXIT = f"while kill -0 $(cat {PID_FILE}); do sleep 0.5; done\n"
-ROUTES_WITHIN_S = 900.0
+ROUTES_WITHIN_S, NEXT_CHECK_S = 900.0, 10.0
 REPLIES_IN_XDP = "replies in XDP"
 UPLOAD_BYTES = 200_000
 """Some requests are uploads, which are long enough for the NIC or the kernel to merge their segments."""
@@ -126,14 +126,17 @@ def try_case(guest: Guest, network: GuestNetwork, work: Path, number: int, case:
             answered = {
                 name: send_requests(network, work, cards.address(case, name)) if serves else 0 for name in case.services
             }
-            troubles = re.findall(r'^gale_trouble{part="(.*)"} 1', fetch(network, "metrics"), re.MULTILINE)
+            troubles = reported_troubles(network)
+            if case.bonds and troubles == ["local checks"]:  # A bond drops a check that is sent while its port fails.
+                time.sleep(NEXT_CHECK_S)
+                troubles = reported_troubles(network)
             if case.needs_replies_in_xdp(linux) and REPLIES_IN_XDP not in attachment:
                 troubles.append("replies pass through TC")
             fault = ", ".join(filter(None, [fault, *troubles] if serves else ["no node is routed to"]))
             for name, count in answered.items():
                 yield Row(case, linux, f"{stage} {name}".strip(), attachment, count, fault)
             if serves and min(answered.values()) < REQUESTS:
-                report(ctl(network, "counters"))
+                report(ctl(network, "counters") + ctl(network, "events"))
 
 
 def stages(guest: Guest, network: GuestNetwork, files: str, case: Case, linux: Version) -> Iterator[tuple[str, str]]:
@@ -194,13 +197,20 @@ def fetch(network: GuestNetwork, path: str) -> str:
     return network.run("node", f"curl -s -m 10 http://{PRIVATE}.{GALE}:5556/{path} || true")
 
 
+def reported_troubles(network: GuestNetwork) -> list[str]:
+    return re.findall(r'^gale_trouble{part="(.*)"} 1', fetch(network, "metrics"), re.MULTILINE)
+
+
 def send_requests(network: GuestNetwork, work: Path, served: str) -> int:
     """Send downloads and one upload from every client at the same time, and return how many succeeded."""
     target = f"http://{served}:{PORT}"
-    curl = "curl -s -Z --no-progress-meter -m 20 -H 'Connection: close' -o /dev/null -w '%{http_code}\\n'"
+    curl = "curl -sZ --no-progress-meter -m 20 -H 'Connection: close' -o /dev/null -w '%{http_code} %{errormsg}\\n'"
     script = f"{curl} '{target}/n[2-{REQUESTS // CLIENTS}]' & {curl} -H Expect: -T {work}/upload {target}/up & wait"
     with ThreadPoolExecutor(CLIENTS) as pool:
-        return "".join(pool.map(lambda client: network.run(client, script), CLIENT_NAMES)).split().count("200")
+        results = "".join(pool.map(lambda client: network.run(client, script), CLIENT_NAMES)).splitlines()
+    if errors := {result for result in results if result != "200 "}:
+        report(f"{time.strftime('%T')} {target}: {sorted(errors)}")
+    return results.count("200 ")
 
 
 def attached(network: GuestNetwork) -> str:
