@@ -6,9 +6,8 @@ import select
 import socket
 import struct
 import subprocess
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
@@ -27,6 +26,7 @@ from tests.support.floating import holder, wait_for_holder
 from tests.support.labs import COLOCATED
 from tests.support.listed_nodes import rewrite
 from tests.support.startup import restart
+from tests.support.threads import repeating
 from tests.support.timeouts import WAIT_S
 from tests.support.waiting import STARTS_WITHIN_S, until
 
@@ -54,24 +54,11 @@ NO_ANNOUNCEMENTS = """table netdev quiet {
 }"""  # Only gale-lb's own frames have a socket. The replies of the packet path pass.
 
 
-@contextmanager
-def reading(handlers: dict[int, Callable[[], object]]) -> Iterator[None]:
-    """Call the handler of each file descriptor in a thread, whenever that is readable."""
-    done = threading.Event()
-
-    def loop() -> None:
-        while not done.is_set():
-            for descriptor in select.select(list(handlers), [], [], 0.05)[0]:
-                with suppress(OSError):
-                    handlers[descriptor]()
-
-    thread = threading.Thread(target=loop)
-    thread.start()
-    try:
-        yield
-    finally:
-        done.set()
-        thread.join()
+def relay(one: int, other: int) -> None:
+    """Wait briefly for packets at the two ends of a tunnel, and pass each to the opposite end."""
+    for end in select.select([one, other], [], [], 0.05)[0]:
+        with suppress(OSError):
+            os.write(other if end == one else one, os.read(end, SIZE))
 
 
 def open_tunnel(*hosts: int, routes: tuple[str, ...] = ()) -> int:
@@ -147,9 +134,7 @@ def vpn(lab: Lab) -> Iterator[Vpn]:
         clients = partial(open_tunnel, MASQUERADED, ROUTED, FORBIDDEN, routes=tuple(service_addresses(lab)))
         far = netns.inside(made.namespace, clients)
         stack.callback(os.close, far)
-        with reading(
-            {near: lambda: os.write(far, os.read(near, SIZE)), far: lambda: os.write(near, os.read(far, SIZE))}
-        ):
+        with repeating(partial(relay, near, far)):
             made.await_rules()
             yield made
 

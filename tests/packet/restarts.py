@@ -5,9 +5,7 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -21,6 +19,7 @@ from gale.linux.bpf.syscall import map_info
 from tests.packet.live import DNS, DNS_ON_NODES, SIDES, WEB_ON_NODES, started
 from tests.packet.network import PUBLIC, UNIT_RIGHTS, Ends, Network, run
 from tests.packet.two_balancers import assert_alive
+from tests.support.threads import repeating
 from tests.support.timeouts import WAIT_S
 
 
@@ -88,24 +87,6 @@ async def until(dataplane: DataplaneManager, condition: Callable[[], bool]) -> N
             except DataplaneError:
                 pass
             await asyncio.sleep(0.02)
-
-
-@contextmanager
-def repeating(work: Callable[[], object]) -> Iterator[list[object]]:
-    """Call `work` in a thread until the block ends or it fails, and yield the growing list of its results."""
-    done, results = threading.Event(), list[object]()
-
-    def repeat() -> None:
-        while not done.is_set():
-            results.append(work())
-
-    with ThreadPoolExecutor(1) as thread:
-        running = thread.submit(repeat)
-        try:
-            yield results
-        finally:
-            done.set()
-    running.result()
 
 
 @contextmanager

@@ -29,11 +29,11 @@ from tests.packet.restarts import (
     assert_new_connections_work,
     continuous_traffic,
     detach_with_unit_rights,
-    repeating,
     restarted,
     start_with_unit_rights,
 )
 from tests.support.foreign_programs import ACCEPT, NAME, PASS_ON, ForeignProgram, hide_tcx
+from tests.support.threads import repeating
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.thorough("it loads programs of its own"), pytest.mark.usefixtures("prompt_monitor")]
