@@ -166,7 +166,7 @@ STEPS = {
         "tests/packet/test_fuzz.py", "bpf/ tests/packet/fuzz/ tests/packet/oracle/", 40, options="-n2"
     ),
     "packet-sustained": _tests("tests/packet/test_sustained_load.py", "bpf/ gale/dataplane/flows/", options="-n2"),
-    "packet-comparison": _tests("tests/packet/test_splice_comparison.py", "bpf/"),
+    "packet-comparison": _tests("tests/packet/test_splice_comparison.py", "bpf/", options="-n5"),  # It mostly waits.
     "labs-checks": _tests(
         _files("e2e", "agentless checks failed_checks hostnames protocol_checks retries shares unanswered"),
         f"{_CHECKS} {_LAB} gale/lb/changes/hostnames.py",
