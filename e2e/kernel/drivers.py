@@ -25,7 +25,8 @@ from tests.support.timeouts import WAIT_S
 
 HERE = Path.cwd()
 WAIT_FOR_EXIT = f"while kill -0 $(cat {PID_FILE}); do sleep 0.5; done\n"
-ROUTES_WITHIN_S, NEXT_CHECK_S = 900.0, 10.0
+ROUTES_WITHIN_S = 900.0
+NEXT_CHECK_S = 10.0  # A check that was lost has been repeated after this time.
 REPLIES_IN_XDP = "replies in XDP"
 UPLOAD_BYTES = 200_000
 """Some requests are uploads, which are long enough for the NIC or the kernel to merge their segments."""

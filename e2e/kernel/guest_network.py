@@ -103,9 +103,10 @@ class GuestNetwork:
         self.connect(case, case.bonds[0] if case.bonds else "")
 
     def connect(self, case: Case, bond_mode: str) -> None:
-        """Connect the ports of a bond as its mode requires, and make all machines forget their neighbours."""
-        isolated = "on" if bond_mode in AGGREGATED else "off"  # A switch sends no frame back into its aggregated link.
-        for port in map(self.tap_of, case.ports):
+        """Connect every NIC, those of a bond as its mode requires, and make all machines forget their neighbours."""
+        aggregated = case.ports if bond_mode in AGGREGATED else ()  # A switch sends no frame back into such a link.
+        for end in self.cards:
+            port, isolated = self.tap_of(end), "on" if end in aggregated else "off"
             self.run("switch", f"ip link set {port} up; bridge link set dev {port} isolated {isolated}")
         for name in MACHINES:
             self.run(name, "ip neigh flush all")
