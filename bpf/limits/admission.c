@@ -183,7 +183,7 @@ enum verdict find_room(struct packet_meta *meta) {
 
     start_selection(selection, &meta->source, meta->source_port);
     selection->drawn = meta->node ?: selection->drawn;
-    if (!is_candidate_full(selection))
+    if (selection->drawn == NO_OWNER || !is_candidate_full(selection))
         return UNDECIDED;
     if (DRY_RUN)
         explain_limit(0, true);

@@ -117,6 +117,12 @@ def test_full_members_are_passed_over_until_all_are_full(site: Site, builder, ba
     assert (site.syns(range(3000, 3008), builder), site.open()) == ({"members_full": 8}, {1: 2, 2: 9, 3: 0})
 
 
+def test_a_service_without_a_healthy_member_is_not_called_full(site: Site) -> None:
+    site.serve(max_connections=1)
+    site.balancer.maps.slots.assign("web", bytes(128))
+    assert (site.syn(2000), site.limits.take_refused("web")) == ("no_node", {})
+
+
 ENDS = {
     "the server closes": lambda site, builder: site.from_node(2000, "FA", builder, seq=1),
     "the server resets": lambda site, builder: site.from_node(2000, "R", builder, seq=1),
