@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from gale.dataplane.balancing.limits import LIMIT_OF_VERDICT
 from gale.linux.bpf.compiler import source
 from gale.linux.bpf.headers import verdicts
 from tests.packet.dsr import on_one_cpu
@@ -22,7 +23,7 @@ PARTS, EPOCHS_OF_A_PART, EPOCHS = 4, 350, 100
 EPOCHS_FOR_A_MUTANT = 200
 """The hardest mutant takes 4 epochs on average to detect, so about one run in 10²⁰ would miss it."""
 FLOATING = {"to_holder", "address_answered", "address_claimed", "not_held", "flow_awaited"}
-REFUSED = {"banned", "denied"}
+REFUSED = {"banned", "denied", *LIMIT_OF_VERDICT}
 PROXY = {"proxy_sent", "proxy_repeated", "proxy_awaited", "proxy_refused"}  # fuzz/proxy.py reaches these.
 SPLICING = {"cookie_sent", "cookie_unproved", "bad_checksum", "unknown_name", "name_denied", "node_reset"}
 SPLICING |= {"hello_kept", "hello_acked", "hello_sent", "hello_displaced", "splice_failed", "splice_awaited"}
@@ -66,7 +67,8 @@ def test_the_packet_path_agrees_with_the_model(part: int) -> None:
 @pytest.mark.parametrize("name", sorted(SCENARIOS.keys() - {"all", "floating", "routed", "splicing"}))
 def test_smaller_configurations_agree_with_the_model(name: str) -> None:
     """The load-time constants differ, and the tables may be too small for all flows."""
-    fuzzed(name, EPOCHS)
+    limits = fuzzed(name, EPOCHS).harness.maps.limits
+    assert name != "limits" or limits.take_refused("same").keys() == set(LIMIT_OF_VERDICT.values())
 
 
 @pytest.mark.release("each needs another build of the fuzzer")

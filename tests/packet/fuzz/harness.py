@@ -196,6 +196,8 @@ class Harness:
             write_sources(self.program.maps["sources"], settings, None)
         if settings.floating:
             hold_for_ever(settings, self.program.maps)
+        for service, limits in settings.limits.items():
+            self.maps.limits.set_maxima(service, dict.fromkeys(range(1, NODES + 1), limits.client_connections))
         self._settings = settings
         self._numbers: set[int] = set()
         self._arrived: list[int] = []
@@ -356,7 +358,7 @@ class Harness:
         """Remove all flows, fragments, waiting connections, pinned connections, ejections and slot moves."""
         for table in self._tables:
             table[:] = bytes(len(table))
-        for name in ("fragments", "strays", "outliers", "attempts"):
+        for name in ("sequences", "fragments", "strays", "outliers", "attempts"):
             self.program.maps[name].clear()
         clear_globals(self.program.maps, "suspects", "unproved_segments", "spent_cookies", "port_demands")
         if self.program.load_constants["SPLICING"]:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from random import Random
 
+from gale.core.config.limits import CONNECTIONS_MAX, Limits
 from gale.core.config.networks import AccessList
 from gale.core.config.shared_config import FloatingAddress
 from gale.dataplane.settings import DataplaneSettings, Splicing
@@ -108,7 +109,9 @@ def _at_one_destination(entries: Sequence[Setting]) -> Listener:
     first = entries[0]
     destination = packed(first.address), first.port, PROTOCOLS[first.protocol], first.mode
     listeners = {
-        entry.server_names: Listener(entry.service, *destination, entry.target_port, entry.tunnel, entry.affinity)
+        entry.server_names: Listener(
+            entry.service, *destination, entry.target_port, entry.tunnel, entry.affinity, bool(entry.limits)
+        )
         for entry in entries
     }
     names = {name: listener for names, listener in listeners.items() for name in names}
@@ -210,6 +213,13 @@ def _with_lists() -> Scenario:
     return Scenario(replace(_scenario().settings, listeners=listeners), access=access)
 
 
+def _with_limits() -> Scenario:
+    """Return a scenario whose limits must change no result: they are out of reach, or strict but only reported."""
+    limits = dict.fromkeys(("web", "near"), Limits(CONNECTIONS_MAX, 100, CONNECTIONS_MAX, True, None, is_enforced=True))
+    limits |= dict.fromkeys(("same", "far"), Limits(1, 1_000, 1, True, None, is_enforced=False))
+    return _scenario(modes=(), more=tuple(replace(entry, limits=limits.get(entry.service)) for entry in _listeners()))
+
+
 def _with_splicing() -> Scenario:
     """Return a scenario with server names and SYN cookies. It has no UDP, whose flows would expire as time passes."""
     plain = tuple(entry for entry in _listeners() if (entry.mode, entry.protocol) == ("l4", "tcp"))
@@ -224,6 +234,7 @@ SCENARIOS = {
     "affinity": _scenario(affinity=("web", "near", "farther"), tunnel_sources=("10.9.0.0/24",)),
     "ranges": _scenario(more=_ranges()),
     "access": _with_lists(),
+    "limits": _with_limits(),
     "splicing": _with_splicing(),
     "l2": _scenario(modes=["l2"]),
     "l3": _scenario(modes=["l3"]),

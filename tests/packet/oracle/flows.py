@@ -90,6 +90,10 @@ class Flow:
         return self.client_fin or self.node_fin or self.reset
 
     @property
+    def has_ended_for_good(self) -> bool:
+        return (self.client_fin and self.node_fin) or (self.reset and not self.established)
+
+    @property
     def _has_usable_numbers(self) -> bool:
         return self.established and any(self.numbers) and not self.is_suspect
 

@@ -323,7 +323,8 @@ class Model:
             flow.return_routes.append(back)
         if flow and (self._is_left_to_holder(flow, packet, opens, got) or (opens and self._has_lost_source(flow, got))):
             flow = None
-        if flow is None or (self.flows.may_have_expired(flow, ran) and got[0] != "forwarded"):
+        is_new = flow and opens and listener.limited and flow.has_ended_for_good  # It has to pass the limits again.
+        if flow is None or is_new or (self.flows.may_have_expired(flow, ran) and got[0] != "forwarded"):
             begun = self._without_flow(frame, packet, listener, got, ran, opens) or ("no_flow", frame)
             if flow is None or begun[0] == got[0]:
                 return begun

@@ -27,6 +27,7 @@ class Listener:
     tunnel: int = 4
     affinity: bool = False
     """If this is true, all connections of a client reach one node."""
+    limited: bool = False
 
 
 class ServerOptions(NamedTuple):
