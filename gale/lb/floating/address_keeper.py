@@ -17,6 +17,7 @@ from gale.core.floating.address_state import (
     Probe,
     Role,
     Situation,
+    awaits_lease,
     must_announce_again,
     supports_leader,
     transition,
@@ -63,7 +64,7 @@ class AddressKeeper:
         """Take one step for each address. Raises DataplaneError."""
         if not here.quorum:
             self._without_quorum_ms = here.now_ms
-        elif here.now_ms - self._without_quorum_ms < AWAIT_MS and any(map(self._awaits_holder, self._addresses.all)):
+        elif any(awaits_lease(local.state, here) or self._awaits_holder(local, here) for local in self._addresses.all):
             here = here._replace(quorum=False)
         answered = self._search(here)
         for local in self._addresses.all:
@@ -77,8 +78,10 @@ class AddressKeeper:
     def _holder(self, local: LocalAddress) -> str:
         return self._consensus.state.floating.get(local.address.name, Floating()).holder
 
-    def _awaits_holder(self, local: LocalAddress) -> bool:
+    def _awaits_holder(self, local: LocalAddress, here: Situation) -> bool:
         """Return whether a stand-in lacks a report that the log's holder has sent since they lost contact."""
+        if here.now_ms - self._without_quorum_ms >= AWAIT_MS:
+            return False
         holder = self._holder(local)  # The log may name another one only after the claim has begun.
         if local.state.role not in (Role.STANDING_IN, Role.CLAIMING) or holder in ("", self._lb.address):
             return False
