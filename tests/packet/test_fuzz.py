@@ -23,7 +23,7 @@ PARTS, EPOCHS_OF_A_PART, EPOCHS = 4, 350, 100
 EPOCHS_FOR_A_MUTANT = 200
 """The hardest mutant takes 4 epochs on average to detect, so about one run in 10²⁰ would miss it."""
 FLOATING = {"to_holder", "address_answered", "address_claimed", "not_held", "flow_awaited"}
-REFUSED = {"banned", "denied", *LIMIT_OF_VERDICT}
+REFUSED = {"banned", "denied"}
 PROXY = {"proxy_sent", "proxy_repeated", "proxy_awaited", "proxy_refused"}  # fuzz/proxy.py reaches these.
 SPLICING = {"cookie_sent", "cookie_unproved", "bad_checksum", "unknown_name", "name_denied", "node_reset"}
 SPLICING |= {"hello_kept", "hello_acked", "hello_sent", "hello_displaced", "splice_failed", "splice_awaited"}
@@ -59,7 +59,7 @@ def test_a_few_frames_agree_with_the_model() -> None:
 @pytest.mark.parametrize("part", range(PARTS))
 def test_the_packet_path_agrees_with_the_model(part: int) -> None:
     reached = fuzzed("all", EPOCHS_OF_A_PART, part).verdicts.keys()
-    elsewhere = RARE | PROXY | REFUSED | SPLICING
+    elsewhere = RARE | PROXY | REFUSED | SPLICING | LIMIT_OF_VERDICT.keys()
     assert {verdict.name for verdict in verdicts()} - reached <= elsewhere, "the frames do not reach these"
 
 
