@@ -1,8 +1,6 @@
 """Tests that the journal loses no synced data in a crash at any system call, or on a damaged or full disk."""
 
-import ctypes
 import errno
-import fcntl
 import os
 import shutil
 import subprocess
@@ -16,6 +14,7 @@ from gale.errors import HostError
 from gale.raft.disk import Disk, DiskError
 from gale.raft.journal import Journal
 from tests.raft.disks import add_up_to, close_as_if_killed, damage, dying_at, filled, mounted, outcome
+from tests.support.disks import cut_power, restore_power
 
 
 def commit_all(journal: Journal) -> None:
@@ -203,18 +202,13 @@ def test_a_full_disk_refuses_and_recovers_alone_when_there_is_space_again(tmp_pa
         again._destroy()
 
 
-FS_IOC_SHUTDOWN = 0x8004587D
-WITHOUT_FLUSHING = ctypes.c_uint32(2)
-
-
 @pytest.mark.skipif(not shutil.which("mkfs.ext4"), reason="mkfs.ext4 is not installed")
 def test_a_real_power_cut_under_ext4_loses_only_unsynced_data(tmp_path: Path) -> None:
     image, directory = tmp_path / "image", tmp_path / "disk"
     with open(image, "wb") as file:
         file.truncate(32 << 20)
     subprocess.run(["mkfs.ext4", "-q", "-F", str(image)], check=True)
-    mount = ("mount", "-o", "loop", str(image))
-    with mounted(directory, *mount):
+    with mounted(directory, "mount", "-o", "loop", str(image)):
         journal = Journal(Disk(directory))
         journal.setCurrentTerm(7, "10.0.0.1:4321")
         for index in range(1, 401):
@@ -224,14 +218,12 @@ def test_a_real_power_cut_under_ext4_loses_only_unsynced_data(tmp_path: Path) ->
             if index % 50 == 25:
                 journal.barrier()
         promised = journal[: 375 - 100]
-        root = os.open(directory, os.O_RDONLY)
-        fcntl.ioctl(root, FS_IOC_SHUTDOWN, WITHOUT_FLUSHING)
-        os.close(root)
+        cut_power(directory)
         with pytest.raises(DiskError):
             journal.barrier()
         assert not journal.healthy
         close_as_if_killed(journal)
-    with mounted(directory, *mount):
+        restore_power(directory, image)
         again = Journal(Disk(directory))
         assert again[: len(promised)] == promised
         assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (7, "10.0.0.1:4321")
