@@ -248,7 +248,7 @@ def awaits_lease(state: AddressState, here: Situation) -> bool:
     """Return whether a holder should go on searching although the quorum is back, because it has no lease yet.
 
     A new leader grants none before its first commit, which takes long on slow disks. A holder that only waited would
-    lose its grace, and would then have to defer to a possible stand-in. A pair never defers.
+    lose its grace, and would then have to defer to a possible stand-in. In a pair it stands in early enough.
     """
     is_lapsed = state.until_ms <= here.now_ms and state.was_just_leased(here.now_ms)
     return here.size > 2 and state.role is Role.SEARCHING and is_lapsed and not state.may_be_replaced(here.now_ms)
