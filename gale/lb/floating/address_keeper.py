@@ -60,13 +60,14 @@ class AddressKeeper:
         self._probed_ms = self._without_quorum_ms = NEVER
         self.is_searching = False  # It probes for other holders although there is a quorum.
 
-    def step(self, here: Situation, ineligible: str) -> None:
+    def step(self, here: Situation, why_ineligible: Callable[[], str]) -> None:
         """Take one step for each address. Raises DataplaneError."""
         if not here.quorum:
             self._without_quorum_ms = here.now_ms
-        elif any(awaits_lease(local.state, here) or self._awaits_holder(local, here) for local in self._addresses.all):
+        elif self._must_wait_despite_quorum(here):
             here = here._replace(quorum=False)
         answered = self._search(here)
+        ineligible = "" if answered is None else why_ineligible()
         for local in self._addresses.all:
             local.logged = self._read_log(local)._replace(is_outranked=self._is_outranked(local, here))
             probe = None if answered is None else self._probe(local, here, local.number in answered, ineligible)
@@ -78,10 +79,14 @@ class AddressKeeper:
     def _holder(self, local: LocalAddress) -> str:
         return self._consensus.state.floating.get(local.address.name, Floating()).holder
 
-    def _awaits_holder(self, local: LocalAddress, here: Situation) -> bool:
+    def _must_wait_despite_quorum(self, here: Situation) -> bool:
+        """Return whether the rules without a quorum still apply, because a report or a lease has yet to arrive."""
+        if here.now_ms - self._without_quorum_ms < AWAIT_MS and any(map(self._awaits_holder, self._addresses.all)):
+            return True
+        return any(awaits_lease(local.state, here) for local in self._addresses.all)
+
+    def _awaits_holder(self, local: LocalAddress) -> bool:
         """Return whether a stand-in lacks a report that the log's holder has sent since they lost contact."""
-        if here.now_ms - self._without_quorum_ms >= AWAIT_MS:
-            return False
         holder = self._holder(local)  # The log may name another one only after the claim has begun.
         if local.state.role not in (Role.STANDING_IN, Role.CLAIMING) or holder in ("", self._lb.address):
             return False
