@@ -196,7 +196,7 @@ class Harness:
             write_sources(self.program.maps["sources"], settings, None)
         if settings.floating:
             hold_for_ever(settings, self.program.maps)
-        for service, limits in settings.limits.items():
+        for service, limits in settings.limits.items():  # Each member's maximum is out of reach, like each client's.
             self.maps.limits.set_maxima(service, dict.fromkeys(range(1, NODES + 1), limits.client_connections))
         self._settings = settings
         self._numbers: set[int] = set()
@@ -355,7 +355,7 @@ class Harness:
         return tuple(map(sum, zip(*words, strict=True)))
 
     def forget(self) -> None:
-        """Remove all flows, fragments, waiting connections, pinned connections, ejections and slot moves."""
+        """Remove all flows, sequence numbers, fragments, waiting and pinned connections, ejections and slot moves."""
         for table in self._tables:
             table[:] = bytes(len(table))
         for name in ("sequences", "fragments", "strays", "outliers", "attempts"):
