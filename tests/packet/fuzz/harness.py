@@ -196,7 +196,7 @@ class Harness:
             write_sources(self.program.maps["sources"], settings, None)
         if settings.floating:
             hold_for_ever(settings, self.program.maps)
-        for service, limits in settings.limits.items():  # Each member's maximum is out of reach, like each client's.
+        for service, limits in settings.limits.items():  # A member gets the same maximum as a client.
             self.maps.limits.set_maxima(service, dict.fromkeys(range(1, NODES + 1), limits.client_connections))
         self._settings = settings
         self._numbers: set[int] = set()
