@@ -186,13 +186,15 @@ class Machine:
         """
         links = [f"--network-veth-extra={self._port(interface)}:{interface}" for interface in self._networks]
         names = [f"--machine={self.name}", f"--directory={self.root}"]
+        # The systemd of Debian testing refuses cgroup v1, which nspawn would take over from a host that has it.
+        unified = {"SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"} if self._base.parent.name == "forky" else {}
         with (self._folder / "console.log").open("ab") as console:
             self._nspawn = subprocess.Popen(
                 _in_groups(self._groups, in_network(*NSPAWN, *ALLOWED, *names, *links)),
                 stdin=subprocess.DEVNULL,
                 stdout=console,
                 stderr=console,
-                env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "SYSTEMD_NSPAWN_API_VFS_WRITABLE": "1"},
+                env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "SYSTEMD_NSPAWN_API_VFS_WRITABLE": "1", **unified},
                 start_new_session=True,
             )
         until(self._not_started, BOOTS_WITHIN_S)
