@@ -4,6 +4,7 @@ No fault waits for replication: connections keep opening before, during and afte
 """
 
 import asyncio
+import inspect
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -409,7 +410,7 @@ class Injector(FaultSteps):
         await self.hit_standby(POWER_OFF, self.cluster.faults.power_off, self.cluster.faults.power_on)
 
 
-FAULTS = {name: method for name, method in vars(Injector).items() if asyncio.iscoroutinefunction(method)}
+FAULTS = {name: method for name, method in vars(Injector).items() if inspect.iscoroutinefunction(method)}
 STANDBY_FAULTS = tuple(name for name in FAULTS if name.startswith("standby_"))
 
 
