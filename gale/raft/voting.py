@@ -92,7 +92,7 @@ class Voter(SyncObj):
         self._may_campaign = False
         self._votes: tuple[int, set[str]] = (0, set())  # the last term in which it got votes, and their senders
         self._leader_contact: tuple[Node, float] | None = None  # the leader, and the time of its last message
-        self._resumed_s = -math.inf
+        self._resumed_s = -math.inf  # when it last noticed that it had been paused
         self._lacks_replies = False  # It still leads, but a majority has not replied within an election timeout.
 
     @property
@@ -220,6 +220,10 @@ class Voter(SyncObj):
         others_s = min((since_ms - silence.daemon_ms) / 1_000, self.transport.liveness.running_s(str(leader.id)))
         if not self.isNodeConnected(leader) or others_s > LEADER_CONTACT_S / 2:
             return since_ms < 1_000 * ELECTION_MIN_S + delay_ms
+        # This replica was paused itself, perhaps together with the leader. It waits for that reason only once.
+        if library_s() - self._SyncObj__raftElectionDeadline > ELECTION_MIN_S and self._resumed_s < contact_s:
+            self._resumed_s = library_s()
+            return True
         wait = self.wait._replace(daemon_ms=min(self.wait.daemon_ms, STARVED_LEADER_MS))
         return not silence.exceeds(wait, delay_ms) and since_ms < LONGEST_WAIT.daemon_ms + delay_ms
 

@@ -2,7 +2,7 @@
 
 import random
 from functools import partial
-from itertools import permutations
+from itertools import permutations, product
 from unittest import mock
 
 import pytest
@@ -270,11 +270,12 @@ def test_these_tests_notice_a_missing_mechanism(seed, target, mutant, test, argu
 @pytest.mark.parametrize("size", [2, pytest.param(3, marks=pytest.mark.release)])
 def test_load_balancers_that_pause_together_need_no_election(seed, size):
     with site_of(size, seed) as site:
-        term = site.lbs[HOLDER].status().term
-        for role in site.lbs:
-            for kind in (Kind.FROZEN, Kind.PUBLIC_LINK, Kind.PRIVATE_LINK):
-                site.inject(Fault(kind, role))
+        term, last = site.lbs[HOLDER].status().term, Fault(Kind.FROZEN, leader(site).role)
+        for kind, role in product((Kind.FROZEN, Kind.PUBLIC_LINK, Kind.PRIVATE_LINK), site.lbs):
+            site.inject(Fault(kind, role))
         site.wait(7)
+        site.repair(*(fault for fault in site.paths.faults if fault != last))
+        site.wait(TURN_S)  # The leader resumes a moment after the others.
         site.repair()
         unserved_s = watch(site, 3)
         assert (site.lbs[HOLDER].status().term, site.holders) == (term, [HOLDER])
