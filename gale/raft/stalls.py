@@ -7,7 +7,8 @@ from gale.raft.leases import RaftLeases
 from gale.raft.replica import Replica
 from gale.types import Stall
 
-STALLED_S = 0.7  # A disk has stalled if a write takes this long. A claim for an address can wait no longer.
+STALLED_S = 0.7
+"""A disk has stalled if a write takes this long, queueing included. A claim for an address can wait no longer."""
 RESIGN_S = 5.0  # A leader whose write takes this long steps down, if the others can commit without it.
 TRY_S = 3.0  # The followers try their own disks before that.
 
@@ -24,27 +25,28 @@ class Stalls:
 
     def tick(self) -> None:
         replica, transport = self._replica, self._replica.transport
-        waiting_s = replica.journal.writes.waiting_s
+        delay_s = replica.journal.writes.delay_s
         if not self.level:
             self.since_s, self._awaited = replica.now_s, 0
         if replica.leads:
-            self.level = transport.stall = self._decide(waiting_s)
+            self.level = transport.stall = self._decide(delay_s)
             return
         self.level = transport.stall_of(replica.leader())
-        transport.stall = Stall.COMMITS if waiting_s >= STALLED_S else Stall.NONE
+        transport.stall = Stall.COMMITS if delay_s >= STALLED_S else Stall.NONE
         # A stalled leader sends no entries, but has to know whether this disk is any better than its own.
         if self.since_s + TRY_S <= replica.now_s and self._tried_s < self.since_s:
             self._tried_s = replica.now_s
             replica.journal.try_disk()
 
-    def _decide(self, waiting_s: float) -> int:
+    def _decide(self, delay_s: float) -> int:
         replica = self._replica
         if replica.commit_index < replica.logged_index:
             stalled = set(filter(replica.transport.stall_of, replica.connected()))
             working = replica.replied_within(STALLED_S) - stalled
-            if waiting_s >= STALLED_S or (stalled and not replica.has_majority(working)):
+            if delay_s >= STALLED_S or (stalled and not replica.has_majority(working)):
                 self._awaited = replica.logged_index
-            if min(waiting_s, replica.now_s - self.since_s) >= RESIGN_S and replica.decide_without_me(working):
+            lasted_s = min(replica.journal.writes.waiting_s, replica.now_s - self.since_s)
+            if lasted_s >= RESIGN_S and replica.decide_without_me(working):
                 replica.step_down()
         if replica.applied_index < self._awaited:
             return max(self.level, Stall.ADDRESSES if self._leases.needs_commit else Stall.COMMITS)

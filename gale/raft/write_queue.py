@@ -38,6 +38,7 @@ class WriteQueue:
         self._queued = deque[_Write]()
         self._running: Future[None] | None = None
         self._began_s = 0.0
+        self._previous_s = 0.0  # the duration of the previous batch, if the current one had to wait for it
 
     def submit(self, work: Work, *, optional: bool = False, replaces: str = "") -> None:
         """Queue a write. Nothing depends on an `optional` one, which is dropped if it fails.
@@ -61,6 +62,14 @@ class WriteQueue:
         """Return for how long the disk has been working on the current batch."""
         return asyncio.get_running_loop().time() - self._began_s if self._running and not self._running.done() else 0.0
 
+    @property
+    def delay_s(self) -> float:
+        """Return `waiting_s`, plus the time for which the current batch may have waited behind the previous one.
+
+        The second part is no greater than the first, so a single slow write or a paused event loop adds little.
+        """
+        return self.waiting_s + min(self.waiting_s, self._previous_s)
+
     def raise_if_failing(self) -> None:
         if self.error:
             raise self.error.with_traceback(None)
@@ -83,6 +92,7 @@ class WriteQueue:
         self._queued = unwritten + self._queued
         self.done = self.done if self.error else submitted
         self.is_busy = bool(self._queued)
+        self._previous_s = asyncio.get_running_loop().time() - self._began_s if self.is_busy else 0.0
         if self.is_busy:
             asyncio.get_running_loop().call_later(RETRY_S if self.error else 0, self._begin_batch)
         self.after_batch()

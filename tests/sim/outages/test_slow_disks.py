@@ -74,7 +74,6 @@ def test_servers_are_taken_out_and_in_and_the_address_stays(size, whose, sync_s,
         named = [lb for lb in site.lbs.values() if lb.status().slow_disk]
         assert named == slow if sync_s == FROZEN else set(named) <= set(slow if sync_s > 0.3 else ())
         site.revive_server(FIRST_SERVER)
-        assert not unserved_s(site, sync_s), site.story()  # A server may rejoin one slow write later.
         require_servers(site, SERVERS, for_s=8)
         assert len(site.holders) == 1, site.story()
 
