@@ -91,10 +91,11 @@ def test_the_fast_path_takes_the_same_ports_as_the_full_path(
     kept = {table: bytes(table.memory) for table in (balancer.flows, balancer.returns)}
     results = []
     for plain in (True, False):
-        for table, memory in kept.items():
-            table.memory[:] = memory
-        before = sampled_entries(balancer)
-        opened = send_in_shortage(balancer, syns(builder, plain), is_table_full)
+        before, opened = sampled_entries(balancer), []
+        for syn in syns(builder, plain):
+            for table, memory in kept.items():  # The previous SYN's flow would change its class after half a second.
+                table.memory[:] = memory
+            opened += send_in_shortage(balancer, [syn], is_table_full)
         results.append((opened, [now - then for now, then in zip(sampled_entries(balancer), before, strict=True)]))
         assert {verdict for verdict, _ in opened} == {"opened"}
     assert results[0] == results[1]
@@ -103,5 +104,6 @@ def test_the_fast_path_takes_the_same_ports_as_the_full_path(
 @pytest.mark.parametrize("builder", [TCP4, TCP6], ids=builder_id)
 def test_a_retransmitted_syn_keeps_its_flow(balancer: Balancer, builder: FrameBuilder) -> None:
     fill_return_table(balancer, builder)
-    opened = send_in_shortage(balancer, syns(builder), is_table_full=False)
-    assert send_in_shortage(balancer, syns(builder), is_table_full=False) == [("forwarded", port) for _, port in opened]
+    for syn in syns(builder):
+        (_, port), repeated = send_in_shortage(balancer, [syn, syn], is_table_full=False)
+        assert repeated == ("forwarded", port)
