@@ -35,7 +35,7 @@ UNIT_RIGHTS = ("setpriv", "--bounding-set=-all,+bpf,+perfmon,+net_admin,+net_raw
 """After this prefix, a command has the capabilities of gale-lb.service, which lack CAP_SYS_ADMIN."""
 _COUNT = itertools.count()
 _CLONE_NEWNET = 0x40000000
-_IFA_F_TENTATIVE = 0x40
+_RTF_LOCAL = 0x80000000
 _ETH_P_ALL = 3
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
@@ -101,7 +101,7 @@ class Network:
         self, port: int, within_s: float = WAIT_S, address: str = PUBLIC, source: tuple[str, int] | None = None
     ) -> socket.socket:
         with namespace(self.client):
-            _wait_until_usable(CLIENT6 if ":" in address else CLIENT)
+            wait_until_usable(CLIENT6 if ":" in address else CLIENT)
             return socket.create_connection((address, port), within_s, source)
 
     @contextmanager
@@ -117,7 +117,7 @@ class Network:
 
     def listen(self, port: int, within_s: float = WAIT_S, address: str = NODE) -> socket.socket:
         with namespace(self.node):
-            _wait_until_usable(address)
+            wait_until_usable(address)
             listening = socket.create_server((address, port), family=_family(address))
         listening.settimeout(within_s)
         return listening
@@ -135,7 +135,7 @@ class Network:
     def datagrams(self, of: str, address: str, port: int = 0, within_s: float = WAIT_S) -> socket.socket:
         """Return a UDP socket that is bound to this address in the namespace `of`."""
         with namespace(of):
-            _wait_until_usable(address)
+            wait_until_usable(address)
             end = socket.socket(_family(address), socket.SOCK_DGRAM)
             end.bind((address, port))
         end.settimeout(within_s)
@@ -195,19 +195,18 @@ def raw_socket(of: str, ether_type: int = _ETH_P_ALL) -> socket.socket:
     return raw
 
 
-def _wait_until_usable(address: str) -> None:
-    """Wait until an address of this thread's namespace is no longer tentative.
+def wait_until_usable(address: str) -> None:
+    """Wait until an address of this thread's namespace has its local route.
 
-    Even without duplicate address detection, a new IPv6 address is tentative until a kernel worker has run, which can
-    take long on a busy machine.
+    Even without duplicate address detection, a new IPv6 address gets that from a kernel worker, which can take long on
+    a busy machine. The worker clears the flag `tentative` a moment earlier.
     """
 
     def usable() -> bool:
-        rows = (line.split() for line in Path("/proc/thread-self/net/if_inet6").read_text().splitlines())
-        return not any(row[0] == wanted and int(row[4], 16) & _IFA_F_TENTATIVE for row in rows)
+        rows = (line.split() for line in Path("/proc/thread-self/net/ipv6_route").read_text().splitlines())
+        return any(row[0] == IPv6Address(address).packed.hex() and int(row[8], 16) & _RTF_LOCAL for row in rows)
 
-    if ":" in address:
-        wanted = IPv6Address(address).packed.hex()
+    if ":" in address and IPv6Address(address).packed.hex() in Path("/proc/thread-self/net/if_inet6").read_text():
         eventually(usable)
 
 

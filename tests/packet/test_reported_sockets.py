@@ -16,7 +16,7 @@ from gale.linux.netlink.connections import accepted_connections
 from gale.types import FlowChoice
 from tests.packet.dsr import CLIENT6, NODE, OTHER, VIP6, Node
 from tests.packet.moving_slots import THIRD, Client, MovingSlots
-from tests.packet.network import namespace, namespaces, run
+from tests.packet.network import namespace, namespaces, run, wait_until_usable
 from tests.packet.oracle.slots import client_hash
 from tests.packet.packets import CLIENT, VIP
 
@@ -145,6 +145,7 @@ def test_a_scan_finds_open_connections_and_no_ended_ones(bpf: None, address: str
     """A published port is translated to another one, as it is for a container, so no socket has the service's port."""
     with namespaces("sockets") as (name,), namespace(name), ExitStack() as stack:
         run("ip", "address", "add", address, "dev", "lo", "nodad")
+        wait_until_usable(address)
         if published:
             run("nft", "table inet t { chain o { type nat hook output priority -100; tcp dport 80 dnat to :8080; }; }")
         options = {"family": socket.AF_INET6, "dualstack_ipv6": True} if listen == "::" else {}
