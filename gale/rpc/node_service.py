@@ -205,6 +205,8 @@ class NodeApi(services.NodeServiceServicer):
         if (gate := self._sockets) is None or (first := await context.read()) is grpc.aio.EOF:
             return
         await _require_own_name(first.node, caller(context), context)
+        # Otherwise, gRPC would send the headers twice if the stream ended during the first query.
+        await context.send_initial_metadata(())
         sender = first.node[:64], peer_address(context.peer())
         pace, now_s = RateLimiter(REPORT_PARTS_PER_S, REPORT_PARTS_PER_S), asyncio.get_running_loop().time
 
