@@ -82,7 +82,7 @@ def execute(command: Sequence[str], output: IO[str], within_s: float, downloads:
     # The caller's proxy is for downloads. The clients of a lab must not use it.
     env = {key: value for key, value in os.environ.items() if downloads or not key.lower().endswith("_proxy")}
     process = subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=env, process_group=0
+        command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=env, start_new_session=True
     )
     try:
         return process.wait(within_s)
