@@ -3,7 +3,9 @@
 import json
 import re
 import signal
+import sys
 from collections.abc import Collection
+from pathlib import Path
 
 from e2e.comparison.gale_cluster import Gale
 from e2e.day.bgp.records import PORTS
@@ -34,12 +36,16 @@ class Cluster(Gale):
         first.ctl(f"cluster init --address {ADDRESSES[4]} --source {source} --interface public")
         self._set_public_interface(first.name, 'hook = "xdp"\nannounce = "route"')
         self._write_tables()
-        first.boot()
+        self.start(first.name)
         for name in self.others(first.name):
             self.join(name, "--interface public")
         for name in SERVERS[:3]:
             self.add_server(name)
         await_voters(first, *self.hosts.values())
+
+    def start(self, name: str) -> None:
+        runner = "-m" if self.hosts[name].release else Path(__file__).with_name("one_verifier.py")
+        self.hosts[name].start(f"  sudo {sys.executable} -P {runner} gale.cli.lb")
 
     def join(self, name: str, options: str = "") -> None:
         self.site.hosts[name].ctl(f"cluster join {self._first.ip} --token {create_token(self._first)} {options}")

@@ -9,7 +9,8 @@ the router and the status saw. build/day-bird/ or build/day-frr/ has the records
     python -m e2e.day --bgp frr --events rehash agent_stop=20     # some events, with FRR on the load balancers
     python -m e2e.day --bgp bird --upgrade-from 0.8.0 --events upgrade
 
-The site does not cover UDP, servers without the agent, a second router, real network cards, or systemd.
+The site does not cover UDP, servers without the agent, a second router, real network cards, or systemd. Its load
+balancers also never use the verifier at the same moment (one_verifier.py).
 """
 
 import gc
