@@ -13,11 +13,13 @@ from typing import NamedTuple
 
 from bench.consensus_costs import Figures, spread
 from bench.kernel_maps import NodeTable
-from bench.large_lab import SimulatedNodes, large_lab, let_nodes_join, pid_of, usage, wait
+from bench.large_lab import SimulatedNodes, large_lab, let_nodes_join, pid_of
 from bench.node_simulator import address_of, name_of
 from gale.core.config.shared_config import HealthPolicy
 from gale.errors import LabError
 from gale_lab.options import LabOptions
+from tests.support.helpers import process_usage
+from tests.support.waiting import until
 
 REMOVALS = {True: 2, False: 10}  # The key is `quick`.
 MANY = {True: 100, False: 10_000}
@@ -53,7 +55,7 @@ def removal_ms(simulator: SimulatedNodes, kernels: list[NodeTable], number: int)
         is_there = any(kernel.address(entry) == address for kernel, entry in entries.items())
         return f"{address} is still there" if is_there else None
 
-    wait(missing, within_s=10, pause_s=POLL_S)
+    until(missing, within_s=10, pause_s=POLL_S)
     return 1000 * (time.monotonic() - last_s)
 
 
@@ -90,16 +92,16 @@ def load_of(simulators: Sequence[SimulatedNodes], pids: Sequence[int], quick: bo
     let_nodes_join(simulators, WITHIN_S)
     time.sleep(SETTLE_S)
     since = [len(simulator.lines) for simulator in simulators]
-    before = [usage(pid) for pid in pids]
+    before = [process_usage(pid) for pid in pids]
     time.sleep(USAGE_S[quick])
-    after = [usage(pid) for pid in pids]
+    after = [process_usage(pid) for pid in pids]
     # An overloaded simulator may not have printed anything in the meantime.
     lines = [simulator.lines[first:] or [{"checks": 0}] for simulator, first in zip(simulators, since, strict=True)]
     return Load(
         sum(simulator.not_routing() for simulator in simulators),
         sum(statistics.fmean(line["checks"] for line in own) for own in lines) / len(pids),
         [(now.cpu_s - then.cpu_s) / (now.at_s - then.at_s) for then, now in zip(before, after, strict=True)],
-        [sample.resident_mb for sample in after],
+        [sample.resident / 1e6 for sample in after],
     )
 
 

@@ -22,7 +22,7 @@ from bench.clusters import GALE, HAPROXY, RECOMMENDED, WITHIN_S, GaleCluster, st
 from bench.ctl_costs import status_costs
 from bench.figures import report
 from bench.kernel_maps import map_bytes
-from bench.large_lab import NODE_PORT, TICKS_PER_S, usage, wait
+from bench.large_lab import NODE_PORT
 from e2e.comparison.hosts import Host, stopped_lab
 from gale.core.config.shared_config import HealthPolicy
 from gale.core.health.checks.tally import usual_interval_s
@@ -32,6 +32,8 @@ from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.topology import NODE_HTTP_PORT, Instance
 from tests.support import haproxy
+from tests.support.helpers import TICKS_PER_S, process_usage
+from tests.support.waiting import until
 
 CLUSTER_ROWS = {GALE: "gale, mean of three", HAPROXY: "HAProxy with keepalived, mean of three"}
 BUSIEST, ALONE = "gale, the busiest of three", "gale, alone"
@@ -75,7 +77,7 @@ def costs(pid: int, before: Activity) -> dict[str, float]:
     return {
         WAKE_UPS: sum(count - before.sleeps.get(thread, 0) for thread, count in after.sleeps.items()) / seconds,
         CPU: 100 * (after.cpu_s - before.cpu_s) / seconds,
-        RESIDENT: usage(pid).resident_mb,
+        RESIDENT: process_usage(pid).resident / 1e6,
         MAPS: map_bytes(pid) / 1e6,
     }
 
@@ -127,7 +129,7 @@ def start_haproxy(lab: Lab, machine: Instance) -> int:
 def wait_for_reply(lab: Lab, at: str) -> None:
     """Wait until a client gets a server's reply from this address and port."""
     request = ["curl", "--silent", "--noproxy", "*", "--max-time", "0.5", f"http://{at}/"]
-    wait(lambda: None if "node-" in lab.run("client", request).stdout else f"{at} does not answer", WITHIN_S, 0.5)
+    until(lambda: None if "node-" in lab.run("client", request).stdout else f"{at} does not answer", WITHIN_S, 0.5)
 
 
 def start_single(lab: Lab) -> dict[str, list[int]]:

@@ -4,12 +4,10 @@ Its state directories are on a real disk, and it has routes to the addresses of 
 """
 
 import math
-import os
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -22,11 +20,11 @@ from gale_lab.cluster import Lab
 from gale_lab.options import LabOptions
 from gale_lab.store import Store
 from gale_lab.topology import OPERATOR_ADDRESS, Instance
+from tests.support.waiting import until
 
 SIMULATED_NETWORK = "10.78.0.0/16"
 NODE_PORT = 7070
 LOCAL_TABLE = 255
-TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 @contextmanager
@@ -91,7 +89,7 @@ class SimulatedNodes(Feed):
         assert self._process.stdin is not None
         self._process.stdin.write(f"{node}\n".encode())
         self._process.stdin.flush()
-        wait(lambda: None if node in self._silenced else f"{node} still sends checks", 5)
+        until(lambda: None if node in self._silenced else f"{node} still sends checks", 5, 0.002)
         return self._silenced[node]
 
     def not_routing(self) -> int:
@@ -103,7 +101,7 @@ class SimulatedNodes(Feed):
     def wait_routing(self, within_s: float) -> float:
         """Wait until every load balancer reports every node as healthy, and return the seconds that this took."""
         streams = self.nodes * len(self.lbs)
-        return wait(lambda: f"of {streams} streams: {self.line}" if self.not_routing() else None, within_s, pause_s=0.1)
+        return until(lambda: f"of {streams} streams: {self.line}" if self.not_routing() else None, within_s, 0.1)
 
 
 def let_nodes_join(simulators: Sequence[SimulatedNodes], within_s: float) -> None:
@@ -113,33 +111,5 @@ def let_nodes_join(simulators: Sequence[SimulatedNodes], within_s: float) -> Non
         time.sleep(0.1)
 
 
-def wait(missing: Callable[[], str | None], within_s: float, pause_s: float = 0.002) -> float:
-    """Wait until `missing` returns None, and return the seconds that this took. Raises LabError after `within_s`."""
-    began_s = time.monotonic()
-    while what := missing():
-        if time.monotonic() - began_s > within_s:
-            raise LabError(f"after {within_s:.0f} s: {what}")
-        time.sleep(pause_s)
-    return time.monotonic() - began_s
-
-
-@dataclass(frozen=True, slots=True)
-class Usage:
-    """A Usage is a process's CPU time so far and its resident memory, at the monotonic time `at_s`."""
-
-    at_s: float
-    cpu_s: float
-    resident_mb: float
-
-
-def usage(pid: int) -> Usage:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-    cpu_s = (int(fields[11]) + int(fields[12])) / TICKS_PER_S
-    return Usage(time.monotonic(), cpu_s, pages * os.sysconf("SC_PAGE_SIZE") / 1e6)
-
-
 def pid_of(lab: Lab, name: str) -> int:
-    record = lab.store.read()
-    assert record is not None
-    return record.processes[name]["lb"].pid
+    return lab.running(name)["lb"].pid

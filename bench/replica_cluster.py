@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from bench.large_lab import wait
 from gale.errors import LabError
+from tests.support.waiting import until
 
 ADDRESSES = [f"127.0.0.{11 + number}:21000" for number in range(3)]
 CONVERGES_WITHIN_S = 20.0
@@ -87,7 +87,7 @@ class ReplicaCluster:
             views = {(status["leader"], status["applied_index"]) for status in statuses}
             return None if len(views) == 1 else "the replicas differ"
 
-        wait(missing, CONVERGES_WITHIN_S)
+        until(missing, CONVERGES_WITHIN_S, 0.002)
 
     def leader(self) -> str:
         self.wait_converged()

@@ -1,7 +1,6 @@
 """Serves a testbed with gale, and records what the cluster reports during the load."""
 
 import json
-import os
 import re
 from collections import Counter
 from pathlib import Path
@@ -12,6 +11,7 @@ from bench.sustained.testbed import SERVICE_RANGE, Testbed
 from gale_lab import certificates
 from gale_lab.topology import NODE_HTTP_PORT, Instance
 from tests.support.floating import holder
+from tests.support.helpers import usage
 from tests.support.waiting import until
 
 COUNTERS = re.compile(r"^gale_(packets_total\S+|flows?_\w+_total\S*) (\S+)$", re.MULTILINE)
@@ -69,8 +69,7 @@ class WatchedCluster(GaleCluster):
         return {name: counts - previous[name] for name, counts in self._counted.items()}
 
     def _counts(self, name: str) -> Counter[str]:
-        stat = Path(f"/proc/{self.lab.running(name)['lb'].pid}/stat").read_text().rpartition(")")[2].split()
-        counts = Counter(cpu_ms=1_000 * (int(stat[11]) + int(stat[12])) // os.sysconf("SC_CLK_TCK"))
+        counts = Counter(cpu_ms=round(1_000 * usage(self.lab, name).cpu_s))
         code, metrics = self.get(name, "/metrics")
         assert code == 200, f"{name} gave no metrics: {metrics}"
         for metric, value in COUNTERS.findall(metrics):

@@ -20,7 +20,8 @@ from e2e.comparison.hosts import FIRST
 from e2e.comparison.peers import Peers
 from e2e.comparison.product import Service
 from e2e.limits.clients import FIRST_SYN_S, PLACES, Gauge, await_free, crowd, dial, spread
-from e2e.pair.site import ADDRESS, pair_lab, pair_of
+from e2e.pair import conftest as pair_fixtures
+from e2e.pair.site import ADDRESS
 from e2e.parity.backends import DATABASE_PORT, query, start_session
 from tests.support.commands import run
 from tests.support.connections import ask, is_answered, serving
@@ -30,30 +31,20 @@ from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = [
     pytest.mark.release,
+    pytest.mark.parametrize("pair", [Gale, Peers], indirect=True),
     pytest.mark.skipif(
         not (POSTGRESQL and all(map(shutil.which, ("curl", "haproxy", "keepalived", "nginx")))),
         reason="apt-get install curl haproxy keepalived nginx postgresql",
     ),
 ]
 log = logging.getLogger(__name__)
+lab, pair = pair_fixtures.lab, pair_fixtures.pair
 
 SERVER, DATABASE, WEB = "node-0", (ADDRESS, DATABASE_PORT), (ADDRESS, 8000)
 BEFORE_S, AFTER_S = 6, 10
 LONG_SESSIONS, CHECKS = PLACES // 2, 3  # Both machines check the server, and the holder also checks its return path.
 BURST, PERIOD_S, OPEN_MAX, KEPT = 20, 2, 10, 6
 GREEDY, *MODEST = (f"10.77.8.{host}" for host in range(1, 102))
-
-
-@pytest.fixture
-def lab():
-    with pair_lab() as lab:
-        yield lab
-
-
-@pytest.fixture(params=[Gale, Peers])
-def pair(request, lab):
-    with pair_of(request.param, lab) as pair:
-        yield pair
 
 
 def set_up(pair, port, gale_keys, haproxy_lines):

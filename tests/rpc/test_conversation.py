@@ -2,10 +2,11 @@
 
 import asyncio
 import threading
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -15,6 +16,7 @@ import gale
 from gale.config import NodeConfig
 from gale.core.config.check import Check
 from gale.core.config.shared_config import HealthPolicy
+from gale.core.flows.sockets import SocketQuery
 from gale.core.state.cluster_state import Phase
 from gale.core.state.commands import Announce
 from gale.dataplane.settings import Listener
@@ -26,7 +28,7 @@ from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
 from gale.node.session import relevant_config
 from gale.rpc.auth import peer_address
 from gale.rpc.client import Server, fetch_cluster_status, node_link
-from gale.rpc.node_service import REASON_MAX, node_info
+from gale.rpc.node_service import REASON_MAX, NodeApi, node_info
 from gale.rpc.server import listen
 from gale.rpc.v1 import node_pb2, node_pb2_grpc
 from gale.rpc.v1.node_pb2_grpc import add_NodeServiceServicer_to_server
@@ -293,6 +295,21 @@ async def test_a_refused_check_ends_the_stream_with_the_reason() -> None:
         with pytest.raises(grpc.aio.AioRpcError) as refusal:
             await stream.read()
         assert refusal.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+
+
+async def test_a_stream_of_sockets_may_end_during_its_first_query(caplog: pytest.LogCaptureFixture) -> None:
+    gate = SimpleNamespace(stream=lambda _: nullcontext(changed), query=lambda _: SocketQuery(1, 1, ()))
+    add_NodeServiceServicer_to_server(NodeApi(ADDRESS, None, sockets=gate), server := grpc.aio.server())
+    port = server.add_insecure_port("127.0.0.1:0")
+    async with started(server), grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+        for attempt in range(300):
+            (changed := asyncio.Event()).set()
+            stream = node_pb2_grpc.NodeServiceStub(channel).Sockets(timeout=WAIT_S)
+            await stream.write(node_pb2.SocketReport())
+            await asyncio.sleep(attempt % 10 / 10_000)
+            await stream.done_writing()
+            assert len([query async for query in stream]) <= 1
+    assert "ExecuteBatchError" not in caplog.text
 
 
 @pytest.mark.parametrize(

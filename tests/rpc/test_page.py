@@ -251,13 +251,11 @@ async def test_a_keyboard_is_enough_to_find_a_node_and_drain_it(tmp_path: Path) 
         await page.until("document.querySelectorAll('#node-rows button').length === 4")
         await page.press("Tab")
         assert await page.value("document.activeElement.className") == "skip"
-        await page.press("Enter")
-        await page.press("Tab")
+        await page.press("Enter", "Tab")
         assert await page.value("document.activeElement.id") == "find"
         await page.write("web-2")
         await page.until("document.querySelectorAll('#node-rows tr').length === 1")
-        await page.press("Tab")
-        await page.press("Tab")
+        await page.press("Tab", "Tab")
         assert await page.value("document.activeElement.ariaLabel") == "Drain web-2"
         await page.press("Enter")
         await page.until("document.querySelector('#ask').open")
@@ -267,9 +265,7 @@ async def test_a_keyboard_is_enough_to_find_a_node_and_drain_it(tmp_path: Path) 
         await page.press("Enter")
         assert await page.value("document.activeElement.id") == "why"
         await page.write("new disk")
-        await page.press("Tab")
-        await page.press("Tab")
-        await page.press("Enter")
+        await page.press("Tab", "Tab", "Enter")
         await page.until(f"{text('#said')} === 'web-2: draining'")
         assert str(box.phase("web-2")) == "draining"
         await page.until(f"{text('#event-rows tr')}.includes('new disk')")

@@ -102,11 +102,12 @@ class Page:
         """Wait until a JavaScript expression is true."""
         await eventually(lambda: self.value(expression), expression)
 
-    async def press(self, key: str) -> None:
-        about = {"key": key, "code": key, "windowsVirtualKeyCode": KEYS[key]}
-        text = {"text": "\r"} if key == "Enter" else {}
-        await self.call("Input.dispatchKeyEvent", type="keyDown", **about, **text)
-        await self.call("Input.dispatchKeyEvent", type="keyUp", **about)
+    async def press(self, *keys: str) -> None:
+        for key in keys:
+            about = {"key": key, "code": key, "windowsVirtualKeyCode": KEYS[key]}
+            text = {"text": "\r"} if key == "Enter" else {}
+            await self.call("Input.dispatchKeyEvent", type="keyDown", **about, **text)
+            await self.call("Input.dispatchKeyEvent", type="keyUp", **about)
 
     async def write(self, text: str) -> None:
         await self.call("Input.insertText", text=text)

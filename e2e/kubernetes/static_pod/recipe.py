@@ -5,10 +5,11 @@ import re
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from e2e.containers.doc_commands import blocks
+from e2e.containers import doc_commands
 from e2e.kubernetes.control_plane import ROOT
 from e2e.kubernetes.static_pod.images import version_option
 from e2e.kubernetes.static_pod.machines import GATEWAY, Machine, configure
@@ -18,11 +19,7 @@ from tests.support.waiting import STARTS_WITHIN_S, until
 PAGE = ROOT / "docs/KUBERNETES-API-SERVER.md"
 ENDPOINT = "192.168.1.50"
 _PREFLIGHT = "--ignore-preflight-errors=SystemVerification"  # It wants to read the kernel's build configuration.
-
-
-def documented(where: str) -> str:
-    (text,) = (block.text for block in blocks(PAGE) if block.where == (where,))
-    return text
+documented = partial(doc_commands.documented, PAGE)
 
 
 def operation(purpose: str) -> str:
