@@ -170,7 +170,7 @@ def judge_period(records: Records, period: Period) -> Iterator[str]:
 
 
 def levels(records: Records) -> dict[Period, dict[str, float]]:
-    """Return the resources in each long quiet period, each from the load balancer that has used more of it."""
+    """Return the resources at the end of each long quiet period, each from the load balancer that has used more."""
     found = {}
     for period in records.periods:
         machines = defaultdict[str, list[Resources]](list)
@@ -179,7 +179,8 @@ def levels(records: Records) -> dict[Period, dict[str, float]]:
                 machines[sample.machine].append(sample)
         if period.is_quiet and machines and period.end_s - period.start_s >= LONG_STRETCH_S:
             series = machines.values()
-            found[period] = {name: max(median(getattr(one, name) for one in own) for own in series) for name in GROWTH}
+            ends = [own[-3:] for own in series]  # The number of UDP flows rises until the first ones time out.
+            found[period] = {name: max(median(getattr(one, name) for one in own) for own in ends) for name in GROWTH}
             found[period]["log lines"] = max(own[-1].log_lines - own[0].log_lines for own in series)
     return found
 

@@ -108,7 +108,8 @@ def test_clients_outside_a_group_notice_nothing(seen: tuple, is_wrong_for: list[
 @pytest.mark.parametrize("leak", ["", "megabytes", "descriptors", "flows", "log_lines"])
 def test_resources_must_stay_level(leak: str) -> None:
     periods = [Period("noon", start_s, start_s + 100, True) for start_s in range(0, 400, 100)]
-    samples = [Resources("lb-0", at_s, 90, 40, 500, 70) for at_s in range(0, 400, 10)]
+    flows = [*range(0, 700, 100), *[700] * 3, *[60] * 10, *[700] * 20]  # They rise at first, and are few at night.
+    samples = [Resources("lb-0", 10 * number, 90, 40, count, 70) for number, count in enumerate(flows)]
     samples += [one._replace(machine="lb-1", **{leak: 500 + one.at_s}) for one in samples if leak]
     assert any(rules.growth(rules.levels(Records(periods=periods, resources=samples)))) == bool(leak)
 
