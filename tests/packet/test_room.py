@@ -23,7 +23,7 @@ from tests.packet import margins
 from tests.packet.builds import SETTINGS, builds
 from tests.packet.packets import VIP, FrameBuilder
 
-pytestmark = [pytest.mark.thorough("it has its own build"), pytest.mark.usefixtures("bpf"), pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.release, pytest.mark.usefixtures("bpf"), pytest.mark.timeout(400)]
 
 FEATURES, MAPS, STACK, FRAMES = 8, 2, 0, 1
 """Each feature has a verdict and an option. The other figures are what gale_public leaves free of `margins`."""
