@@ -32,7 +32,6 @@ from tests.support.waiting import until
 SIZES = {True: (3,), False: (2, 3, 5)}  # The key is `quick`.
 CONNECTIONS = {True: 300, False: 2_000}
 MEASURED_S = {True: 3.0, False: 10.0}
-INTERVAL_S = 1.0
 SETTLE_S = 3.0
 FLOW_BYTES, FLAGS_AT, USED = 32, 29, 1  # These describe struct flow in bpf/abi.h.
 METRICS = {
@@ -43,10 +42,11 @@ METRICS = {
 
 
 def route(lab: Lab, turn: int) -> None:
-    """Spread the client's connections over all load balancers. `turn` rotates the order of the next hops."""
-    lbs = lab.topology.lbs
+    """Spread the client's connections over all load balancers once they announce. `turn` rotates the next hops."""
+    lbs, address = lab.topology.lbs, lab.topology.endpoints[0].partition(":")[0]
+    queries = [lab.command(lb.name, ["ip", "address", "show", "lo", "to", address]) for lb in lbs]
+    until(lambda: None if all(map(processes.run_command, queries)) else "every announcement", WITHIN_S, pause_s=0.5)
     hops = [word for lb in (*lbs[turn:], *lbs[:turn]) for word in ("nexthop", "via", lb.public)]
-    address = lab.topology.endpoints[0].partition(":")[0]
     processes.run_command(lab.command("client", ["sysctl", "net.ipv4.fib_multipath_hash_policy=1"]))
     processes.run_command(lab.command("client", ["ip", "route", "replace", address, *hops]))
 
@@ -101,7 +101,7 @@ def measure(lab: Lab, quick: bool) -> dict[str, float]:
     route(lab, 0)
     time.sleep(SETTLE_S)
     idle = totals(lab)
-    with keep_flows(lab, lab.topology.endpoints[0], count, interval_s=INTERVAL_S) as flows:
+    with keep_flows(lab, lab.topology.endpoints[0], count, interval_s=1.0) as flows:
         after_a_round(lab, flows)
         time.sleep(SETTLE_S)
         opened = totals(lab) - idle
