@@ -13,8 +13,8 @@ from gale_lab.processes import PROC
 class Priority(IntEnum):
     """A Priority is a real-time priority on the load's core. All of them go before the carousel, which never sleeps.
 
-    Against a contestant in XDP, the reflector can fill that core. gale's daemons must then go before it, or the
-    standbys would stall and the holder would lose its lease. Otherwise the reflector has time to spare, and goes first.
+    The reflector can fill that core against a contestant in XDP, and while it opens connections for a later turn.
+    gale's daemons must then go before it, or the holder would lose its lease. At other times, the reflector goes first.
     """
 
     BUSY_REFLECTOR = 1
@@ -41,9 +41,9 @@ def _place(pids: Iterable[int], core: int, policy: int, priority: int) -> None:
 
 
 @contextmanager
-def punctual() -> Iterator[None]:
-    """Let this thread go before everything else on its core, so that it reads the clock and the counters together."""
-    os.sched_setscheduler(0, os.SCHED_RR | os.SCHED_RESET_ON_FORK, os.sched_param(Priority.BENCHMARK))
+def real_time(priority: Priority) -> Iterator[None]:
+    """Give this thread a priority. With BENCHMARK, it reads the clock and the counters together."""
+    os.sched_setscheduler(0, os.SCHED_RR | os.SCHED_RESET_ON_FORK, os.sched_param(priority))
     try:
         yield
     finally:

@@ -40,12 +40,13 @@ class Testbed:
     @contextmanager
     def serving(self, contestant: Contestant, case: Case, activity: Activity) -> Iterator[None]:
         """Give the test's core to a contestant, and let the reflector send to it. `activity` is the main one."""
-        machine = contestant.machine
+        machine, is_preparing = contestant.machine, activity is Activity.OPEN and case.activity is not Activity.OPEN
         is_fast = contestant.sends_xdp_frames(Side.SERVER) and activity not in (Activity.OPEN, Activity.CONNECT)
-        machine.take_test_core(Priority.BUSY_REFLECTOR if is_fast else Priority.REFLECTOR, case.poll_ns)
+        own_priority = Priority.BUSY_REFLECTOR if is_preparing else Priority.BENCHMARK  # Shuffling flows takes long.
+        machine.take_test_core(Priority.BUSY_REFLECTOR if is_fast or is_preparing else Priority.REFLECTOR, case.poll_ns)
         self.reflector.aim(contestant.route(case))
         try:
-            with cores.punctual(), self.reflector.running(self.lab.topology.switch_namespace):
+            with cores.real_time(own_priority), self.reflector.running(self.lab.topology.switch_namespace):
                 yield
         finally:
             machine.leave_test_core()

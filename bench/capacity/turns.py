@@ -36,8 +36,7 @@ class _Runner:
 
     def __init__(self, testbed: Testbed, contestant: Contestant, case: Case, wanted: Flows) -> None:
         self.testbed, self.reflector = testbed, testbed.reflector
-        self.contestant, self.case = contestant, case
-        self.wanted = wanted
+        self.contestant, self.case, self.wanted = contestant, case, wanted
         self.flows: Flows | None = None
 
     def take_turn(self, seconds: float, is_last: bool) -> Turn:
