@@ -8,4 +8,4 @@ The packages `lb`, `node` and `kubernetes` assemble the three daemons, and `cli`
 docs/contributing/ARCHITECTURE.md follows a health check and a packet through these modules.
 """
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"

@@ -7,7 +7,7 @@ from tests.rpc.surface import surface
 
 RELEASED = [
     Path(__file__).parents[1] / f"unit/samples/surface-{commit}.txt.xz"
-    for commit in ("10c1a33e", "9263665f", "17ebf789", "cd809454")
+    for commit in ("10c1a33e", "9263665f", "17ebf789", "cd809454", "7003174a")
 ]
 """This is what surface.py prints with the source of each release. Never edit one; add a file for the next release."""
 

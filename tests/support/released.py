@@ -32,6 +32,7 @@ COMMITS = {
     "0.6.0": "9263665f",
     "0.7.0": "17ebf789",
     "0.8.0": "cd809454",
+    "0.9.0": "7003174a",
 }
 *_, LATEST = COMMITS
 *_, PREVIOUS = (version for version in COMMITS if version != gale.__version__)
