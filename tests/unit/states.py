@@ -1,11 +1,12 @@
 """Builds replicated states for tests, by applying commands."""
 
+import gale
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state.cluster_state import ClusterState, Node, NodeInfo
 from gale.core.state.commands import Announce, Command, Observation, Passed, Report
 from gale.core.state.outcome import Applied, Outcome, Rejected
-from tests.unit.strategies import put
+from tests.unit.strategies import configure, put
 
 A, B, C = "10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090"
 SHARED = SharedConfig(HealthPolicy(3, 5_000, 2, 60_000), (Service("default", 8080, 80),))
@@ -14,7 +15,7 @@ DB = NodeInfo("db", "10.1.0.2", reports_to=3)
 
 
 def announce(address: str, shared: SharedConfig = SHARED, *, leads: bool = False, enforces: bool = False) -> Announce:
-    return Announce(0, address, "10.0.0.1:5555", "0.1.0", shared, enforces, leads)
+    return Announce(0, address, "10.0.0.1:5555", gale.__version__, shared, enforces, leads)
 
 
 def applied(state: ClusterState, *commands: Command) -> ClusterState:
@@ -25,8 +26,10 @@ def applied(state: ClusterState, *commands: Command) -> ClusterState:
     return state
 
 
-def cluster() -> ClusterState:
-    return applied(ClusterState(), announce(A, leads=True), announce(B), announce(C))
+def cluster(shared: SharedConfig = SHARED) -> ClusterState:
+    """Return three load balancers of the present version, whose log holds this configuration."""
+    announcements = (announce(address, shared, leads=address == A) for address in (A, B, C))
+    return applied(ClusterState(), *announcements, configure(shared))
 
 
 def seen(load_balancer: str, *observations: Observation, time_ms: int = 0) -> Report:

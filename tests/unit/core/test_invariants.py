@@ -1,41 +1,96 @@
 """Tests the invariants of the state, after each command in long random logs."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
+from dataclasses import fields
 from itertools import pairwise
 
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from gale.codec.commands import decode, encode
+from gale.core.config.shared_config import Service
 from gale.core.forwarding.plan import plan
 from gale.core.forwarding.view import View
 from gale.core.health.node_health import HealthChange, health_change, screen_report
-from gale.core.state.cluster_state import MAX_TRANSITIONS, ClusterState, NodeInfo, Phase
-from gale.core.state.commands import Command, Report, SetClock
+from gale.core.state.cluster_state import (
+    DOWN,
+    DRAIN,
+    MAX_TRANSITIONS,
+    SLOW_START_STEPS,
+    Choice,
+    ClusterState,
+    NodeInfo,
+    Phase,
+    Votes,
+)
+from gale.core.state.commands import Command, Configure, Report, ReportMembers, ReportVerdicts, Resolve, SetClock
 from gale.core.state.outcome import Applied
 from tests.support.fakes import after
-from tests.unit.states import A, B, C, announce, applied, from_snapshot
-from tests.unit.strategies import PLAIN, commands, proposed, put
+from tests.support.rules import has_todays_rules
+from tests.unit.states import from_snapshot
+from tests.unit.strategies import (
+    CHECK_KEY,
+    SERVICES,
+    changes,
+    commands,
+    lookups,
+    member_reports,
+    proposed,
+    put,
+    started,
+    verdicts,
+)
 
 logs = st.lists(commands, max_size=30)
 slow = settings(max_examples=60, suppress_health_check=[HealthCheck.too_slow])
-
-
-def started() -> ClusterState:
-    """Return a state with three load balancers that agree, so that most generated reports count."""
-    return applied(ClusterState(), announce(A, PLAIN, leads=True), announce(B, PLAIN), announce(C, PLAIN))
 
 
 def run(log: Sequence[Command]) -> list[ClusterState]:
     states = [started()]
     for command in log:
         states.append(put(states[-1], command)[0])
+    assert all(map(has_todays_rules, states))
     return states
+
+
+def refusing(state: ClusterState) -> dict[str, object]:
+    return {name: node.refusing for name, node in state.nodes.items() if node.refusing}
 
 
 def takes_part(info: NodeInfo, service: str) -> bool:
     return (not info.services or service in info.services) and (service != "web6" or info.address6 != "")
+
+
+def expected_weights(state: ClusterState, service: Service) -> dict[int, int]:
+    """Return the weights for a service that lists no members and has no check. Backups count only without others."""
+    routing = [n for n in state.nodes.values() if n.phase is Phase.ROUTING and takes_part(n.info, service.name)]
+    primaries = [node for node in routing if not node.info.backup]
+    backups_wait = state.choices.get(service.name, Choice()).waiting is not None
+    return {
+        node.number: node.weight * (node.slow_start.get(service.name, SLOW_START_STEPS) if service.slow_start_ms else 1)
+        for node in (primaries if primaries or backups_wait else routing)
+    }
+
+
+def test_the_generated_commands_take_effect() -> None:
+    """A command that is always rejected, or changes nothing, would let every invariant hold."""
+    changed: dict[type, set[str]] = defaultdict(set)
+
+    @settings(slow, max_examples=20)
+    @given(st.tuples(changes, lookups, member_reports, verdicts))
+    def collect(log: Sequence[Command]) -> None:
+        for command in log:
+            before, state = run([command])
+            changed[type(command)] |= {
+                f.name for f in fields(state) if getattr(state, f.name) != getattr(before, f.name)
+            }
+
+    collect()
+    assert changed[Configure] >= {"history", "tables"}
+    assert changed[Resolve] >= {"answers", "reference"}
+    assert changed[ReportMembers] >= {"nodes", "tables"}
+    assert changed[ReportVerdicts] >= {"nodes", "tables"}
 
 
 @slow
@@ -43,15 +98,15 @@ def takes_part(info: NodeInfo, service: str) -> bool:
 def test_every_routing_node_of_a_service_has_its_share_and_no_other_node_has_a_slot(log: list[Command]) -> None:
     for state in run(log):
         for name, table in state.tables.items():
+            service = state.shared.by_name[name]
+            weights = expected_weights(state, service) if service in SERVICES else state.weights(name)
             held = Counter(memoryview(table.owners).cast("H"))
-            weights = {
-                node.number: node.weight
-                for node in state.nodes.values()
-                if node.phase is Phase.ROUTING and takes_part(node.info, name)
-            }
-            assert state.view().owners(name) <= weights.keys()
+            assert held.keys() - {0} == weights.keys()
             total, slots = sum(weights.values()), held.total()
             assert all(abs(held[number] * total - slots * weight) < total for number, weight in weights.items())
+        for node in state.nodes.values():
+            if node.results.get(CHECK_KEY, Votes()).result in (DOWN, DRAIN):
+                assert node.number not in state.slot_owners("checked")
 
 
 @slow
@@ -114,15 +169,24 @@ def test_time_and_generation_never_run_backwards_and_views_are_numbered(log: lis
     for command, (before, state) in zip(log, pairwise(states), strict=True):
         assert state.clock_ms >= before.clock_ms or isinstance(command, SetClock)
         old, new = before.view(), state.view()
-        changed = (old.nodes, old.slots) != (new.nodes, new.slots)
-        assert state.generation == before.generation + (changed or state.bans is not before.bans)
+        changed = (
+            (old.nodes, old.slots, old.failed) != (new.nodes, new.slots, new.failed)
+            or (before.shared.services, before.shared.floating) != (state.shared.services, state.shared.floating)
+            or state.bans is not before.bans
+        )
+        # Refusing ports decide which flows survive a failure, so a change of them counts even before there is one.
+        may_change = changed or before.failed != state.failed or refusing(before) != refusing(state)
+        assert changed <= state.generation - before.generation <= may_change
 
 
 @slow
 @given(logs)
 def test_every_change_of_phase_is_recorded_in_order(log: list[Command]) -> None:
     states = run(log)
-    for before, state in pairwise(states):
+    for command, (before, state) in zip(log, pairwise(states), strict=True):
+        if isinstance(command, ReportVerdicts):  # It records the reporter's own events, and no others.
+            assert {event.identity for event in command.events} <= {event.identity for event in state.transitions}
+            continue
         recorded = {t.subject for t in state.transitions if t not in before.transitions}
         for name, node in state.nodes.items():
             if name not in before.nodes or before.nodes[name].phase is not node.phase:

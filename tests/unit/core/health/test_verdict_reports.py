@@ -13,15 +13,15 @@ from gale.core.config.config_change import FILE, Change
 from gale.core.health.verdict_reports import verdict_report
 from gale.core.private_state import apply_alone, private_copy
 from gale.core.replication.log_limits import too_long
-from gale.core.state.cluster_state import Answer, ClusterState, NodeInfo, Phase
-from gale.core.state.commands import Announce, Ban, Drain, Goodbye, Passed, Report, ReportVerdicts, Resolve
+from gale.core.state.cluster_state import Answer, NodeInfo, Phase
+from gale.core.state.commands import Ban, Drain, Goodbye, Passed, Report, ReportVerdicts, Resolve
 from gale.core.state.listed_nodes import info_of
 from gale.core.state.outcome import Rejected
 from gale.core.steps import at_once
 from tests.unit.hostnames import HOST, NODE, THREE, cluster, resolve
 from tests.unit.service_log import NODES, ONE, TWO, WEB, file_of
 from tests.unit.states import A
-from tests.unit.strategies import LOAD_BALANCERS, PLAIN, commands, proposed, put, reports
+from tests.unit.strategies import LOAD_BALANCERS, commands, proposed, put, reports, started
 
 SAMPLE = Path(__file__).parents[2] / "samples" / "verdicts-format-1"
 
@@ -62,8 +62,8 @@ def moved_twice():
 @settings(max_examples=60, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(reports, max_size=8), st.lists(reports, max_size=8), st.lists(commands, max_size=6))
 def test_the_log_forwards_like_the_survivor_and_stays_valid_whatever_came_between(before, own, between):
-    base, me = ClusterState(), LOAD_BALANCERS[0]
-    for command in (*(Announce(0, lb, "", "0.8.0", PLAIN, False, lb == me) for lb in LOAD_BALANCERS), *before):
+    base, me = started(), LOAD_BALANCERS[0]
+    for command in before:
         base, _ = put(base, command)
     private, log = alone(base, *(replace(report, load_balancer=me) for report in own), me=me), base
     assert forwarding(reported(private, base, log, me)) == forwarding(private)

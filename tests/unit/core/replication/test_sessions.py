@@ -6,11 +6,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+import gale
 from gale.core.apply import apply
 from gale.core.replication.sessions import next_epoch
 from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import Announce, Barrier, Command, Drain, Proposal
 from gale.core.state.outcome import Applied, Rejected, Repeated, Superseded
+from tests.unit import strategies
 from tests.unit.strategies import LOAD_BALANCERS, PLAIN, commands, proposed
 
 A, B, C = LOAD_BALANCERS
@@ -24,7 +26,11 @@ def run(log: list[Proposal], state: ClusterState) -> ClusterState:
 
 def started() -> ClusterState:
     log = [
-        proposed(Announce(0, address, "10.0.0.1:5555", "0.1.0", PLAIN, False, address == A, LOAD_BALANCERS), 1, address)
+        proposed(
+            Announce(0, address, "10.0.0.1:5555", gale.__version__, PLAIN, False, address == A, LOAD_BALANCERS),
+            1,
+            address,
+        )
         for address in LOAD_BALANCERS
     ]
     return run(log, ClusterState())
@@ -55,7 +61,8 @@ def logs(draw: st.DrawFn) -> tuple[list[Proposal], list[Proposal]]:
 @given(logs())
 def test_duplicates_and_late_arrivals_change_nothing(pair: tuple[list[Proposal], list[Proposal]]) -> None:
     clean, strewn = pair
-    assert run(strewn, started()) == run(clean, started())
+    state = replace(strategies.started(), proposers=started().proposers)
+    assert run(strewn, state) == run(clean, state)
 
 
 @pytest.mark.parametrize(("command", "first"), [(Barrier(5), Applied), (Drain(5, "nobody", True), Rejected)])
@@ -85,7 +92,7 @@ def test_old_proposals_of_a_forgotten_proposer_are_superseded() -> None:
     last: Command = Drain(0, "web", True)
     state, _ = apply(state, proposed(last, 2, C, epoch=40))
     for address in (A, B):
-        two = Announce(0, address, "10.0.0.1:5555", "0.1.0", PLAIN, False, False, (A, B))
+        two = Announce(0, address, "10.0.0.1:5555", gale.__version__, PLAIN, False, False, (A, B))
         state, _ = apply(state, proposed(two, 3, address))
     assert (state.members, set(state.proposers)) == ((A, B), {A, B})
     assert apply(state, proposed(last, 2, C, epoch=40)) == (state, Superseded(40))
