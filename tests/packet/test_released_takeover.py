@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from gale.core.versions import parse_version
 from tests.packet.live import SETTINGS4, replies_use_xdp, started, with_private_card
 from tests.packet.network import Network, eventually, run
 from tests.packet.restarts import assert_new_connections_work, continuous_traffic, restarted, start_from
@@ -21,7 +22,7 @@ def test_from_the_released_build(net: Network, tmp_path: Path, version: str) -> 
     start_from(tmp_path, net)
     # The kernel drops packets that leave an interface while a qdisc is added to it. Releases before 0.4.0 leave no
     # qdisc behind, so it is added here, before the traffic starts.
-    if version < "0.4.0":
+    if parse_version(version) < (0, 4):
         run("tc", "-n", net.balancer, "qdisc", "add", "dev", SETTINGS4.public_interface, "clsact")
     with ExitStack() as stack, continuous_traffic(net, stack):
         started(net, replace(SETTINGS4, hook="tc" if version == "0.4.0" else "xdp")).close()
