@@ -204,7 +204,7 @@ class ImportingGale(Gale):
         binds = "".join(f"bind :{10_001 + number}\n" for number in range(self.imports))
         own.write_text(f"listen imports\nmode tcp\n{binds}server spare {SPARE_ADDRESS}:{PLAIN_PORT} check\n")
         files = map(str, (own, *self.files, self.folder / "keepalived.conf"))
-        imported = self.ctl.run("import", *files, "--source", self.lab.topology.sources[0]).stdout
+        imported = self.ctl.run("import", *files, "--hide-clients", "--source", self.lab.topology.sources[0]).stdout
         hook = f'hook = "{self.lab.options.hook}"\n'  # A reload cannot change it.
         imported = imported.replace("[public_interface]\n", f"[public_interface]\n{hook}", 1)
         for allocation in self.with_default_policy:

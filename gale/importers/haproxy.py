@@ -8,7 +8,14 @@ from typing import NamedTuple
 
 from gale.importers.haproxy_access import AccessReader, NotByAddressError, Situation, is_tracking
 from gale.importers.haproxy_addresses import BEHIND, bind_options, endpoints, listened
-from gale.importers.haproxy_advice import difference, global_advice, has_counterpart, is_for_http, needs_haproxy
+from gale.importers.haproxy_advice import (
+    GRANTS_ACCESS,
+    difference,
+    global_advice,
+    has_counterpart,
+    is_for_http,
+    needs_haproxy,
+)
 from gale.importers.haproxy_files import JoinedFiles
 from gale.importers.haproxy_limits import ClientLimits, LimitReader
 from gale.importers.haproxy_lines import Line, Section, note_unset, sections
@@ -121,7 +128,8 @@ class _Proxies:
         has_frontends = any(section.kind in ("frontend", "listen") for section in self._sections.values())
         # A backend may also be used through a computed name, or by a filter or Lua code in another file.
         indirect = any("%[" in name for name in used) or any(words[0].startswith(("filter", "lua-")) for words in lines)
-        for section in self._sections.values():
+        # The defaults come last, because a section that is left out adds notes about lines that it inherits.
+        for section in sorted(self._sections.values(), key=lambda section: section.kind == "defaults"):
             if section.head.number in self._done:
                 continue
             if section.kind == "global":
@@ -412,7 +420,9 @@ class _Proxies:
     def _skip(self, section: Section, why: str, effect: Effect) -> None:
         """Leave a section out of the result, with a note that says why."""
         self._done.add(section.head.number)
-        for line in section.lines if effect is Effect.LOST else ():
+        settings = self._settings.get(section.head.number)
+        own = (line for line in section.lines if difference(line.words) != GRANTS_ACCESS)
+        for line in (*own, *(settings.identifying if settings else ())) if effect is Effect.LOST else ():
             if needs_haproxy(line.words) and (advice := difference(line.words)):
                 self._ledger.note(line.number, line.text, advice[1], advice[0])
         self._ledger.note(self._ledger.unhandled(section.numbers), section.title, why, effect)
@@ -432,7 +442,10 @@ class _Proxies:
             # An inherited rule that decides about requests counts in any mode, as in Settings.with_lines.
             decides = not settings and (needs_haproxy(line.words) or has_counterpart(line.words))
             is_name_delay = by_name and line.words[:2] == ("tcp-request", "inspect-delay")
-            if is_for_http(line.words) and not is_http and not decides:
+            if difference(line.words) == GRANTS_ACCESS:
+                unused = self._ledger.unhandled([line.number])
+                self._ledger.note(unused, line.text, "it has no effect on an imported service", Effect.NOTHING)
+            elif is_for_http(line.words) and not is_http and not decides:
                 self._ledger.note(line.number, line.text, "HAProxy ignores it in mode tcp", Effect.NOTHING)
             elif has_counterpart(line.words) or is_name_delay or line.number in self._limits.converted:
                 self._ledger.keep(line.number)

@@ -8,6 +8,7 @@ from gale.core.config.service import RESET, STAY, Service
 from gale.importers.addresses import is_ip, milliseconds, number
 from gale.importers.checks import IN_A_ROW_MAX, MAY_FIND_PRIMARY
 from gale.importers.haproxy_addresses import servers
+from gale.importers.haproxy_advice import ACCESS_OPTIONS
 from gale.importers.haproxy_lines import Line, Section
 from gale.importers.haproxy_settings import Settings, server_options, whole_seconds
 from gale.importers.model import Effect, ForeignServer, Ledger, in_order
@@ -90,6 +91,8 @@ def read_pool(ledger: Ledger, backend: Section, settings: Settings, defaults: Se
     has_template = any(line.words[0] == "server-template" for line in backend.lines)
     if (len(entries) > 1 or has_template) and (cause := _lost_test(settings, entries)):
         ledger.note(backend.head.number, f"{cause} of {backend.title}", MAY_FIND_PRIMARY, Effect.LOST)
+        entries = []
+    if any(ACCESS_OPTIONS & options.keys() for _, options in lines):  # `server_options` has added the notes.
         entries = []
     is_limited = any(_maximum(line, options) for line, options in lines)
     one_server = settings.one_server or (settings.balance == "first" and not is_limited)

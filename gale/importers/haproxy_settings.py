@@ -7,7 +7,16 @@ from dataclasses import dataclass, field, replace
 from gale.core.config.service import IDLE_TIMEOUT_MAX_MS
 from gale.importers.addresses import milliseconds
 from gale.importers.haproxy_access import is_access_rule, is_switch, is_tracking
-from gale.importers.haproxy_advice import CONSTANTS, SERVER, SERVER_VALUES, has_counterpart, is_for_http, needs_haproxy
+from gale.importers.haproxy_advice import (
+    CONSTANTS,
+    GRANTS_ACCESS,
+    SERVER,
+    SERVER_VALUES,
+    difference,
+    has_counterpart,
+    is_for_http,
+    needs_haproxy,
+)
 from gale.importers.haproxy_checks import CheckRules
 from gale.importers.haproxy_lines import Line, Section, note_unset
 from gale.importers.model import Effect, Ledger
@@ -39,6 +48,7 @@ class Settings:
     inspect_delay: Line | None = None
     inherited: tuple[int, ...] = ()  # These are the first lines of the `defaults` sections that it builds on.
     obstacle: Line | None = None  # This is the first line that keeps the proxy from being imported.
+    identifying: tuple[Line, ...] = ()  # These lines give the servers a header or an address, and are obstacles too.
 
     @property
     def affinity(self) -> bool:
@@ -84,6 +94,11 @@ class Settings:
             if is_acl or is_access_rule(line.words) or is_switch(line.words) or is_tracking(line.words):
                 access.append(line)
         changed.access += tuple(access)
+        if not is_defaults:
+            changed.identifying = tuple(
+                line for line in changed.identifying if changed.http or not is_for_http(line.words)
+            )
+            changed.obstacle = changed.obstacle or next(iter(changed.identifying), None)
         return changed
 
     def _apply(self, ledger: Ledger, line: Line) -> None:
@@ -129,6 +144,10 @@ class Settings:
                 self.logs = ()
             case ("http-check", "disable-on-404"):
                 self.drains = True
+            case ("no", "option", name):
+                self.identifying = tuple(kept for kept in self.identifying if kept.words[:2] != ("option", name))
+            case words if difference(words) == GRANTS_ACCESS:
+                self.identifying += (line,)
             case words if needs_haproxy(words):
                 self.obstacle = self.obstacle or line
 
@@ -156,7 +175,7 @@ def server_options(ledger: Ledger, line: Line, own: Iterable[str], inherited: Ma
     options = dict(inherited)
     words = deque(own)
     while words:
-        option = words.popleft()
+        option = words.popleft().partition("(")[0]
         if option in SERVER:
             options[option] = words.popleft() if option in SERVER_VALUES and words else ""
         effect, advice = SERVER.get(option, (Effect.DIFFERS, "gale has no such option"))

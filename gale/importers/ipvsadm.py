@@ -78,7 +78,8 @@ def read_ipvsadm(file: str, text: str) -> Imported:
             if option not in (*_OPTIONS.values(), *_MODES) and value != "ipip":
                 advice = _DIFFERENT.get(option, "gale has no such option")
                 ledger.note(number, f"{option} {value}".strip(), advice, Effect.DIFFERS)
-    return Imported(tuple(_services(ledger, virtual)), notes=ledger.close())
+    bound = tuple(entry.endpoint for entry in virtual.values())
+    return Imported(tuple(_services(ledger, virtual)), notes=ledger.close(), virtual_servers=bound)
 
 
 def _ports(text: str) -> tuple[int, int] | None:

@@ -32,7 +32,7 @@ def lb_toml(plan: ImportPlan) -> str:
     }
     quorum = {"addresses": [{"ip": plan.private_address}]}
     blocks = [
-        to_toml({"private_interface": private}) if plan.opens_control_plane else "",
+        to_toml({"private_interface": private}) if plan.needs_private_tables else "",
         to_toml({"public_interface": public}),
         to_toml({"load_balancer_quorum": quorum}) if plan.private_address else "",
         to_toml({"local_check": plan.local_check}) if plan.local_check else "",

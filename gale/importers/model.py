@@ -89,6 +89,7 @@ class ForeignService:
     keys: Service = field(default_factory=lambda: Service(""))
     """These are the settings that gale has a key for. The plan adds the name, addresses, ports and members."""
     balance_line: int = 0  # This line chooses the balancing algorithm.
+    shows_clients: bool = False  # Its servers see the clients' addresses today, as with every method of IPVS.
 
 
 @dataclass(frozen=True, slots=True)

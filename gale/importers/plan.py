@@ -32,6 +32,12 @@ from gale.importers.model import (
 MEMBERS_MAX = 100_000  # This limit is for all services together.
 ADDRESSES_MAX = 256  # This limit is for one service, which must fit into one entry of the log.
 SLOW_START_MAX_MS = 3_600_000
+CLIENTS_HIDDEN = "servers see the load balancer's address in mode l4, and no longer the client's", Effect.DIFFERS
+NEEDS_CLIENTS = (
+    "its servers may grant access by the client's address, and would see the load balancer's in mode l4: if yours do"
+    " not, import again with --hide-clients",
+    Effect.LOST,
+)
 SEPARATE_AFFINITY = (
     "an earlier service has the same servers, but may choose another one for the same client: if that matters, merge"
     " them into one service with several ports"
@@ -55,16 +61,22 @@ class ImportPlan:
     address_command: dict[str, tuple[str, ...]]
 
     @property
-    def opens_control_plane(self) -> bool:
+    def needs_private_tables(self) -> bool:
         """Return whether the file needs the tables that make gale-lb listen on its private interface."""
         return self.private_interface != self.public_interface or bool(self.private_address)
 
 
-def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (), interface: str = "") -> ImportPlan:
+def plan(
+    files: Sequence[Imported],
+    machine: Machine,
+    sources: Sequence[str] = (),
+    interface: str = "",
+    hides_clients: bool = False,
+) -> ImportPlan:
     """Plan the configuration for all files together. Raises ConfigError.
 
     `sources` are the source addresses that floating addresses need in mode l4. `interface` overrides the guess of the
-    public interface.
+    public interface. `hides_clients` also takes services whose servers will no longer see the clients' addresses.
     """
     notes = PlanNotes((note, None) for file in files for note in file.notes)
     files = [
@@ -77,6 +89,10 @@ def plan(files: Sequence[Imported], machine: Machine, sources: Sequence[str] = (
     members = MemberPlanner(machine, notes, machine.address_for_nodes(files, public), services)
     usable = []
     for service in services:
+        if service.shows_clients and service.keys.mode == "l4":
+            notes.add(service.file, service.line, service.name, *(CLIENTS_HIDDEN if hides_clients else NEEDS_CLIENTS))
+            if not hides_clients:
+                continue
         if servers := members.servers_of(service):
             usable.append((service, servers))
         else:

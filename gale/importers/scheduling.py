@@ -59,18 +59,14 @@ def _with_thresholds(ledger: Ledger, service: ForeignService, name: str) -> Fore
 
 
 def scheduled(ledger: Ledger, service: ForeignService, name: str, line: int = 0) -> ForeignService:
-    """Apply the scheduler `name` to a service, and add a note if its mode hides the client's address.
+    """Apply the scheduler `name` to a service of IPVS.
 
     `line` is the scheduler's line, if it is not the service's own.
     """
-    if service.keys.mode == "l4":
-        advice = "servers see the load balancer's address in mode l4, and no longer the client's"
+    service = replace(service, shows_clients=True)
+    if service.keys.mode == "l4" and not service.keys.idle_timeout_ms:
+        advice = "IPVS forgets idle TCP after 15 minutes and UDP after 5, and gale has other defaults: set idle_timeout"
         ledger.note(service.line, "NAT", advice, Effect.DIFFERS)
-        if not service.keys.idle_timeout_ms:
-            advice = (
-                "IPVS forgets idle TCP after 15 minutes and UDP after 5, and gale has other defaults: set idle_timeout"
-            )
-            ledger.note(service.line, "NAT", advice, Effect.DIFFERS)
     if any(server.max_connections for server in service.servers):
         service = _with_thresholds(ledger, service, name)
     if name in _UNWEIGHTED:

@@ -35,7 +35,8 @@ def imported(
 
 
 def planned(kind: str, text: str, environment: Mapping[str, str] | None = None, **files: str) -> ImportPlan:
-    return plan([imported(kind, text, environment, **files)], ELSEWHERE)
+    """Import a file as with --hide-clients, so that services with NAT are converted too."""
+    return plan([imported(kind, text, environment, **files)], ELSEWHERE, hides_clients=True)
 
 
 def loaded(result: ImportPlan, more: str = "") -> LbConfig:

@@ -188,7 +188,9 @@ def imported(kind: str, cpu_s: int = 3) -> Callable[[Path], None]:
             patch.multiple(import_config, _address_of=lambda *_, **__: None, CPU_MAX_S=cpu_s),
             suppress(SystemExit),
         ):
-            import_config.import_.main([str(path), "--from", kind, "--interface", "eth0"], standalone_mode=False)
+            import_config.import_.main(
+                [str(path), "--from", kind, "--interface", "eth0", "--hide-clients"], standalone_mode=False
+            )
             return
         raise ValueError(log.read_bytes()[-500:].decode(errors="replace").splitlines()[-1])
 

@@ -60,6 +60,12 @@ _HEADINGS = {
     help="IPv4 address at which servers answer, which gale needs to take over VRRP addresses in mode l4: an unused"
     " private address or, with one interface, the VRRP address itself. Repeat it for each instance or sync group.",
 )
+@click.option(
+    "--hide-clients",
+    is_flag=True,
+    help="Also take the services of IPVS that get mode l4. Their servers then see the load balancer's address instead"
+    " of the client's, so first make sure that they grant no access by it.",
+)
 @click.option("--verbose", is_flag=True, help="Also explain each line that gale does not need.")
 @debug_option
 @one_line_errors("gale-ctl")
@@ -68,6 +74,7 @@ def import_(
     kind: str | None,
     interface: str | None,
     sources: tuple[str, ...],
+    hide_clients: bool,
     verbose: bool,
     debug: bool,
 ) -> None:
@@ -97,7 +104,7 @@ def import_(
         machine = Machine(
             cache(_address_of), addresses, routes, "127.0.0.1", resolve6, cache(program_at), cache(unit_of)
         )
-        planned = plan(imported, machine, [_source(address) for address in sources], interface or "")
+        planned = plan(imported, machine, [_source(address) for address in sources], interface or "", hide_clients)
     _print_notes(note for note in planned.notes if verbose or note.effect is not Effect.NOTHING)
     if not verbose:
         _print_unneeded(planned.notes)
@@ -115,16 +122,8 @@ def import_(
     if planned.services:
         click.echo(
             with_manual_paths(
-                "this machine's firewall will not protect these services:"
+                "gale bypasses the firewall, so it refuses a new service without allow at a port that one filters:"
                 ' read "Before you switch" in docs/MIGRATING.md'
-            ),
-            err=True,
-        )
-    if planned.opens_control_plane:
-        click.echo(
-            with_manual_paths(
-                f"warning: every machine that reaches this one on {planned.private_interface} can reconfigure gale"
-                " at port 5555: filter that port, or use TLS (docs/SECURITY.md)"
             ),
             err=True,
         )

@@ -53,7 +53,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def written(kind: str, sample: str) -> tuple[str, Sequence[Note]]:
     name = {"haproxy": "haproxy.cfg", "keepalived": "keepalived.conf"}.get(kind, "standard input")
-    result = plan([imported(kind, sample, file=name)], MACHINE)
+    result = plan([imported(kind, sample, file=name)], MACHINE, hides_clients=True)
     return lb_toml(result), result.notes
 
 
@@ -97,7 +97,7 @@ def test_the_recipe_for_a_live_pair_appends_all_services_to_the_file_of_cluster_
     routes = [(IPv4Network("0.0.0.0/0"), "eth0"), *((IPv4Network(net), private) for net in SERVER_NETWORKS)]
     machine = Machine({}.get, {"eth0": ["192.168.1.2"], "eth1": ["10.9.0.2"]}, routes)
     sample = sample.replace("lb_kind DR", "lb_kind NAT")  # Only mode l4 has a bypass, and HAProxy needs no other.
-    result = plan([imported(recognise("page", sample), sample)], machine, sources, interface)
+    result = plan([imported(recognise("page", sample), sample)], machine, sources, interface, hides_clients=True)
     appended = subprocess.run(["sed", script], input=lb_toml(result), capture_output=True, text=True, check=True).stdout
     floating = {"public": ["192.168.1.77"], "source": ["192.168.1.77" if private == "eth0" else "10.9.0.77"]}
     first = files.lb_toml("eth0", private, ["10.9.0.2:9090"], {"floating_address": [floating]}, {})
@@ -113,8 +113,8 @@ def test_files_as_people_save_them(kind: str, encoding: str, end: str, tmp_path:
     sample = (SAMPLES[kind]["sample"] + "# Köln\n").replace("    ", "\t").replace("\n", end)
     file = tmp_path / "file"
     file.write_bytes(sample.encode(encoding))
-    outcome = accepted(str(file))
-    from_input = run("-", "--from", kind, stdin=sample.encode(encoding))
+    outcome = accepted(str(file), "--hide-clients")
+    from_input = run("-", "--hide-clients", "--from", kind, stdin=sample.encode(encoding))
     assert from_input.stdout.replace("standard input", str(file)) == outcome.stdout
 
 
@@ -125,7 +125,7 @@ def test_notes_with_the_same_advice_are_one_line(tmp_path: Path) -> None:
         + "defaults\n timeout connect 1s\n timeout queue 2s\nlisten local\n bind 127.0.0.1:1\n server a 10.0.0.1\n"
     )
     *_, unneeded, _ = run(str(file)).stderr.splitlines()
-    assert unneeded == f"not needed: {file}:22-23 (--verbose says why)"
+    assert unneeded == f"not needed: {file}:18,22-23 (--verbose says why)"
     outcome = run(str(file), "--verbose").stderr
     assert f"  {file}:22-23: timeout connect 1s, timeout queue 2s: gale has no queue" in outcome
     assert outcome.index("not taken over:") < outcome.index("different with gale:") < outcome.index("not needed:")
@@ -145,6 +145,13 @@ def test_several_files_become_one(tmp_path: Path) -> None:
 def test_files_with_nothing_to_take_over_give_exit_code_1() -> None:
     outcome = run("-", stdin=b"listen a\n bind :443 ssl crt /a\n server a 10.0.0.1\n")
     assert (outcome.returncode, outcome.stdout) == (1, "")
+
+
+def test_nat_is_imported_only_with_the_option_that_the_note_names() -> None:
+    refused = run("-", stdin=SAMPLES["ipvsadm"]["sample"].encode())
+    assert (refused.returncode, refused.stdout) == (1, "")
+    (option,) = re.findall(r"import again with (\S+)", refused.stderr)
+    assert "[[service]]" in accepted("-", option, stdin=SAMPLES["ipvsadm"]["sample"]).stdout
 
 
 def test_keepalived_includes_files_beside_it(tmp_path: Path) -> None:
@@ -204,6 +211,6 @@ def test_a_damaged_file_gives_a_valid_result_or_none(example: dict[str, str], da
     words = re.split(r"( |\n)", example["sample"])
     for _ in range(data.draw(st.integers(1, 5))):
         words[data.draw(st.integers(0, len(words) - 1))] = data.draw(st.sampled_from(BITS))
-    result = plan([imported(kind, "".join(words))], MACHINE)
+    result = plan([imported(kind, "".join(words))], MACHINE, hides_clients=True)
     if result.services or result.floating:
         assert len(loaded(result).shared.services) == len(result.services)

@@ -156,7 +156,7 @@ listen a
 HTTP = """
 defaults
     mode http
-    option forwardfor
+    option httpclose
 frontend web
     bind :80
     bind :443 ssl crt /etc/ssl/site.pem
@@ -322,7 +322,6 @@ def test_checks(lines: str, check: Check) -> None:
     ("bind", "first", "second", "header", "differs", "left_out"),
     [
         ("", "send-proxy-v2", "send-proxy-v2", True, set(), set()),
-        ("", "send-proxy-v2", "send-proxy-v2-ssl", True, {4}, set()),
         ("", "send-proxy", "send-proxy-v2", True, set(), {4}),
         ("", "send-proxy-v2", "", True, set(), {4}),
         ("accept-proxy", "send-proxy-v2", "send-proxy-v2", False, {2}, set()),

@@ -75,7 +75,7 @@ def test_no_line_is_dropped_silently() -> None:
 
 def test_l4_needs_a_source_for_an_address_that_gale_moves() -> None:
     nat = imported("keepalived", WEB.replace("lb_kind DR", "lb_kind NAT"))
-    without, given = plan([nat], ELSEWHERE), plan([nat], ELSEWHERE, ["10.0.0.100"])
+    without, given = (plan([nat], ELSEWHERE, sources, hides_clients=True) for sources in ([], ["10.0.0.100"]))
     assert without.floating == ()
     assert "keep keepalived for it" in next(note.advice for note in without.notes if note.lines == (15,))
     assert given.floating == (FloatingAddress(("203.0.113.10",), ("10.0.0.100",)),)

@@ -95,7 +95,9 @@ def test_servers_on_the_load_balancer_are_nodes() -> None:
     result = plan([imported("haproxy", text + " server b 10.9.0.2:82 check")], TWO_CARDS)
     assert members(result) == [["own", "a", "own:82"]]
     assert (result.nodes["own"], result.private_interface, different(result)) == ("10.9.0.2", "inner", {3})
-    direct = plan([imported("ipvsadm", "-A -t 10.8.0.9:80\n-a -t 10.8.0.9:80 -r 10.9.0.2 -g")], TWO_CARDS)
+    direct = plan(
+        [imported("ipvsadm", "-A -t 10.8.0.9:80\n-a -t 10.8.0.9:80 -r 10.9.0.2 -g")], TWO_CARDS, hides_clients=True
+    )
     assert (direct.services[0].mode, members(direct)) == ("l4", [["10.9.0.2"]])
 
 

@@ -294,7 +294,7 @@ def test_the_control_plane_stays_closed_on_the_interface_of_the_clients() -> Non
     config = loaded(shared)
     assert (api_listen_addresses(config, "10.8.0.2"), config.quorum) == (["127.0.0.1:5555"], ())
     assert not node_listen_addresses(config, "10.8.0.2")
-    assert (shared.opens_control_plane, separate.opens_control_plane) == (False, True)
+    assert (shared.needs_private_tables, separate.needs_private_tables) == (False, True)
     assert loaded(separate).private_interface == "inner"
 
 

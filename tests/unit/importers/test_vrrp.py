@@ -42,7 +42,7 @@ def tracking(command: str, lines: str = "", entry: str = "", own: str = "") -> s
 
 def convert(text: str, haproxy: str = "", machine: Machine = MACHINE, sources: Sequence[str] = ("192.0.2.100",)):
     files = [imported("keepalived", text), *([imported("haproxy", haproxy, file="h")] if haproxy else [])]
-    result = plan(files, machine, sources)
+    result = plan(files, machine, sources, hides_clients=True)
     if result.floating:
         loaded(result)
     return result
