@@ -27,8 +27,8 @@ from tests.unit.strategies import OTHER, PLAIN, proposed
 SAMPLES = Path(__file__).parents[1] / "samples"
 # The samples "state-" were written by running load balancers. The samples "log-" have about 600 random commands, which
 # the release encoded. In those since 0.6.0, first two and then three load balancers disagree about their nodes. That
-# of 0.8.0 adds backups, and verdicts that were reached without a quorum. The fingerprints are what replay.py prints
-# with the source of that release.
+# of 0.8.0 adds backups, and verdicts that were reached without a quorum. That of 0.9.0 is drawn from strategies.py. The
+# fingerprints are what replay.py prints with the source of that release.
 FINGERPRINTS = json.loads((SAMPLES / "fingerprints.json").read_text())
 
 
@@ -82,11 +82,25 @@ def test_the_other_files_of_version_0_5_open_whole(tmp_path: Path) -> None:
     assert sum(len(decoded_batch(stored).records) // RECORD.size for _, stored in batches) == 3
 
 
-def test_the_verdicts_of_version_0_8_open_whole(tmp_path: Path) -> None:
+def test_the_other_files_of_version_0_9_open_whole(tmp_path: Path) -> None:
+    *_, state = replay.replayed(SAMPLES / "state-7003174a.tar.xz", tmp_path)
+    backup = at_once(unpack_backup((tmp_path / "sample.backup").read_bytes()))
+    assert (backup.origin.version, len(backup.state.bans), len(backup.state.shared.services)) == ("0.9.0", 6, 10)
+    assert backup.state.shared.digest == state.shared.digest
+    banned, drained, heavy = (backup.state.nodes[f"node-{number}"] for number in range(3))
+    assert (banned.phase, drained.drained, heavy.ordered_weight) == (Phase.BANNED, True, 7)
+    assert [list(version.shared.by_name) for version in LoadedFiles(tmp_path / "lb-0").versions] == [["default"]] * 2
+    assert not is_upgraded(tmp_path / "lb-0")
+    logs = [stored_batches(file.read_bytes()) for file in sorted((tmp_path / "lb-0/connections").iterdir())]
+    assert [sum(len(decoded_batch(stored).records) // RECORD.size for _, stored in log) for log in logs] == [3, 1]
+
+
+@pytest.mark.parametrize(("version", "tables"), [("0.8.0", 7), ("0.9.0", 9)])
+def test_the_verdicts_of_a_release_open_whole(version: str, tables: int, tmp_path: Path) -> None:
     """lb-0 wrote them after it had lost the quorum, and node-2 had left."""
-    *_, state = replay.replayed(SAMPLES / "state-cd809454.tar.xz", tmp_path)
+    *_, state = replay.replayed(SAMPLES / f"state-{COMMITS[version]}.tar.xz", tmp_path)
     report = decode_verdicts((tmp_path / "lb-0/verdicts").read_bytes(), state)
-    assert (len(report.nodes), len(report.tables), len(report.events)) == (1, 7, 2)
+    assert (len(report.nodes), len(report.tables), len(report.events)) == (1, tables, 2)
     private = at_once(private_copy(state, report))
     assert (state.nodes["node-2"].phase, private.nodes["node-2"].phase) == (Phase.ROUTING, Phase.LEFT)
 
