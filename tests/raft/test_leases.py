@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+import gale
 from gale.core.config.shared_config import FloatingAddress
 from gale.core.floating.confirmation import Confirmation
 from gale.core.floating.lease import LEASE_MS
@@ -57,7 +58,7 @@ async def floating(directory: Path) -> AsyncIterator[Trio]:
         shared = replace(SHARED, floating=(FloatingAddress((NAME,)),))
         for address in cluster.quorum:
             leads = address == leader._me
-            await leader.propose(replace(announce(address), shared=shared, version="0.3.0", leads=leads))
+            await leader.propose(replace(announce(address), shared=shared, version=gale.__version__, leads=leads))
         await leader.propose(ShareSecret(CLOCK.wall_ms(), bytes(SECRET_BYTES)))
         giving = asyncio.create_task(give_away(cluster))
         try:

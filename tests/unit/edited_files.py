@@ -3,13 +3,14 @@
 from collections.abc import Callable
 from pathlib import Path
 
+import gale
 from gale.config.lb import parse_lb
 from gale.config.writing import to_toml
 from gale.core.changes.file_edits import FileEdit, FileVersion, merge_file
 from gale.core.changes.owners import effects, preview_change
 from gale.core.changes.validation import Reserved
 from gale.core.config.config_change import FILE, Change
-from gale.core.state.commands import Announce, Configure
+from gale.core.state.commands import Configure
 from gale.core.state.outcome import Rejected
 from gale.core.steps import at_once
 from tests.unit.service_log import Log
@@ -52,12 +53,10 @@ def read(text: str) -> FileVersion:
 class Cluster(Log):
     """A Cluster has three load balancers that started with the same file, and tracks each one's present file."""
 
-    def __init__(self, version: str = "0.5.0") -> None:
-        super().__init__(read(FIRST).shared)
+    def __init__(self, version: str = gale.__version__) -> None:
+        super().__init__(read(FIRST).shared, version=version)
         self.texts = dict.fromkeys((A, B, C), FIRST)
         self.kept = {address: [read(FIRST)] for address in self.texts}
-        for address in self.texts:
-            self.put(Announce(0, address, "", version, self.file.as_of((0, 3)), False, False, (A, B, C)))
 
     def plan(self, me: str, text: str) -> FileEdit:
         return at_once(merge_file(self.state, me, read(text), self.kept[me], read(text)))

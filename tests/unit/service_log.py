@@ -2,12 +2,14 @@
 
 from typing import Any
 
+import gale
 from gale.codec.commands import decode, encode
 from gale.codec.snapshot import SnapshotReader, encode_snapshot
 from gale.core.apply import apply
 from gale.core.config.config_change import FILE, OPERATOR, Change, change_of
 from gale.core.config.shared_config import SharedConfig
 from gale.core.health.member_health import checks_to_run, next_report
+from gale.core.replication.log_limits import announced
 from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import Announce, AuditInfo, Command, Configure, Passed, Report
 from gale.core.state.listed_nodes import info_of
@@ -27,10 +29,10 @@ def file_of(*services: dict[str, Any], **tables: object) -> SharedConfig:
 class Log:
     """A Log is a cluster of three load balancers that started with one file. Its commands pass through the codec."""
 
-    def __init__(self, file: SharedConfig, enforces: bool = False) -> None:
+    def __init__(self, file: SharedConfig, enforces: bool = False, version: str = gale.__version__) -> None:
         self.state, self.file, self.index = ClusterState(), file, 0
         for address in (A, B, C):
-            self.put(Announce(0, address, "", "0.4.0", file.as_of((0, 3)), enforces, address == A, (A, B, C)))
+            self.put(Announce(0, address, "", version, announced(file, (A, B, C)), enforces, address == A, (A, B, C)))
         for address in (A, B, C):
             self.put(Configure(0, Change.to(FILE, file), file=file.digest), address)
         self.admit()

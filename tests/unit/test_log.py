@@ -10,6 +10,7 @@ import sys
 import pytest
 from structlog.testing import capture_logs
 
+import gale
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state.cluster_state import NodeInfo, Transition
 from gale.core.state.commands import Announce
@@ -94,7 +95,7 @@ def test_suppressed_lines_are_reported_as_a_count() -> None:
 @pytest.fixture
 def controller() -> ControlLoop:
     shared = SharedConfig(HealthPolicy(3, 1_000), (Service("default", 8080, 80),))
-    me = Announce(0, ME, "127.0.0.1:1", "0.2.0", shared, enforces=False, leads=False)
+    me = Announce(0, ME, "127.0.0.1:1", gale.__version__, shared, enforces=False, leads=False)
     return ControlLoop(me, MemoryConsensus(ME), MemoryDataplane(), ManualClock())
 
 

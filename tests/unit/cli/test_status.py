@@ -13,17 +13,23 @@ VIP = "192.168.100.150"
 DOWN = {"role": "unreachable", "reason": "192.168.100.103:5555: no connection", "attachments": {}}
 
 
-def status(changes=None, service=None, address=None, count=1, floats=True, **cluster):
-    """Return the status of a healthy cluster in which A holds the address, with these changes."""
+def status(changes=None, service=None, address=None, count=1, floats=True, asked=A, **cluster):
+    """Return the status of a healthy cluster in which A holds the address, with these changes.
+
+    Without `asked`, it is a response from before 0.7, which says only what the log has assigned.
+    """
     load_balancers = []
     for number, lb in enumerate((A, B, C)):
         usual = {"role": "follower" if number else "leader", "host_name": f"lb-{number}.example.com"}
         usual |= {"attachments": {"eth0": "tc"}, "addresses": [] if number else [VIP]}
-        load_balancers.append(pb.LoadBalancerStatus(address=lb, **usual | (changes or {}).get(lb, {})))
+        fields = usual | (changes or {}).get(lb, {})
+        has_lease = (address or {}).get("lease_ms", 300)
+        holds = {"holds": fields["addresses"]} if asked and (has_lease or cluster.get("quorum", True)) else {}
+        load_balancers.append(pb.LoadBalancerStatus(address=lb, **holds | fields))
     usual = {"addresses": [VIP], "protocols": ["tcp"], "nodes": 2, "routing": 2, "states": {"healthy": 2}}
     services = [pb.ServiceStatus(name=f"web-{n}", port=80 + n, **usual | (service or {})) for n in range(count)]
     floating = pb.AddressStatus(address=VIP, **{"public": [VIP], "holder": A, "lease_ms": 300} | (address or {}))
-    whole = pb.ClusterStatus(load_balancers=load_balancers, **{"quorum": True} | cluster)
+    whole = pb.ClusterStatus(load_balancers=load_balancers, asked=asked, **{"quorum": True} | cluster)
     return overview(to_dict(whole), list(map(to_dict, services)), [to_dict(floating)] * floats)
 
 
@@ -42,6 +48,7 @@ ROUTED = {"routed": True}
 ROLES = {
     "one address": ({}, {}, "active; standby; standby"),
     "several addresses": ({C: {"addresses": ["192.168.100.151"]}}, {}, "active; standby; active"),
+    "a stand-in": ({A: DOWN | {"holds": []}, B: {"holds": [VIP]}}, {}, "unreachable; active; standby"),
     "drained": ({A: {"drained": True}, B: {"drained": True}}, {}, "active, drained; drained; standby"),
     "stopped": ({A: DOWN, C: DOWN | {"drained": True}}, {}, "unreachable; standby; unreachable, drained"),
     "slow": ({A: DOWN | {"in_contact": True}, C: DOWN | {"in_contact": True}}, {}, "active; standby; slow"),
@@ -84,8 +91,12 @@ def test_the_role_says_who_serves_the_clients(changes, address, roles: str) -> N
     assert shown_roles(status(changes, address=address, floats=address is not None)) == roles
 
 
+def test_before_0_7_the_role_follows_the_log() -> None:
+    assert shown_roles(status(asked="")) == "active; standby; standby"
+
+
 def test_the_only_survivor_is_active_and_raft_s_roles_are_details() -> None:
-    judged = status({A: DOWN, B: {"holds": [VIP]}, C: DOWN}, asked=B, quorum=False)
+    judged = status({A: DOWN | {"holds": []}, B: {"holds": [VIP]}, C: DOWN}, asked=B, quorum=False)
     assert shown_roles(judged) == "unreachable; active; unreachable"
     assert "follower" not in on_terminal(status_screen(judged))
     assert "follower" in on_terminal(status_screen(judged, details=True))

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import gale
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.core.state.commands import Announce
@@ -18,7 +19,7 @@ WEB, DB = NodeInfo("web", "10.1.0.1"), NodeInfo("db", "10.1.0.2")
 class Box:
     """A load balancer in memory. `steps` takes as many steps of the loop as needed, 50 ms each."""
 
-    def __init__(self, version: str = "0.1.0") -> None:
+    def __init__(self, version: str = gale.__version__) -> None:
         self.consensus, self.dataplane, self.clock = MemoryConsensus(ME), MemoryDataplane(), ManualClock()
         announce = Announce(0, ME, "10.0.0.1:5555", version, SHARED, enforces=False, leads=False)
         self.controller = ControlLoop(announce, self.consensus, self.dataplane, self.clock)

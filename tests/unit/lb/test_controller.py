@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 from structlog.testing import capture_logs
 
+import gale
 from gale.core.balancing.round_robin import round_of, with_weights
 from gale.core.config.shared_config import Service
 from gale.core.forwarding.plan import SetSlots
@@ -38,7 +39,7 @@ async def test_checks_become_map_entries_and_programs_are_attached() -> None:
 async def test_round_robin_gets_the_weights_of_the_members_that_take_flows() -> None:
     service = replace(SHARED.services[0], balance="round_robin")
     heavy, spare = replace(DB, weight=3 * WEB.weight), NodeInfo("spare", "10.1.0.3", backup=True)
-    box = await Box("0.5.0").routing(WEB, heavy, spare)
+    box = await Box().routing(WEB, heavy, spare)
 
     def turns() -> Counter[str]:
         view = with_weights(box.consensus.state, replace(box.dataplane.view, services=(service,)), View())
@@ -136,7 +137,7 @@ async def test_without_a_quorum_operators_change_nothing() -> None:
 async def test_many_writes_are_spread_over_steps_and_each_leaves_the_maps_consistent() -> None:
     box = Box()
     infos = [NodeInfo(f"n{i}", f"10.{i // 65536}.{i // 256 % 256}.{i % 256}") for i in range(2 * WRITES_MAX + 5)]
-    await box.consensus.propose(Announce(0, ME, "10.0.0.1:5555", "0.1.0", SHARED, False, True))
+    await box.consensus.propose(Announce(0, ME, "10.0.0.1:5555", gale.__version__, SHARED, False, True))
     await box.consensus.propose(Report(0, ME, tuple(Passed(info, 3) for info in infos)))
     written = []
     while not box.level():
@@ -174,7 +175,7 @@ async def test_a_service_that_only_the_leader_has_does_not_keep_the_others_from_
     box = await Box().routing(WEB)
     box.consensus.leader = "10.0.0.2:9090"
     more = replace(SHARED, services=(*SHARED.services, Service("mail", 25, 25)))
-    await box.consensus.propose(Announce(0, "10.0.0.2:9090", "10.0.0.2:5555", "0.1.0", more, False, True))
+    await box.consensus.propose(Announce(0, "10.0.0.2:9090", "10.0.0.2:5555", gale.__version__, more, False, True))
     await box.steps(20, (WEB, DB))
     assert "mail" in box.consensus.state.tables
     assert len(box.dataplane.view.owners("default")) == 2
@@ -272,7 +273,7 @@ async def test_the_reason_for_not_serving_is_kept_until_the_node_serves_again() 
 async def test_without_a_quorum_the_cause_of_a_removal_includes_the_nodes_own_reason(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    box = await Box("0.5.0").routing(WEB, DB)
+    box = await Box().routing(WEB, DB)
     box.consensus.quorum = False
     await box.steps(25, (WEB, DB))
     box.gate.check(WEB, serving=False, reason="port 80: refused")

@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
+import gale
 from gale.core.conditions import not_ready_reasons, warning_texts
 from gale.core.config.service import Service
 from gale.core.config.shared_config import FloatingAddress, SharedConfig
@@ -35,7 +36,7 @@ SHARED = SharedConfig(floating=(ONE, TWO))
 
 
 def announce(address: str, shared: SharedConfig = SHARED) -> Announce:
-    return Announce(0, address, "", "0.3.0", shared, False, address == ME, (ME, OTHER))
+    return Announce(0, address, "", gale.__version__, shared, False, address == ME, (ME, OTHER))
 
 
 class Box:
@@ -212,6 +213,7 @@ async def test_a_stand_in_asks_the_log_for_its_address_once_it_has_heard_the_hol
 
 async def test_a_replaced_holder_asks_for_a_move_because_an_older_stand_in_does_not_claim() -> None:
     box = await Box().begin()
+    await box.consensus.propose(replace(announce(OTHER), version="0.7.0"))
     box.leases.ends_ms = {box.index(TWO): box.clock.now_ms + 400}
     await box.turn()
     box.dataplane.others = {0, 1}
@@ -295,8 +297,9 @@ async def test_a_target_confirms_only_with_the_flows_from_before_the_move_and_wi
         FlowConfirmations(box.controller.local, box.controller.scheduler, dict, source),
         Move(TWO.name, ME, OTHER),
     )
+    await box.consensus.propose(replace(announce(OTHER), version="0.3.0"))
     assert confirmations.of_move(move) is Confirmation.GIVEN, "version 0.3 cannot confirm anything"
-    await box.consensus.propose(replace(announce(OTHER), version="0.6.0"))
+    await box.consensus.propose(announce(OTHER))
 
     async def answer(lag_ms: int, delay_ms: int) -> Confirmation:
         box.clock.now_ms += 500

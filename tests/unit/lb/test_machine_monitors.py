@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 from structlog.testing import capture_logs
 
+import gale
 from gale.core.conditions import not_ready_reasons, problems_by_code, warning_texts
 from gale.core.config.shared_config import Service, SharedConfig
 from gale.core.flows.occupancy import REMEMBERED_S
@@ -103,7 +104,7 @@ async def test_a_missing_hairpin_blocks_readiness_only_if_traffic_needs_it(
         settings=DataplaneSettings("eth0", "eth1", "10.0.0.1", None, (), 256, more_public=more_public),
         inspection=SimpleNamespace(hairpin=hairpin, transit_error="", verdicts=lambda: {"returned": 0}),
     )
-    me = Announce(0, ME, "", "0.5.0", SharedConfig(), False, True, (ME,))
+    me = Announce(0, ME, "", gale.__version__, SharedConfig(), False, True, (ME,))
     controller = ControlLoop(me, MemoryConsensus(ME), MemoryDataplane(), ManualClock())
     with capture_logs() as lines:
         feature = monitor.MachineMonitor(controller.local, dataplane)

@@ -16,7 +16,7 @@ FTP = {"name": "ftp", "port": 21, "affinity": "client", "nodes": ["one", "two"],
 
 
 def serving(**keys: Any) -> Log:
-    log = cluster(WEB, node=NODES, version="0.7.0")
+    log = cluster(WEB, node=NODES)
     log.admit()
     assert not log.set({**FTP, **keys})
     for node in ("one", "two"):

@@ -58,7 +58,7 @@ def test_a_member_moves_no_slot_of_the_other_version() -> None:
 
 
 def test_a_cluster_with_an_older_load_balancer_keeps_its_rule_until_that_is_upgraded() -> None:
-    log = Log(file_of(DUAL, node=[BOTH, {"address": ONE}]))
+    log = Log(file_of(DUAL, node=[BOTH, {"address": ONE}]), version="0.4.0")
     before = log.state.view()
     for address in (A, B, C):
         assert log.state.view().slots == before.slots

@@ -24,7 +24,7 @@ SLOW_API = changing('"api"\n', '"api"\nslow_start = "9s"\n')
 @pytest.fixture
 def cluster() -> Cluster:
     """Provide a cluster with a service of each kind of owner, in which A has loaded an export."""
-    cluster = Cluster("0.9.0")
+    cluster = Cluster()
     assert not cluster.set(API)
     assert not cluster.set(POD, owner="kubernetes")
     assert not cluster.reload(A, lambda _: cluster.exported())
@@ -123,7 +123,7 @@ def test_a_node_and_the_services_that_use_it_are_handed_over_only_together(clust
 @pytest.mark.parametrize("services", [(), ("api", "local")])
 @pytest.mark.parametrize("floats", [False, True])
 def test_adoption_changes_no_address_or_member_and_can_be_undone(services: tuple[str, ...], floats: bool) -> None:
-    cluster = Cluster("0.9.0")
+    cluster = Cluster()
     cluster.reload(A, adding(FLOATING * floats + SHOP))
     tables: list[dict[str, Any]] = [API, {"name": "pool", "port": 92}, API | {"name": "local", "port": 93}]
     tables[2]["addresses"] = ["own"]
@@ -159,7 +159,7 @@ def test_a_file_that_replaces_everything_takes_only_what_was_edited(cluster: Clu
 
 @pytest.mark.parametrize("seed", range(5))
 def test_the_history_rebuilds_every_revision_across_changes_of_owner(seed: int) -> None:
-    cluster, chance = Cluster("0.9.0"), random.Random(seed)
+    cluster, chance = Cluster(), random.Random(seed)
     seen = {1: read(FIRST).shared.digest}
     for step in range(30):
         name = chance.choice("abc")

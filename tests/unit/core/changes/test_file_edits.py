@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import gale
 from gale.codec.changes import decode_loaded
 from gale.core.changes.file_edits import EditRefusedError, FileEdit, FileVersion
 from gale.core.changes.owners import undo
@@ -43,7 +44,7 @@ UNRELATED = (
 
 
 @pytest.mark.thorough("it tries many variations")
-@pytest.mark.parametrize("version", ["0.5.0", "0.4.0"])
+@pytest.mark.parametrize("version", [gale.__version__, "0.4.0"])
 @pytest.mark.parametrize("seed", range(5))
 def test_unrelated_edits_of_any_files_add_up(version: str, seed: int) -> None:
     cluster, chance = Cluster(version), random.Random(seed)

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import gale
 from gale.core.cluster.membership import agreed, check_members, check_start, decides, majority_index, next_list
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.state.cluster_state import ClusterState, NodeInfo, Phase
@@ -19,7 +20,9 @@ SHARED = SharedConfig(HealthPolicy(1), (Service("default", 8080, 80),))
 
 def announced(state: ClusterState, members: str, *announcers: str) -> ClusterState:
     for name in announcers or members:
-        state, _ = put(state, Announce(0, name, f"{name}:5555", "0.1.0", SHARED, False, name == "a", tuple(members)))
+        state, _ = put(
+            state, Announce(0, name, f"{name}:5555", gale.__version__, SHARED, False, name == "a", tuple(members))
+        )
     return state
 
 
@@ -135,7 +138,8 @@ def test_a_removed_load_balancer_is_forgotten_with_its_votes() -> None:
     assert state.nodes["web"].phase is Phase.ROUTING
     # No remaining load balancer gets its heartbeats.
     assert (state.nodes["alone"].phase, state.nodes["alone"].fails) == (Phase.FAILED, 0)
-    state, _ = put(state, Report(0, "a", (Missed("web"),)))
+    for reporter in "ab":
+        state, _ = put(state, Report(0, reporter, (Missed("web"),)))
     assert state.nodes["web"].phase is Phase.FAILED
 
 

@@ -4,6 +4,7 @@ import socket
 
 import pytest
 
+import gale
 from gale.core.config.check import Check
 from gale.core.config.listed_node import ListedNode
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
@@ -92,7 +93,7 @@ class Trio:
         self.lists: dict[str, ListedNode | None] = dict.fromkeys(LOAD_BALANCERS, listed)
         self.watches = {name: FailureDetector(name) for name in LOAD_BALANCERS}
         for name in LOAD_BALANCERS:
-            announce = Announce(0, name, "", "0.3.0", SHARED, False, leads=name == A, members=LOAD_BALANCERS)
+            announce = Announce(0, name, "", gale.__version__, SHARED, False, leads=name == A, members=LOAD_BALANCERS)
             self.state, _ = put(self.state, announce)
 
     def rounds(self, count: int = 3) -> list[Observation]:

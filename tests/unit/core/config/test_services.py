@@ -78,6 +78,7 @@ def test_a_change_in_parts_takes_effect_with_its_last_part(log: Log) -> None:
 
 
 def test_a_leader_does_not_put_its_old_file_into_force(log: Log) -> None:
+    log = Log(log.file, version="0.4.0")
     old, new = log.file, file_of(WEB, node=NODES[:1])
     assert is_due(log.state, B, new, leads=False)
     log.put(Configure(0, Change.to(FILE, new), file=new.digest, edited=True), B)
@@ -142,6 +143,8 @@ def test_a_failed_service_takes_its_machine_out_of_that_service_alone(log: Log) 
     log.report("one", "tcp 25", "down", by=(A,))
     assert log.serving("mail") == [ONE, TWO]
     log.put(SetAlive(0, C, False))
+    assert log.serving("mail") == [ONE, TWO], "a tie keeps the member"
+    log.put(SetAlive(0, B, False))
     assert (log.serving("mail"), log.serving("web")) == ([TWO], [ONE, TWO])
     log.report("one", "tcp 25", "up")
     assert log.serving("mail") == [ONE, TWO]
@@ -171,6 +174,8 @@ def test_members_have_their_own_port_weight_and_backup(log: Log) -> None:
             "nodes": ["one:1", {"node": "one", "port": 2, "weight": 3}, {"node": "two", "backup": True}],
         }
     )
+    assert TWO not in log.serving("mail"), "a backup waits for the first checks of the others"
+    log.report("one", "tcp", "down")
     assert log.serving("mail") == [TWO]
     log.report("one", "tcp", "up")
     assert (log.serving("mail"), list(log.state.weights("mail").values())) == ([f"{ONE}:1", f"{ONE}:2"], [1, 3])
@@ -211,6 +216,7 @@ def test_many_services_have_small_tables_and_are_rebalanced_one_by_one(log: Log)
 
 
 def test_with_an_older_version_the_leaders_file_is_in_force_again(log: Log) -> None:
+    log = Log(log.file, version="0.4.0")
     plain = log.file.as_of((0, 3))
     log.put(Announce(0, C, "", "0.3.0", plain, False, False, (A, B, C)))
     assert (log.state.revision, log.state.shared, log.serving("web")) == (0, plain, [ONE, TWO])
@@ -289,7 +295,7 @@ def test_wrong_members_are_refused(keys: str, words: str) -> None:
 
 def test_with_routes_only_l4_is_limited_once_every_load_balancer_knows_that() -> None:
     address = FloatingAddress(("203.0.113.10",), ("10.1.0.50",), routed=True)
-    log = Log(replace(file_of(node=NODES), floating=(address,)))
+    log = Log(replace(file_of(node=NODES), floating=(address,)), version="0.8.0")
     direct = {"name": "direct", "port": 1, "ports": ["2-300"], "mode": "l3"}
     for upgraded in (A, B, C):
         assert log.set(direct).endswith(

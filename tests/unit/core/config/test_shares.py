@@ -3,13 +3,24 @@
 from collections import Counter
 from dataclasses import replace
 
+import gale
 from gale.core.admin.admin_commands import without_unsupported_fields
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.replication.next_proposal import next_proposal
 from gale.core.state.cluster_state import ClusterState, NodeInfo, Phase
-from gale.core.state.commands import Announce, Command, Drain, Goodbye, NotServing, Passed, Report, SlowStart
+from gale.core.state.commands import (
+    Announce,
+    Command,
+    Drain,
+    Goodbye,
+    NotServing,
+    Passed,
+    Report,
+    SlowStart,
+    StopWaiting,
+)
 from tests.unit.states import applied
-from tests.unit.strategies import LOAD_BALANCERS
+from tests.unit.strategies import LOAD_BALANCERS, configure
 
 ME = LOAD_BALANCERS[0]
 WEB, DNS = Service("web", 80, 80), Service("dns", 53, 53)
@@ -22,7 +33,8 @@ class Cluster:
         self.state = ClusterState()
         self.now_ms = 1_000_000
         shared = SharedConfig(HealthPolicy(checks_before_routing=1), services)
-        self.put(Announce(self.now_ms, ME, "", "0.3.0", shared, False, True, (ME,)))
+        self.put(Announce(self.now_ms, ME, "", gale.__version__, shared, False, True, (ME,)))
+        self.put(configure(shared, self.now_ms))
 
     def put(self, command: Command) -> None:
         self.state = applied(self.state, command)
@@ -48,6 +60,7 @@ X, Y = node("x", backup=True), node("y", backup=True, weight=3)
 def test_backups_get_flows_only_while_no_other_node_routes() -> None:
     cluster = Cluster(WEB)
     cluster.route(X, Y)
+    cluster.put(StopWaiting(0, {"web": 1}))
     assert cluster.slots() == {"x": 4096, "y": 12288}
     cluster.route(A, B)
     assert cluster.slots() == {"a": 8192, "b": 8192}
@@ -69,6 +82,7 @@ def test_backups_get_flows_only_while_no_other_node_routes() -> None:
 def test_a_backup_is_decided_for_each_service_separately() -> None:
     cluster = Cluster(WEB, DNS)
     cluster.route(node("a", services=("web",)), X)
+    cluster.put(StopWaiting(0, {"dns": 1}))
     assert (cluster.slots(), cluster.slots("dns")) == ({"a": 16384}, {"x": 16384})
 
 
@@ -87,7 +101,7 @@ SLOW = replace(WEB, slow_start_ms=30_000)
 
 def leader_turns(cluster: Cluster, seconds: int) -> int:
     """Commit what the leader proposes during this time, ten times a second, and return the number of steps."""
-    me = Announce(0, ME, "", "0.3.0", cluster.state.shared, False, True, (ME,))
+    me = Announce(0, ME, "", gale.__version__, cluster.state.shared, False, True, (ME,))
     steps = 0
     for _ in range(10 * seconds):
         cluster.now_ms += 100

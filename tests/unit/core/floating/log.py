@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import gale
 from gale.core.apply import apply
 from gale.core.config.shared_config import FloatingAddress, SharedConfig
 from gale.core.floating.assignment import LoadBalancerReadiness, next_assignment
@@ -17,6 +18,7 @@ from gale.core.state.commands import (
     ProposalId,
 )
 from gale.core.state.outcome import Applied, Outcome
+from tests.unit.strategies import configure
 
 A, B, C = ALL = ("10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090")
 ONE = FloatingAddress(("203.0.113.10", "2001:db8::10"), ("10.0.0.110", "fd00::110"))
@@ -29,11 +31,14 @@ SECRET = bytes(range(SECRET_BYTES))
 class Log:
     """A Log applies commands to a state, and gives each one the next index."""
 
-    def __init__(self, shared: SharedConfig = SHARED) -> None:
-        self.state, self.index = ClusterState(), 1
+    def __init__(self, shared: SharedConfig = SHARED, configured: bool = True) -> None:
+        """Unless it is `configured`, the log has no configuration yet, and the leader's file is in force."""
+        self.state, self.index = ClusterState(), 0
         self.confirmations = dict.fromkeys(ALL, Confirmation.GIVEN)
         for address in ALL:
             self.put(announce(address, shared, leads=address == A))
+        if configured:
+            assert isinstance(self.put(configure(shared)), Applied)
         self.state = replace(self.state, secret=SECRET)
 
     def put(self, command: Command, term: int = TERM) -> Outcome:
@@ -58,5 +63,7 @@ class Log:
         return command and (command.address, command.to, command.ended, command.cause)
 
 
-def announce(address: str, shared: SharedConfig = SHARED, *, leads: bool = False, version: str = "0.3.0") -> Announce:
+def announce(
+    address: str, shared: SharedConfig = SHARED, *, leads: bool = False, version: str = gale.__version__
+) -> Announce:
     return Announce(0, address, "10.0.0.1:5555", version, shared, False, leads, ALL)

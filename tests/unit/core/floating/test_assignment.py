@@ -26,11 +26,12 @@ from gale.core.state.commands import (
 from gale.core.state.outcome import Applied, Rejected
 from tests.unit.core.floating.log import ALL, ONE, SECRET, SHARED, TERM, TWO, A, B, C, Log, announce
 from tests.unit.states import rejection
+from tests.unit.strategies import configure
 
 
-def held() -> Log:
+def held(configured: bool = True) -> Log:
     """Return a log in which A holds the first address, and B the second."""
-    log = Log()
+    log = Log(configured=configured)
     log.give(ONE, A)
     log.give(TWO, B)
     return log
@@ -55,7 +56,7 @@ def proposal_of(state: ClusterState, shared: SharedConfig = SHARED, secret: byte
 
 def test_a_new_address_has_no_holder_until_the_leader_gives_it_away() -> None:
     log = Log()
-    assert log.state.floating == {ONE.name: Floating(index=2), TWO.name: Floating(index=2)}
+    assert log.state.floating == {ONE.name: Floating(index=1), TWO.name: Floating(index=1)}
     log.give(ONE, B)
     assert log.state.floating[ONE.name] == Floating(B, log.index)
     event = log.state.transitions[-1]
@@ -121,9 +122,9 @@ def test_an_invalid_command_is_refused(order: Command, words: str) -> None:
 def test_a_floating_address_with_changed_ip_addresses_is_a_new_one() -> None:
     log = held()
     moved = replace(ONE, source=("10.0.0.112", "fd00::110"))
-    log.put(announce(A, replace(SHARED, floating=(moved, replace(TWO, prefer="10.0.0.3"))), leads=True))
+    log.put(configure(replace(SHARED, floating=(moved, replace(TWO, prefer="10.0.0.3")))))
     assert log.state.floating == {ONE.name: Floating(index=log.index), TWO.name: Floating(B, 6)}
-    log.put(announce(A, replace(SHARED, floating=()), leads=True))
+    log.put(configure(replace(SHARED, floating=())))
     assert log.state.floating == {}
 
 
@@ -225,15 +226,17 @@ def test_with_routes_everybody_who_gets_clients_must_confirm_a_move(routed: bool
     assert must_confirm(log.state, Move(shared.floating[0].name, A, B)) == expected
 
 
-def test_a_load_balancer_with_another_configuration_gets_no_address() -> None:
-    log = held()
+def test_another_file_keeps_an_address_away_until_the_log_has_the_configuration() -> None:
+    log = held(configured=False)
     log.put(announce(C, replace(SHARED, floating=(replace(ONE, source=("10.0.0.113",)), TWO))))
     assert log.decide(ready(B, C, ended_ms={ONE.name: 610})) == (ONE.name, B, True, "silent for 610 ms")
+    log.put(configure(SHARED))
+    assert log.decide(ready(B, C, ended_ms={ONE.name: 610})) == (ONE.name, C, True, "silent for 610 ms")
 
 
 def test_floating_addresses_wait_until_no_load_balancer_runs_0_2() -> None:
     """They would skip the commands, and their states would differ."""
-    state = Log(SharedConfig()).state
+    state = Log(SharedConfig(), configured=False).state
     assert proposal_of(beside_0_2(state)) is None
     assert why_command_unsupported(beside_0_2(state), MoveAddress(0, ONE.name, B))
     assert why_command_unsupported(beside_0_2(state), DrainLoadBalancer(0, B, True))
@@ -244,7 +247,7 @@ def test_floating_addresses_wait_until_no_load_balancer_runs_0_2() -> None:
 
 def test_new_keys_are_not_announced_while_an_older_version_runs() -> None:
     """They would drop them, and their states would differ."""
-    state = Log(SharedConfig()).state
+    state = Log(SharedConfig(), configured=False).state
     shared = SharedConfig(services=(Service("web", 80, 80, affinity="client"),))
     assert proposal_of(beside_0_2(state), shared).shared.services == (Service("web", 80, 80),)
     assert proposal_of(state, shared).shared.services == shared.services

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+import gale
 from gale.core.config.service import Service
 from gale.core.config.shared_config import FloatingAddress, SharedConfig
 from gale.core.floating.down_services import (
@@ -101,6 +102,6 @@ def test_doubtful_verdicts_withdraw_nothing_and_bring_nothing_back() -> None:
     ],
 )
 def test_a_load_balancers_own_fault_is_not_believed(doubts: list[str], has_quorum: bool, expected: bool) -> None:
-    known = LoadBalancer("", "", "0.9.0", SHARED)
+    known = LoadBalancer("", "", gale.__version__, SHARED)
     state = ClusterState(load_balancers={str(at): replace(known, doubt=doubt) for at, doubt in enumerate(doubts)})
     assert are_verdicts_trusted(state, has_quorum, doubts[0]) == expected

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+import gale
 from gale.core.config.shared_config import FloatingAddress, Service, SharedConfig
 from gale.core.floating.held_addresses import HeldAddresses, held_addresses
 from gale.core.state.cluster_state import ClusterState, Floating
@@ -15,7 +16,7 @@ HOLDER = LOAD_BALANCERS[0]
 
 def cluster(address: FloatingAddress = ADDRESS, mode: str = "l4", holder: str = HOLDER) -> ClusterState:
     shared = SharedConfig(services=(Service("web", 80, 80, mode=mode),), floating=(address,))
-    state, _ = put(ClusterState(), Announce(0, HOLDER, "", "0.3.0", shared, False, True, LOAD_BALANCERS))
+    state, _ = put(ClusterState(), Announce(0, HOLDER, "", gale.__version__, shared, False, True, LOAD_BALANCERS))
     return replace(state, floating={address.name: Floating(holder)})
 
 

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+import gale
 from gale.core.config.shared_config import SharedConfig
 from gale.core.floating.assignment import RETURNED_MS, LoadBalancerReadiness
 from gale.core.floating.leader_placement import ruled_out_by_operator, successors
@@ -13,7 +14,7 @@ A, B, C = ALL = "10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090"
 CALM = LoadBalancerReadiness(eligible_ms=dict.fromkeys(ALL, RETURNED_MS))
 
 
-def cluster(*holders: str, names=ALL, version: str = "0.7.0") -> ClusterState:
+def cluster(*holders: str, names=ALL, version: str = gale.__version__) -> ClusterState:
     return ClusterState(
         load_balancers={name: LoadBalancer(name, "", version, SharedConfig()) for name in names},
         floating={f"203.0.113.{number}": Floating(holder, 1) for number, holder in enumerate(holders)},

@@ -2,6 +2,7 @@
 
 import pytest
 
+import gale
 from gale.core.config.shared_config import SharedConfig
 from gale.core.floating.swap_turns import ANSWER_MS, IDLE, PREPARING, SWAPPING, TURN_MS, SwapReport, awaited
 from gale.core.state.cluster_state import ClusterState, Floating, LoadBalancer
@@ -22,7 +23,7 @@ def waits_for(
 ) -> str:
     """Return the awaited peer. One whose stage is None has never reported, and `new_holders` hold new addresses."""
     state = ClusterState(
-        load_balancers={name: LoadBalancer(name, "", "0.9.0", SharedConfig()) for name in (me, *stages)},
+        load_balancers={name: LoadBalancer(name, "", gale.__version__, SharedConfig()) for name in (me, *stages)},
         floating={f"address of {name}": Floating(name) for name in (*holders, *new_holders)},
     )
     now_ms = BEGAN_MS + waited_ms

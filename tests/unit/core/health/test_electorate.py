@@ -2,6 +2,7 @@
 
 import pytest
 
+import gale
 from gale.core.apply import apply
 from gale.core.config.shared_config import FloatingAddress, Service, SharedConfig
 from gale.core.health.member_health import _majority
@@ -41,7 +42,7 @@ class Log:
 
 
 def test_the_holder_decides_a_tie_and_a_move_decides_it_anew():
-    log = Log("0.7.0", "0.7.0")
+    log = Log(gale.__version__, gale.__version__)
     assert log.vote(STANDBY, MISSED)
     assert not log.move(STANDBY)
     assert log.move(HOLDER)
@@ -49,7 +50,9 @@ def test_the_holder_decides_a_tie_and_a_move_decides_it_anew():
     assert log.vote(HOLDER, PASSED)
 
 
-@pytest.mark.parametrize("versions", [("0.7.0", "0.6.0"), ("0.6.0", "0.7.0"), ("0.7.0", "0.7.0", None)])
+@pytest.mark.parametrize(
+    "versions", [(gale.__version__, "0.6.0"), ("0.6.0", gale.__version__), (gale.__version__, gale.__version__, None)]
+)
 def test_a_tie_removes_the_node_while_an_older_version_may_apply_the_entry(versions):
     log = Log(*versions)
     assert not log.vote(STANDBY, MISSED, doubt=c.REACHES_NO_SERVER)
@@ -57,13 +60,13 @@ def test_a_tie_removes_the_node_while_an_older_version_may_apply_the_entry(versi
 
 
 def test_load_balancers_that_reach_no_server_count_only_if_no_other_is_left():
-    log = Log("0.7.0", "0.7.0", "0.7.0")
+    log = Log(gale.__version__, gale.__version__, gale.__version__)
     assert [log.vote(voter, MISSED, doubt=c.REACHES_NO_SERVER) for voter in ALL] == [True, True, False]
     assert log.vote(THIRD, PASSED, doubt=c.REACHES_NO_SERVER)
 
 
 def test_the_outdated_vote_of_a_holder_that_cannot_probe_keeps_no_node():
-    log = Log("0.7.0", "0.7.0")
+    log = Log(gale.__version__, gale.__version__)
     assert log.vote(STANDBY, MISSED)
     assert not log.vote(HOLDER, doubt=c.CANNOT_PROBE)
 
@@ -81,5 +84,5 @@ def test_the_outdated_vote_of_a_holder_that_cannot_probe_keeps_no_node():
     ],
 )
 def test_the_holder_decides_a_tie_on_a_member(by, released, now):
-    drafts = [StateBuilder(Log("0.7.0", version).state, 0) for version in ("0.6.0", "0.7.0")]
+    drafts = [StateBuilder(Log(gale.__version__, version).state, 0) for version in ("0.6.0", gale.__version__)]
     assert [_majority(draft, Votes(by), ["web"]) for draft in drafts] == [released, now]

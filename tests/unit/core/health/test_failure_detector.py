@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 
+import gale
 from gale.codec.commands import encode
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.health.checks.failure_detector import RECOVERY_MAX_MS, FailureDetector
@@ -34,7 +35,7 @@ class World:
     """A World is one load balancer whose reports are committed as soon as they are made."""
 
     def __init__(self) -> None:
-        announce = Announce(0, ME, "10.0.0.1:5555", "0.1.0", SHARED, enforces=False, leads=True)
+        announce = Announce(0, ME, "10.0.0.1:5555", gale.__version__, SHARED, enforces=False, leads=True)
         self.state, _ = put(ClusterState(), announce)
         self.detector = FailureDetector(ME)
         self.now_ms = 0
@@ -175,7 +176,9 @@ def test_the_next_silence_is_known_to_the_millisecond(world: World) -> None:
 
 def policy(world: World, timeout_ms: int) -> None:
     shared = replace(SHARED, health=replace(SHARED.health, checks_timeout_ms=timeout_ms))
-    world.state, _ = put(world.state, Announce(world.now_ms, ME, "", "0.1.0", shared, enforces=False, leads=True))
+    world.state, _ = put(
+        world.state, Announce(world.now_ms, ME, "", gale.__version__, shared, enforces=False, leads=True)
+    )
 
 
 def test_a_shorter_timeout_waits_for_nodes_that_keep_the_previous_pace(world: World) -> None:

@@ -5,6 +5,7 @@ from itertools import pairwise
 
 import pytest
 
+import gale
 from gale.core.floating.link_check import Beacons
 from gale.core.replication.key_rotation import keys_in_force
 from gale.core.replication.next_proposal import next_proposal
@@ -22,7 +23,7 @@ def states_after_removal(log: Log, key: str = "removed") -> list[ClusterState]:
     for now_ms in range(begin_ms, begin_ms + 180_000, 5_000):
         command = next_proposal(
             log.state,
-            replace(me, version="0.7.0"),
+            replace(me, version=gale.__version__),
             leads=True,
             connected=alive,
             time_ms=now_ms,
@@ -52,7 +53,7 @@ def change(log: Log, address: str, **changes: object) -> None:
 def log() -> Log:
     log = Log()
     for address in ALL:
-        change(log, address, version="0.7.0")
+        change(log, address, version=gale.__version__)
     return log
 
 
@@ -71,7 +72,7 @@ def test_each_removal_ends_the_old_key_without_a_gap(log: Log) -> None:
 def test_the_change_waits_until_all_can_follow(log: Log, obstacle: dict[str, object]) -> None:
     change(log, B, **obstacle)
     (before,) = states_after_removal(log)
-    change(log, B, alive=True, version="0.7.0")
+    change(log, B, alive=True, version=gale.__version__)
     assert not have_contact(before, states_after_removal(log)[-1])
 
 

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import gale
 from gale.core.config.shared_config import HealthPolicy, Service, SharedConfig
 from gale.core.replication.next_proposal import next_proposal
 from gale.core.state.cluster_state import ClusterState, NodeInfo
@@ -11,7 +12,7 @@ from tests.unit.strategies import put
 
 A, B = "10.0.0.1:9090", "10.0.0.2:9090"
 SHARED = SharedConfig(HealthPolicy(1, 3_000, 1, 10_000), (Service("default", 8080, 80),))
-ME = Announce(0, A, "10.0.0.1:5555", "0.1.0", SHARED, enforces=False, leads=False)
+ME = Announce(0, A, "10.0.0.1:5555", gale.__version__, SHARED, enforces=False, leads=False)
 PEER = replace(ME, load_balancer=B)
 
 

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import gale
 from gale.core.admin.admin_commands import why_command_unsupported
 from gale.core.state.cluster_state import ClusterState, MeshNode, Node, NodeInfo, Phase
 from gale.core.state.commands import Admit, Announce, Expel, Passed, Rekey, Report
@@ -16,7 +17,7 @@ A, B, C = (public_key(new_private_key()) for _ in range(3))
 HOME, OTHER = "10.99.0.4", "10.99.0.5"
 
 
-def announced(version: str = "0.3.0") -> ClusterState:
+def announced(version: str = gale.__version__) -> ClusterState:
     """Return a state in which all load balancers have announced this version."""
     commands = (
         Announce(0, address, "10.0.0.1:5555", version, PLAIN, False, address == LOAD_BALANCERS[0], LOAD_BALANCERS)
