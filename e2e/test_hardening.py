@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from gale.core.floating.without_quorum import SILENT_MS
-from gale.lb.api.access import INSTALLATION
 from gale_lab import certificates
 from gale_lab.cluster import Lab
 from tests.support.clients import assert_no_failures
@@ -58,25 +57,21 @@ def restart(lab: Lab, name: str) -> None:
     until(missing, STARTS_WITHIN_S, pause_s=0.2)
 
 
-def test_a_new_installation_is_closed_to_local_users_and_an_upgraded_one_warns(lab: Lab) -> None:
-    own = str(lab.topology.instance("lb-0").private)
-    for server in ("127.0.0.1", own):
-        assert_one_line_error(nobody(lab, server).run("config export", code=1), "gale-ctl", "the local user nobody")
-    assert "2 healthy" in nobody(lab)("cluster status")
+@pytest.mark.leaves_healthy
+def test_without_a_certificate_only_root_on_the_called_machine_gives_commands(lab: Lab) -> None:
+    own, other = (str(lab.topology.instance(name).private) for name in ("lb-0", "lb-1"))
+    elsewhere = Ctl(f"{own}:5555", lab.command("node-0", PROGRAM))
+    for ctl, reason in (
+        (nobody(lab), "the local user nobody"),
+        (nobody(lab, own), "the local user nobody"),
+        (nobody(lab, other), "another machine without a certificate"),
+        (elsewhere, "another machine without a certificate"),
+    ):
+        for line in ("config export", "client list"):
+            assert_one_line_error(ctl.run(line, code=1), "gale-ctl", reason)
+        assert "2 healthy" in ctl("cluster status")
+    Ctl(f"{own}:5555", lab.command("lb-0", PROGRAM))("config export")
     assert warnings(lab) == []
-
-    marker = lab.store.state("lb-0") / INSTALLATION
-    content = marker.read_bytes()
-    marker.unlink()  # An earlier release does not write this file.
-    restart(lab, "lb-0")
-    nobody(lab)("config export")
-    assert "warning: every local user" in nobody(lab)("cluster status")
-
-    edit(lab, lambda text: text.replace("[api]\n", "[api]\ntrust_local_users = false\n"), "lb-0")
-    assert_one_line_error(nobody(lab).run("client ban 192.0.2.1", code=1), "gale-ctl", "add the user to the group gale")
-    assert warnings(lab) == []
-    lab.stop("lb-0")
-    marker.write_bytes(content)
 
 
 @pytest.mark.discards

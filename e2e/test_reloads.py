@@ -11,7 +11,7 @@ from gale_lab.cluster import Lab
 from tests.support.commands import gale
 from tests.support.ctl import Ctl
 from tests.support.labs import CLUSTER
-from tests.support.reconfigure import reload
+from tests.support.reconfigure import admit_reinstalled, reload
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 OPTIONS = CLUSTER
@@ -80,6 +80,8 @@ def test_edits_of_older_files_add_up_and_a_conflict_is_refused(lab: Lab) -> None
             shutil.rmtree(lab.store.state(name))
         with until_logged(lab, name, f"is in force.*{words}"):
             lab.start(name)
+            if name == "lb-2":
+                admit_reinstalled(lab, name)
 
     exported = Ctl.of(lab, "lb-2").json("config export")
     assert [service["name"] for service in exported["service"]] == ["default", "shop", "mail"]

@@ -9,7 +9,7 @@ import pytest
 from e2e.faults.results import Results
 from tests.support.commands import gale, needs
 from tests.support.connections import web_page
-from tests.support.waiting import STARTS_WITHIN_S, until_equal, until_shown
+from tests.support.waiting import STARTS_WITHIN_S, until, until_equal, until_shown
 from tests.support.wireguard_lab import WireguardLab
 
 LBS, NODES = ("lb-0", "lb-1", "lb-2"), {"node-0", "node-1"}
@@ -97,6 +97,8 @@ def test_a_load_balancer_has_lost_its_disk(cluster: WireguardLab) -> None:
         cluster.start(name)
         cluster.wait_routing(at=others)
     cluster.start(lost)
+    admit = "cluster admit 10.99.0.3"
+    until(lambda: None if cluster.ctl("lb-0").run(admit, code=None).returncode == 0 else admit, 60, pause_s=0.5)
     cluster.wait_routing()
     # The log lists the nodes a moment before they are peers of the interface. Only readiness promises tunnels.
     await_readiness(cluster, lost)

@@ -1,4 +1,4 @@
-"""Upgrades machines from the latest release one at a time, and downgrades one to the first release, under load."""
+"""Upgrades machines from the latest release one at a time, and downgrades one again, under load."""
 
 import pytest
 
@@ -9,14 +9,13 @@ from gale_lab.cluster import Lab
 from gale_lab.faults import Faults
 from tests.support import clients, helpers, released
 from tests.support.clients import assert_intact, endpoint_of, flows
-from tests.support.ctl import Ctl
+from tests.support.ctl import PROGRAM, Ctl
 from tests.support.labs import VIRTUAL
 from tests.support.startup import run_code_from, start
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 OPTIONS = VIRTUAL
 FLOWS = 20  # This many flows are opened in each mode and IP version.
-RELEASED = "0.2.0"
 
 
 def until_versions(lab: Lab, watch: StatusFeed, *wanted: str) -> None:
@@ -62,13 +61,17 @@ def test_connections_to_a_floating_address_survive_an_upgrade(released_lab: Lab,
             Ctl.of(lab)("service set new --port 7000 --target-port 80 --timeout", STARTS_WITHIN_S)
             until(lambda: clients.missing_answer(lab, f"{target.partition(':')[0]}:7000"), STARTS_WITHIN_S)
             assert_intact(translated, bridged)
+        status = Ctl.of(lab).json("cluster status")
+        assert not [warning for lb in status["load_balancers"] for warning in lb["warnings"] if "upgrade" in warning]
+        stranger = Ctl(lab.servers[0], lab.command("lb-1", PROGRAM))
+        assert "without a certificate" in stranger("config export", code=1)
 
 
 @pytest.mark.discards
 @pytest.mark.release
 @pytest.mark.fresh_lab
-@pytest.mark.parametrize("version", [RELEASED])
-def test_a_load_balancer_goes_back_to_the_first_release(lab: Lab, release: str) -> None:
+@pytest.mark.parametrize("version", [released.LATEST])
+def test_a_load_balancer_goes_back_to_the_latest_release(lab: Lab, release: str) -> None:
     """The old version reads the state that the current one stored, and becomes the leader of the others.
 
     Clients of the other load balancers must notice nothing.
@@ -78,10 +81,13 @@ def test_a_load_balancer_goes_back_to_the_first_release(lab: Lab, release: str) 
         until_versions(lab, watch, *[gale.__version__] * 3)
         lab.stop(name)
         Faults(lab).detach(name)
-        lab.configure(name, hook="")
+        for other in helpers.others(lab, name):  # They forget its certificate, as the changelog describes.
+            lab.stop(other)
+            (lab.store.state(other) / "peers.json").unlink()
+            start(lab, other)
         run_code_from(lab, name, release)
         start(lab, name)
-        until_versions(lab, watch, RELEASED, *[gale.__version__] * 2)
+        until_versions(lab, watch, released.LATEST, *[gale.__version__] * 2)
         Ctl.of(lab, "lb-1")("cluster transfer", lab.topology.instance(name).private)
         assert helpers.leader(lab, watch) == name
         assert_intact(*cells.values())

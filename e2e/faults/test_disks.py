@@ -162,7 +162,8 @@ def check_start_with_damage(lab: Lab, name: str, file: str, damage: Callable[[Pa
         aside = lab.store.state(name).with_name(f"{name}.{time.monotonic_ns()}")
         aside.mkdir()
         for leftover in lab.store.state(name).iterdir():  # Follow the advice of the error message.
-            shutil.move(leftover, aside)
+            if leftover.name in ("journal", "meta", "snapshot"):
+                shutil.move(leftover, aside)
     lab.start(name)
     helpers.settle(lab)
     log = lab.log(name)[before:]

@@ -337,7 +337,23 @@ def api_server(address: str, ca: Path | None, cert: Path | None, key: Path | Non
         return Server(address, _credentials(ca, cert, key), user())
     if ca or cert or key:
         raise ConfigError("--ca, --cert and --key (or GALE_CA, GALE_CERT and GALE_KEY) go together: give all three")
+    if address == f"127.0.0.1:{API_PORT}":
+        _refuse_impostor()
     return Server(address, None, user())
+
+
+def _refuse_impostor() -> None:
+    """Raise RemoteError if another user listens on the API's port, which anybody can do while gale-lb is stopped."""
+    from gale.linux.netlink.socket_owner import listening_users  # Most commands use the socket, and save this import.
+
+    users, trusted = listening_users(API_PORT), {0, os.geteuid()}
+    with suppress(KeyError):
+        trusted.add(pwd.getpwnam("gale").pw_uid)
+    if users and users.isdisjoint(trusted):
+        raise RemoteError(
+            f"127.0.0.1:{API_PORT}: a program of the user {min(users)} listens there, and not root's or gale's: if that"
+            " is gale-lb, give --server localhost"
+        )
 
 
 def _credentials(ca: Path, cert: Path, key: Path) -> "Credentials":

@@ -21,6 +21,7 @@ CLUSTER = {
     "remove": LazyCommand(
         "cluster_remove:remove", "Take a load balancer out of the cluster, and revoke its certificate."
     ),
+    "admit": LazyCommand("cluster_admit:admit", "Accept the new key of a reinstalled load balancer."),
     "recover": LazyCommand("cluster_recover:recover", "Let this load balancer continue after the majority is lost."),
 }
 NODE = {

@@ -294,13 +294,11 @@ class Api(Table, frozen=True):
         ),
     ] = "/run/gale/lb.sock"
     """This is the path of the API's local socket, or `"off"`."""
-    trust_local_users: Reloadable[bool | None] = None
+    trust_local_users: Reloadable[bool] = False
     """With `true`, every [local user](docs/SECURITY.md#local-users) may make changes without a certificate.
 
     Otherwise only root and the group `gale` may. Over TCP, the user database decides who belongs to that group, so a
     process that only gets it from systemd's `SupplementaryGroups=` must use the socket.
-
-    Default: `false`, but `true` after an upgrade from before 0.5.0.
     """
 
 
@@ -308,8 +306,9 @@ class LbTls(TlsFiles, frozen=True):
     """This is a load balancer's table [tls]."""
 
     optional: bool = False
-    """With `true`, machines without TLS are admitted too. A running cluster needs that while you turn TLS on. The gRPC
-    ports then accept only a third of the usual [number of connections](docs/SECURITY.md#rate-limits).
+    """With `true`, machines without a certificate keep the rights that they have without `[tls]`. A running cluster
+    needs that while you turn TLS on. The port for agents then accepts only a third of the usual
+    [number of connections](docs/SECURITY.md#rate-limits).
     """
     ca_key: Path | None = None
     """This is the file with the authority's key. With it, gale-lb admits machines and renews certificates."""

@@ -6,6 +6,7 @@ The parts for TLS and WireGuard are imported only where they are configured, bec
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime
+from functools import partial
 
 import structlog
 
@@ -16,9 +17,10 @@ from gale.dataplane.host.leak_guard import leak_guard
 from gale.dataplane.host.neighbour_retrans import fast_neighbour_retries
 from gale.dataplane.listening.services import require_unassigned
 from gale.errors import HostError
-from gale.lb.api.access import Access, is_upgraded
+from gale.lb.api.access import Access
 from gale.lb.api.ports import capped, needed_ports, raise_open_files_limit, require_free
 from gale.lb.cluster.identity import own_credentials
+from gale.lb.cluster.peer_file import OWN_KEY, open_peers, save_peers
 from gale.lb.network.addresses import (
     api_listen_addresses,
     node_listen_addresses,
@@ -101,13 +103,12 @@ class HostResources:
         open_files = raise_open_files_limit()
         node_limits, api_limits = capped(NODE_LIMITS, open_files // 2), capped(API_LIMITS, open_files // 8)
         self.refusals = {port: Refusals(f"{port} connection refused") for port in ("raft", "checks", "api", "web")}
-        self.access = access = Access(self._config, self.credentials, is_upgraded(config.state_directory))
+        self._load_known_peers()
+        self.access = access = Access(self._config, self.credentials, self.known_peers)
         self._cleanup.callback(access.close_relays)
         self.node_servers = await access.listen(node_addresses, node_limits, self.refusals["checks"])
-        # WireGuard authenticates source addresses. Nodes can reach this port too, and must not give commands.
-        operators = {"127.0.0.1", *config.load_balancers} if self.wireguard else None
         self.api_servers = [
-            *await access.listen(api_addresses, api_limits, self.refusals["api"], operators),
+            *await access.listen(api_addresses, api_limits, self.refusals["api"], for_peers=True),
             *await listen_on_socket(config.api_socket, api_limits, self.refusals["api"]),
         ]
         self.join_port = None
@@ -123,6 +124,19 @@ class HostResources:
         )
         for listener in self.web_listeners:
             self._cleanup.callback(listener.close)
+
+    def _load_known_peers(self) -> None:
+        """Set `peer_credentials`, for calls between load balancers. They are self-made if there is no [tls]."""
+        config, directory = self._config(), self._config().state_directory
+        needs_introductions = bool(config.quorum) and (config.tls is None or config.tls.optional)
+        known = open_peers(directory, set(config.load_balancers) - {self.ip} if needs_introductions else ())
+        self.known_peers = None
+        if needs_introductions:
+            from gale.net.known_peers import KnownPeers
+
+            save = partial(save_peers, directory)
+            self.known_peers = KnownPeers(self.address, self.quorum, directory / OWN_KEY, known, save, self.credentials)
+        self.peer_credentials = self.known_peers.credentials if self.known_peers else self.credentials
 
     async def start_servers(self) -> None:
         """Accept gRPC calls. The services must have been added to the servers."""

@@ -82,11 +82,14 @@ def pair(ca: Path, cert: Path, key: Path) -> tuple[Identity, x509.Certificate]:
     return loaded.who, x509.load_pem_x509_certificate(loaded.pem[1])
 
 
-def load(paths: tuple[Path, Path, Path]) -> LoadedCredentials:
-    """Read and validate the authority, the certificate and the key, and build the contexts. Raises HostError."""
+def load(paths: tuple[Path, Path, Path], also_trusted: bytes = b"") -> LoadedCredentials:
+    """Read and validate the authority, the certificate and the key, and build the contexts. Raises HostError.
+
+    The certificates in `also_trusted` are added to the authority's.
+    """
     ca, cert, key = paths
     authorities, chain = read_certificates(ca), read_certificates(cert)
-    pem = (_as_pem(authorities), _as_pem(chain), read_pem(key))
+    pem = (_as_pem(authorities) + also_trusted, _as_pem(chain), read_pem(key))
     own = chain[0]
     try:
         who = _identity(own)

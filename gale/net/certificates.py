@@ -14,7 +14,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import (
@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from gale.net.certificate_files import key_id
+from gale.net.certificate_files import CERTIFICATE_ERRORS, key_id
 from gale.net.identities import Identity, Role
 from gale.net.tls import identity
 from gale.runtime.files import write_durably
@@ -35,6 +35,7 @@ from gale.runtime.files import write_durably
 CA_DAYS = 3650
 DAYS = 365
 BEGIN = datetime(1970, 1, 1, tzinfo=UTC)
+NEVER = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)  # RFC 5280 uses this for a certificate that does not expire.
 _WRONG_KEY = "the authority's key is not the key of its certificate"
 
 
@@ -109,20 +110,40 @@ def certify(
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
         raise ValueError("the key to be certified is not an EC P-256 key")
     end = min(end or now + timedelta(days=DAYS), authority.not_valid_after_utc)
-    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(who.uri)]
-    uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    if who.role is Role.LOAD_BALANCER:
-        uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
-        names += [x509.IPAddress(ipaddress.IPv4Address(address)) for address in (who.name, "127.0.0.1")]
-        names += [x509.DNSName(hostname) for hostname in ("localhost", *hostnames)]
-    builder = _builder(_common_name(who.name), authority.subject, key, begin, end)
-    builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+    builder = _naming(_builder(_common_name(who.name), authority.subject, key, begin, end), who, hostnames)
     builder = builder.add_extension(_key_usage(ca=False), critical=True)
-    builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
-    builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
     identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key())
     builder = builder.add_extension(identifier, critical=False)
     return builder.sign(ca_key, hashes.SHA256()).public_bytes(Encoding.PEM)
+
+
+def make_self_signed(who: Identity) -> Pair:
+    """Create a key, and a certificate that never expires and cannot issue others.
+
+    It names no key usage, because gRPC would then not recognise it as self-signed.
+    """
+    pem, name = make_key(), _common_name(who.name)
+    key = _private_key(pem)
+    builder = _naming(_builder(name, name, key.public_key(), BEGIN, NEVER), who, ())
+    return Pair(builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM), pem)
+
+
+def sign(key: bytes, message: bytes) -> bytes:
+    """Sign a message with a private key in PEM form."""
+    return _private_key(key).sign(message, ec.ECDSA(hashes.SHA256()))
+
+
+def signer_of(certificates: bytes, signature: bytes) -> Identity:
+    """Return the holder of the first certificate, which is no authority and has signed them all. Raises ValueError."""
+    try:
+        first = x509.load_pem_x509_certificates(certificates)[0]
+        key, constraints = first.public_key(), first.extensions.get_extension_for_class(x509.BasicConstraints).value
+        if constraints.ca or not isinstance(key, ec.EllipticCurvePublicKey):
+            raise ValueError("it is not a machine's")
+        key.verify(signature, certificates, ec.ECDSA(hashes.SHA256()))
+    except (InvalidSignature, *CERTIFICATE_ERRORS) as error:
+        raise ValueError(f"its certificate is unusable: {str(error) or 'the signature is wrong'}") from error
+    return identity(first.public_bytes(Encoding.DER))
 
 
 def recertify(ca: Pair, certificate: x509.Certificate, now: datetime, begin: datetime = BEGIN) -> bytes:
@@ -161,6 +182,19 @@ def _builder(
         .not_valid_after(end)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
+
+
+def _naming(builder: x509.CertificateBuilder, who: Identity, hostnames: Sequence[str]) -> x509.CertificateBuilder:
+    """Add the names and the purposes of a machine's or a person's certificate."""
+    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(who.uri)]
+    uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
+    if who.role is Role.LOAD_BALANCER:
+        uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
+        names += [x509.IPAddress(ipaddress.IPv4Address(address)) for address in (who.name, "127.0.0.1")]
+        names += [x509.DNSName(hostname) for hostname in ("localhost", *hostnames)]
+    builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+    builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+    return builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
 
 
 def _key_usage(ca: bool) -> x509.KeyUsage:

@@ -1,6 +1,7 @@
 """Provides mutual TLS 1.3 between gale's programs: the credentials of a program, and its TLS contexts.
 
-Only certificates issued by the configured `ca` are accepted. Replaced files are picked up without a restart.
+Only certificates issued by the configured `ca`, or passed to `trust`, are accepted. Replaced files are picked up
+without a restart.
 
 Many modules need this one, so whatever needs the large cryptography library is in certificate_files.py.
 """
@@ -48,19 +49,20 @@ class Credentials:
     """
 
     optional = False
-    """This is true if peers without TLS are admitted too (`tls.optional`)."""
+    """This is true if callers without TLS are admitted too (`tls.optional`)."""
 
     def __init__(self, ca: Path, cert: Path, key: Path, reload_interval_s: float = RELOAD_INTERVAL_S) -> None:
-        # These are the addresses of the load balancers that have no TLS yet. The Raft transport adds them while TLS is
-        # optional.
+        # These are the addresses of the load balancers that have no TLS until they are upgraded (known_peers.py).
         self.peers_without_tls: set[str] = set()
+        self._also_trusted = b""
+        self._unlisted: Collection[str] = ()
         # This returns the identifiers of the keys that are no longer accepted.
         self.revoked: Callable[[], Collection[str]] = frozenset
         self._paths = (ca, cert, key)
         self._reload_interval_s = reload_interval_s
         self._lock = threading.Lock()
         self._seen = _file_signatures(self._paths)
-        self._loaded = _load(self._paths)
+        self._loaded = self._load()
         self._polled_s = time.monotonic()
         self._rejection, self._retry_s = "", math.inf
         self._warned_s = -math.inf
@@ -76,7 +78,15 @@ class Credentials:
 
     def why_revoked(self, who: Identity | None) -> str:
         """Return why a peer with a valid certificate must be refused all the same, or an empty string."""
-        return f"{who} was removed from the cluster, and {REVOKED}" if who and who.key in self.revoked() else ""
+        if who and (who.key in self.revoked() or (who.role is Role.LOAD_BALANCER and who.name in self._unlisted)):
+            return f"{who} was removed from the cluster, and {REVOKED}"
+        return ""
+
+    def trust(self, certificates: bytes, unlisted: Collection[str]) -> None:
+        """Accept these certificates too from now on. Load balancers at `unlisted` addresses count as removed."""
+        with self._lock:
+            self._also_trusted, self._unlisted = certificates, unlisted
+            self._reload()
 
     def server_context(self) -> ssl.SSLContext:
         """Return a server context that refuses clients without a valid certificate during the handshake."""
@@ -103,13 +113,16 @@ class Credentials:
                 signatures = _file_signatures(self._paths)
                 if signatures != self._seen or now_s >= self._retry_s:
                     self._seen = signatures
-                    self._reload()
+                    if self._reload():
+                        end = f"{self._loaded.valid_until:%Y-%m-%d}"
+                        log.info("certificate renewed", certificate=str(self.who), valid_until=end)
                 self._warn_of_expiry()
             return self._loaded
 
-    def _reload(self) -> None:
+    def _reload(self) -> bool:
+        """Load the files again, and return whether they can be used."""
         try:
-            new = _load(self._paths)
+            new = self._load()
             if new.who != self.who:
                 raise HostError(
                     f"{self._paths[1]}: names {new.who}, but this is {self.who}: changing the identity needs a restart"
@@ -118,9 +131,14 @@ class Credentials:
             if str(error) != self._rejection:
                 log.error("the new certificate is not used, the last good one is", reason=str(error))
             self._rejection, self._retry_s = str(error), self._polled_s + RETRY_INTERVALS * self._reload_interval_s
-            return
+            return False
         self._loaded, self._rejection, self._retry_s = new, "", math.inf
-        log.info("certificate renewed", certificate=str(new.who), valid_until=f"{new.valid_until:%Y-%m-%d}")
+        return True
+
+    def _load(self) -> "LoadedCredentials":
+        from gale.net.certificate_files import load
+
+        return load(self._paths, self._also_trusted)
 
     def _warn_of_expiry(self) -> None:
         """Warn once a day when the certificate expires soon, or has expired."""
@@ -167,9 +185,3 @@ def _file_signatures(paths: Sequence[Path]) -> tuple[tuple[int, int, int] | None
         except OSError:
             signatures.append(None)
     return tuple(signatures)
-
-
-def _load(paths: tuple[Path, Path, Path]) -> "LoadedCredentials":
-    from gale.net.certificate_files import load
-
-    return load(paths)

@@ -58,9 +58,9 @@ class Meta:
 def damaged(file: Path, why: str) -> HostError:
     """Return the error for a damaged file, with instructions for the operator."""
     return HostError(
-        f"{file}: {why}; stop this load balancer, move {file.parent} aside and start it again. It then copies the log"
-        " from the others, and votes again afterwards. Keep the old directory. If there is no other load balancer,"
-        " restore a backup (docs/RECOVERY.md)"
+        f"{file}: {why}; stop this load balancer, move journal, meta and snapshot aside and start it again. It then"
+        " copies the log from the others, and votes again afterwards. Keep the old files. If there is no other load"
+        " balancer, restore a backup (docs/RECOVERY.md)"
     )
 
 

@@ -1,12 +1,12 @@
 """Authorises gRPC calls by the role in the client certificate, and limits their rate.
 
-At a port without TLS, `WithoutCertificate` decides by the caller's address instead. Users of this machine may then run
-only queries, unless local_users.py admits them.
+A caller without a certificate has only the rights of a node, unless it is a user of this machine whom local_users.py
+admits.
 """
 
 import asyncio
 import ssl
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import lru_cache
@@ -22,7 +22,7 @@ from gale.net.rate_limit import Limits, Sources
 from gale.net.tls import identity
 from gale.rpc.client import KIND
 from gale.rpc.handshake_failures import HandshakeFailures
-from gale.rpc.local_users import LocalUsers
+from gale.rpc.local_users import REMOTE, LocalUsers
 from gale.rpc.relay import relayed_peers
 from gale.runtime.log import Refusals
 
@@ -55,16 +55,9 @@ ALLOWED: Mapping[str, frozenset[Role]] = {
     "/gale.v1.ManagementService/GetWireGuardPeers": NOT_NODES,
     "/gale.v1.ManagementService/FollowFlows": LOAD_BALANCERS,
 }
-# Every local user may call these methods without a certificate, because they change nothing and show no secret.
-QUERIES = frozenset(
-    {
-        *(method for method, roles in ALLOWED.items() if Role.READER in roles),
-        "/gale.v1.NodeService/GetConfig",
-    }
-)
 
 called_by_node: ContextVar[bool] = ContextVar("called_by_node", default=False)
-"""This is true while a call from a node is being served. Nodes must not learn the addresses of clients."""
+"""This is true while the caller has only a node's rights. It must not learn the addresses of clients."""
 
 SELF_CALL = ("gale-self-call", "1")
 """A call with this metadata only measures its wait (self_call.py), and is answered like one of an unknown method."""
@@ -108,25 +101,28 @@ class WithoutCertificate:
     # This is the "IP:PORT" that they connect to. gRPC does not report it, so each address needs its own server.
     address: str
     local_users: LocalUsers
-    # Only these addresses have an operator's rights; all others are treated as nodes. None means every address.
-    operators: Collection[str] | None = None
+    # These load balancers have no certificate until they are upgraded, and are trusted by their address meanwhile.
+    peers_without_tls: Container[str] = ()
 
-    def is_node(self, source: str) -> bool:
-        return self.operators is not None and source not in self.operators
-
-    async def refusal(self, method: str, peer: str) -> str:
-        """Return why this peer may not call a method, or an empty string if it may."""
-        name = method.rpartition("/")[2]
+    async def why_untrusted(self, peer: str) -> str:
+        """Describe a caller that may not give commands, with a remedy. The text is empty for one that may."""
         source = _endpoint(peer)
-        caller = source[0] or "a caller whose address is unknown"  # gRPC forgets the peer of a cancelled call.
-        if self.is_node(source[0]) and Role.NODE not in ALLOWED.get(method, ADMINS):
-            return f"{name} is not allowed for {caller}: run gale-ctl on a load balancer, or use [tls]"
-        if method in QUERIES:
+        if not source[0]:  # gRPC forgets the peer of a cancelled call.
+            return "a caller whose address is unknown"
+        if source[0] in self.peers_without_tls:
             return ""
-        if not source[0]:
-            return f"{name} is not allowed for {caller}"
-        who = await self.local_users.refusal(source, _endpoint(f"ipv4:{self.address}"))
-        return who and f"{name} is not allowed for {who}"
+        return await self.local_users.refusal(source, _endpoint(f"ipv4:{self.address}"))
+
+
+def _plain_refusal(method: str, why_untrusted: str) -> str:
+    """Return why a caller without a certificate may not call a method, or an empty string if it may.
+
+    Other machines may report as nodes, but the other users of this one may not.
+    """
+    allowed = ALLOWED.get(method, ADMINS)
+    if not why_untrusted or allowed == EVERYBODY or (allowed == NODES and why_untrusted == REMOTE):
+        return ""
+    return f"{method.rpartition('/')[2]} is not allowed for {why_untrusted}"
 
 
 class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
@@ -193,9 +189,10 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                 await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason, ErrorKind.REVOKED)
             called_by_node.set(who is not None and who.role is Role.NODE)
         elif self._plain:
-            if reason := await self._plain.refusal(method, context.peer()):
+            why_untrusted = await self._plain.why_untrusted(context.peer())
+            if reason := _plain_refusal(method, why_untrusted):
                 await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason)
-            called_by_node.set(self._plain.is_node(source))
+            called_by_node.set(bool(why_untrusted))
         try:
             delay_s = self._sources.enter(source, asyncio.get_running_loop().time())
         except ValueError as error:

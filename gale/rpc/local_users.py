@@ -11,9 +11,8 @@ from gale.linux.netlink.socket_owner import Endpoint, is_local, tcp_owner
 
 GROUP = "gale"
 """Members of this group may run admin commands on this machine."""
-REMEDY = (
-    f"use sudo, add the user to the group {GROUP}, or set api.trust_local_users = true in lb.toml to admit every user"
-)
+REMEDY = f"use sudo, or add the user to the group {GROUP}"
+REMOTE = "another machine without a certificate: run gale-ctl on a load balancer, or see docs/SECURITY.md#certificates"
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,16 +24,16 @@ class LocalUsers:
     async def refusal(self, source: Endpoint, destination: Endpoint) -> str:
         """Return a description of the caller and a remedy, if the connection may not be used for admin commands.
 
-        The result is empty if it may, or if it comes from another machine. A local caller that cannot be identified is
+        The result is empty if it may, and REMOTE for another machine. A local caller that cannot be identified is
         refused.
         """
-        if self.trusts_all():
-            return ""
         try:
             if not is_local(source[0]):
-                return ""
+                return REMOTE
         except OSError as error:
             return f"a caller that gale-lb cannot identify ({error.strerror}): try again, or use the local socket"
+        if self.trusts_all():
+            return ""
         # The user database may be on a directory server that answers slowly.
         return await asyncio.to_thread(_local_refusal, source, destination)
 

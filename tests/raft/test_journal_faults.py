@@ -93,7 +93,7 @@ def test_any_damaged_byte_of_synced_data_prevents_a_start(tmp_path: Path) -> Non
     for name, size in (("journal", synced), ("meta", (tmp_path / "meta").stat().st_size)):
         for offset in range(0, size, 7):
             damage(tmp_path / name, offset)
-            with pytest.raises(HostError, match=rf"^{tmp_path}/{name}: .*damaged.* move {tmp_path} aside"):
+            with pytest.raises(HostError, match=rf"^{tmp_path}/{name}: .*damaged.* move journal, .* aside"):
                 Journal(Disk(tmp_path))
             damage(tmp_path / name, offset)
     assert len(Journal(Disk(tmp_path))) == 6

@@ -54,7 +54,7 @@ def read_or_refuse(content: bytes) -> list[Entry] | None:
         return read(content)
     except HostError as error:
         line = str(error)
-    assert re.fullmatch(rf"{FILE}: .*damaged.*; stop .* move {FILE.parent} aside and start it.*", line)
+    assert re.fullmatch(rf"{FILE}: .*damaged.*; stop .* move journal, .* aside and start it.*", line)
     return None
 
 

@@ -6,14 +6,14 @@ import os
 import pwd
 import socket
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 import grpc
 import pytest
 
-from gale.errors import HostError
-from gale.lb.api.access import INSTALLATION, is_upgraded
+from gale.cli import command
+from gale.errors import RemoteError
 from gale.linux.netlink import socket_owner
 from gale.linux.netlink.socket_owner import is_local, tcp_owner
 from gale.net.rate_limit import API_LIMITS
@@ -27,7 +27,7 @@ from gale.rpc.source_address import copy_stream
 from gale.rpc.v1 import api_pb2, api_pb2_grpc, node_pb2, node_pb2_grpc
 from tests.rpc.box import ADDRESS, load_balancer
 from tests.rpc.certificates import started
-from tests.support.ports import free_addresses
+from tests.support.ports import free_addresses, free_port
 from tests.support.timeouts import WAIT_S
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can open a socket as another user")
@@ -84,10 +84,11 @@ def test_a_listening_socket_is_not_mistaken_for_a_connection() -> None:
         assert tcp_owner(server.getsockname(), ("127.0.0.1", 5555)) is None
 
 
-async def test_an_unknown_local_caller_is_refused_and_another_machine_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unknown_local_caller_and_another_machine_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     assert is_local("127.8.9.10")
     assert "cannot identify" in await CLOSED.refusal(("127.8.9.10", 9), ("127.0.0.1", 5555))
-    assert await CLOSED.refusal(("198.51.100.77", 9), ("127.0.0.1", 5555)) == ""
+    assert await CLOSED.refusal(("198.51.100.77", 9), ("127.0.0.1", 5555)) == local_users.REMOTE
+    assert await LocalUsers(lambda: True).refusal(("198.51.100.77", 9), ("127.0.0.1", 5555)) == local_users.REMOTE
 
     def without_descriptors(address: str) -> bool:
         raise OSError(24, "Too many open files")
@@ -155,8 +156,9 @@ async def test_other_users_can_only_query(tmp_path: Path, monkeypatch: pytest.Mo
                 denied = await refused(channel)
                 assert {"ApplyConfig", "ExportConfig", "SetClientBans", "Checks", "FollowFlows"} <= denied
                 admitted = {method.rpartition("/")[2] for method in METHODS} - denied
-                assert {"GetClusterStatus", "GetEvents", "GetFlows", "GetClientBans", "Explain"} <= admitted
-                assert all(name.startswith(("Get", "Count", "Explain")) for name in admitted)
+                assert {"GetFlows", "GetClientBans", "GetTopClients", "Explain"} <= denied
+                assert {"GetClusterStatus", "GetEvents", "GetServices"} <= admitted
+                assert all(name.startswith("Get") for name in admitted)
                 trusts_all = True
                 assert await refused(channel) == set()
             trusts_all = False
@@ -176,21 +178,12 @@ def test_another_user_cannot_share_the_port_of_heartbeats(option: int) -> None:
             other.bind(("127.0.0.1", int(me.rpartition(":")[2])))
 
 
-def test_an_installation_stays_new_or_upgraded_across_restarts(tmp_path: Path) -> None:
-    new, old = tmp_path / "new" / "state", tmp_path / "old"
-    assert not is_upgraded(new)
-    (new / "journal").touch()
-    assert not is_upgraded(new)
-    assert (new / INSTALLATION).read_bytes() == b"1 new\n"
-
-    old.mkdir()
-    (old / "journal").touch()
-    assert is_upgraded(old)
-    (old / "journal").unlink()
-    assert is_upgraded(old)
-    assert (old / INSTALLATION).read_bytes() == b"1 upgraded\n"
-
-    (old / INSTALLATION).write_bytes(b"1 upgr")
-    assert not is_upgraded(old)
-    with pytest.raises(HostError, match="cannot hold the log"):
-        is_upgraded(new / "journal")
+@as_root
+def test_gale_ctl_sends_nothing_to_another_user_who_listens_on_the_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(command, "API_PORT", port := free_port())
+    for user, family in ((0, socket.AF_INET), (NOBODY.pw_uid, socket.AF_INET), (NOBODY.pw_uid, socket.AF_INET6)):
+        with socket_of(user, family) as listener:
+            listener.bind(("", port))
+            listener.listen()
+            with pytest.raises(RemoteError, match=f"the user {user} listens") if user else nullcontext():
+                command.api_server(f"127.0.0.1:{port}", None, None, None)

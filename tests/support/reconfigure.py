@@ -118,3 +118,10 @@ def missing_edit(lab: Lab, name: str) -> str | None:
         return f"{name} has no quorum"
     preview = (ctl.json("config diff", lab.store.config(name), code=None) or {}).get("reload", {})
     return None if preview.get("changes") == [] and not preview["refusal"] else f"a reload of {name}: {preview}"
+
+
+def admit_reinstalled(lab: Lab, name: str) -> None:
+    """Run the command that the status of lb-0 advises for a load balancer that has started without its key."""
+    command = f"cluster admit {lab.topology.instance(name).private}"
+    until_shown(lambda: Ctl.of(lab)("status", code=None).replace("\n", " "), "cluster admit", STARTS_WITHIN_S, 0.5)
+    assert "accepts the new key" in Ctl.of(lab)(command)

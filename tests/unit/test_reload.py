@@ -111,7 +111,7 @@ LB_VALUES = {
     "connection_log.max_size": "1GB",
     "connection_log.journal": True,
     "api.socket": "off",
-    "api.trust_local_users": False,
+    "api.trust_local_users": True,
     "tls.optional": True,
     "tls.ca_key": "/other",
     **OTHER_TLS,

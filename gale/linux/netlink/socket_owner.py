@@ -3,7 +3,7 @@
 import socket
 import struct
 from contextlib import closing, suppress
-from itertools import product
+from itertools import islice, product, takewhile
 
 from gale.linux.netlink import constants as nl
 from gale.linux.netlink.client import NetlinkRequest, NetlinkSocket
@@ -15,7 +15,7 @@ Endpoint = tuple[str, int]
 
 # linux/netlink.h, sock_diag.h, inet_diag.h and net/tcp_states.h
 NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY = 4, 20
-_ESTABLISHED = 1
+_ESTABLISHED, _LISTEN = 1, 10
 _NO_COOKIE = b"\xff" * 8
 DIAG_REQUEST = struct.Struct("=BBxxI")  # the start of struct inet_diag_req_v2: family, protocol, states
 _SOCKET_ID = struct.Struct("!HH16s16s4x8s")  # struct inet_diag_sockid: both ports, both addresses, cookie
@@ -53,6 +53,16 @@ def tcp_owner(source: Endpoint, destination: Endpoint) -> int | None:
     with suppress(OSError):
         return _owner_by_netlink(source, destination)
     return _owner_by_proc(source, destination)
+
+
+def listening_users(port: int) -> set[int]:
+    """Return the users who listen on this TCP port, at any address. The kernel lists listening sockets first."""
+    users = set[int]()
+    for version in ("", "6"):
+        with suppress(OSError), open(f"/proc/thread-self/net/tcp{version}") as table:
+            rows = takewhile(lambda row: int(row[3], 16) == _LISTEN, map(str.split, islice(table, 1, None)))
+            users.update(int(row[7]) for row in rows if row[1].endswith(f":{port:04X}"))
+    return users
 
 
 def _owner_by_netlink(source: Endpoint, destination: Endpoint) -> int | None:

@@ -401,6 +401,75 @@ class RemoveLoadBalancerResponse(_message.Message):
 Global___RemoveLoadBalancerResponse: _TypeAlias = RemoveLoadBalancerResponse  # noqa: Y015
 
 @_typing.final
+class AdmitLoadBalancerRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOAD_BALANCER_FIELD_NUMBER: _builtins.int
+    HERE_FIELD_NUMBER: _builtins.int
+    load_balancer: _builtins.str
+    """This is its "IP" or "IP:PORT"."""
+    here: _builtins.bool
+    """Only the load balancer that is called accepts the key."""
+    def __init__(
+        self,
+        *,
+        load_balancer: _builtins.str = ...,
+        here: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "load_balancer", b"load_balancer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AdmitLoadBalancerRequest: _TypeAlias = AdmitLoadBalancerRequest  # noqa: Y015
+
+@_typing.final
+class AdmitLoadBalancerResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Part(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        ADDRESS_FIELD_NUMBER: _builtins.int
+        ERROR_FIELD_NUMBER: _builtins.int
+        ADMITTED_FIELD_NUMBER: _builtins.int
+        address: _builtins.str
+        error: _builtins.str
+        """This says why it did not answer."""
+        admitted: _builtins.bool
+        """It has accepted a new key."""
+        def __init__(
+            self,
+            *,
+            address: _builtins.str = ...,
+            error: _builtins.str = ...,
+            admitted: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "admitted", b"admitted", "error", b"error"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    LOAD_BALANCERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def load_balancers(self) -> _containers.RepeatedCompositeFieldContainer[Global___AdmitLoadBalancerResponse.Part]: ...
+    def __init__(
+        self,
+        *,
+        load_balancers: _abc.Iterable[Global___AdmitLoadBalancerResponse.Part] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_balancers", b"load_balancers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AdmitLoadBalancerResponse: _TypeAlias = AdmitLoadBalancerResponse  # noqa: Y015
+
+@_typing.final
 class RecoverClusterRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -78,6 +78,11 @@ class ManagementServiceStub:
                 request_serializer=gale_dot_v1_dot_api__pb2.RemoveLoadBalancerRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_api__pb2.RemoveLoadBalancerResponse.FromString,
                 _registered_method=True)
+        self.AdmitLoadBalancer = channel.unary_unary(
+                '/gale.v1.ManagementService/AdmitLoadBalancer',
+                request_serializer=gale_dot_v1_dot_api__pb2.AdmitLoadBalancerRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_api__pb2.AdmitLoadBalancerResponse.FromString,
+                _registered_method=True)
         self.RecoverCluster = channel.unary_unary(
                 '/gale.v1.ManagementService/RecoverCluster',
                 request_serializer=gale_dot_v1_dot_api__pb2.RecoverClusterRequest.SerializeToString,
@@ -342,6 +347,14 @@ class ManagementServiceServicer:
     def RemoveLoadBalancer(self, request, context):
         """Takes a load balancer out of a cluster that manages its list, and revokes its certificate. Fails with
         FAILED_PRECONDITION if the others would have no quorum.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AdmitLoadBalancer(self, request, context):
+        """Accepts the new key of a load balancer on a hand-written list without [tls]. It needs no quorum. Fails with
+        FAILED_PRECONDITION if no new key is being offered from that address.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -680,6 +693,11 @@ def add_ManagementServiceServicer_to_server(servicer, server):
                     servicer.RemoveLoadBalancer,
                     request_deserializer=gale_dot_v1_dot_api__pb2.RemoveLoadBalancerRequest.FromString,
                     response_serializer=gale_dot_v1_dot_api__pb2.RemoveLoadBalancerResponse.SerializeToString,
+            ),
+            'AdmitLoadBalancer': grpc.unary_unary_rpc_method_handler(
+                    servicer.AdmitLoadBalancer,
+                    request_deserializer=gale_dot_v1_dot_api__pb2.AdmitLoadBalancerRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_api__pb2.AdmitLoadBalancerResponse.SerializeToString,
             ),
             'RecoverCluster': grpc.unary_unary_rpc_method_handler(
                     servicer.RecoverCluster,
@@ -1044,6 +1062,33 @@ class ManagementService:
             '/gale.v1.ManagementService/RemoveLoadBalancer',
             gale_dot_v1_dot_api__pb2.RemoveLoadBalancerRequest.SerializeToString,
             gale_dot_v1_dot_api__pb2.RemoveLoadBalancerResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AdmitLoadBalancer(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/AdmitLoadBalancer',
+            gale_dot_v1_dot_api__pb2.AdmitLoadBalancerRequest.SerializeToString,
+            gale_dot_v1_dot_api__pb2.AdmitLoadBalancerResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -18,7 +18,6 @@ from gale.core.private_state import private_copy
 from gale.core.state import commands as c
 from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.core.steps import at_once
-from gale.lb.api.access import is_upgraded
 from gale.lb.changes.loaded_files import LoadedFiles
 from tests.support.released import COMMITS, unpack
 from tests.unit import replay
@@ -77,7 +76,6 @@ def test_the_other_files_of_version_0_5_open_whole(tmp_path: Path) -> None:
     assert list(backup.state.shared.by_name) == ["default", "shop", "cache", "db"]
     assert backup.state.shared.digest == state.shared.digest
     assert [list(version.shared.by_name) for version in LoadedFiles(tmp_path / "lb-0").versions] == [["default"]]
-    assert not is_upgraded(tmp_path / "lb-0")
     batches = stored_batches((tmp_path / "lb-0/connections/0000000001.log").read_bytes())
     assert sum(len(decoded_batch(stored).records) // RECORD.size for _, stored in batches) == 3
 

@@ -31,8 +31,7 @@ from gale.dataplane.programs import program
 from gale.dataplane.replacing.stages import AT_ONCE_MAX
 from gale.dataplane.settings import FLOWS_MAX, DataplaneSettings
 from gale.errors import ConfigError
-from gale.lb.api import access
-from gale.lb.cluster import removal
+from gale.lb.cluster import peer_file, removal
 from gale.linux.bpf.compiler import PARTS
 from gale.linux.bpf.headers import BPF_DIRECTORY, verdicts
 from gale.net.rate_limit import NODE_LIMITS
@@ -301,7 +300,7 @@ def test_data_formats_are_those_of_the_code() -> None:
     table = rows(DOCS / "reference" / "files.md", "| file | version | since |")
     documented = {name: version for name, version, _ in table}
     magic = {"journal": JOURNAL_MAGIC, "meta": META_MAGIC, "snapshot": snapshot.MAGIC, "loaded": changes.LOADED_MAGIC}
-    magic |= {"installation": bytes([int(access.NEW.split()[0])]), "*.backup": bytes([backup.FORMAT])}
+    magic |= {"installation": b"\1", peer_file.FILE: bytes([peer_file.FORMAT]), "*.backup": bytes([backup.FORMAT])}
     magic["connections/*.log"] = bytes([int(connection_log.MAGIC.split()[-1])])
     magic[load_balancers.FILE] = bytes([load_balancers.FORMAT])
     magic["verdicts"] = VERDICTS_MAGIC

@@ -15,6 +15,7 @@ WITHOUT_CONTAINER_TEST = {
     "Turning TLS on",
     "Renewing by hand",
     "Replacing the authority",
+    "Replacing a machine",  # e2e/test_reloads.py does this in a lab.
     # RECOVERY.md; e2e/test_recovery.py and e2e/test_rebuilding.py type these in a lab.
     "A replica has diverged",
     "A machine was rolled back",

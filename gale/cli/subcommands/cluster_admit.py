@@ -1,0 +1,38 @@
+"""Implements `gale-ctl cluster admit`."""
+
+from collections.abc import Iterator
+
+import click
+
+from gale.cli.command import Session, action, complete_load_balancer, error_lines
+from gale.cli.output import CommandResult
+from gale.rpc.to_dict import to_dict
+from gale.rpc.v1 import api_pb2 as pb
+
+ADMIT_S = 10.0
+
+
+@click.command()
+@click.argument("load_balancer", shell_complete=complete_load_balancer)
+@action(timeout_s=ADMIT_S)
+async def admit(session: Session, load_balancer: str) -> CommandResult:
+    """Accept the new key of a reinstalled load balancer.
+
+    The load balancers of a hand-written list without [tls] remember each other's keys, and refuse a machine that has
+    lost its own. Start gale-lb on that machine, and then run this command on another load balancer. It needs no quorum.
+    If a further load balancer is off meanwhile, its status asks you to repeat the command.
+
+    \b
+    Example:
+      gale-ctl cluster admit 192.168.1.4
+    """
+    answer = to_dict(await session.ask("AdmitLoadBalancer", pb.AdmitLoadBalancerRequest(load_balancer=load_balancer)))
+    parts = await session.named(answer["load_balancers"])
+
+    def lines() -> Iterator[str]:
+        for part in parts:
+            if not part["error"]:
+                yield f"{part['address']}: {'accepts the new key' if part['admitted'] else 'was offered no new key'}"
+        yield from error_lines(parts)
+
+    return CommandResult(answer, lines)
