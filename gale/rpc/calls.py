@@ -6,6 +6,7 @@ A method refuses a call by raising one of the errors below. It needs to know not
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -17,7 +18,10 @@ from gale.core.state.outcome import Outcome, Rejected
 from gale.core.versions import CONFIGURATION_SINCE
 from gale.errors import ConsensusError, DataplaneError, ErrorKind, GaleError
 from gale.rpc.audit import author_of_call
+from gale.rpc.auth import ADMINS, called_by_node, caller
 from gale.rpc.client import KIND
+from gale.rpc.concealment import conceal_message
+from gale.runtime.runner import run_steps
 
 POLL_S = 0.02
 
@@ -89,7 +93,11 @@ def handler(method: Method, operator: Operator) -> Callable[[Any, grpc.aio.Servi
 
     async def handle(request: Any, context: grpc.aio.ServicerContext) -> Any:
         try:
-            return await method(request, Call(context, operator))
+            response = await method(request, Call(context, operator))
+            if called_by_node.get() or ((who := caller(context)) and who.role not in ADMINS):
+                response = deepcopy(response)  # It may be a cached page.
+                await run_steps(conceal_message(response, with_clients=not called_by_node.get()))
+            return response
         except (CallError, ConsensusError, DataplaneError) as error:
             code = error.code if isinstance(error, CallError) else CallError.code
             await context.abort(code, str(error), ((KIND, error.kind.value),))

@@ -12,6 +12,7 @@ from gale.installed.manual import with_manual_paths
 from gale.linux.bpf.headers import verdicts
 from gale.net.tls import Credentials
 from gale.rpc.auth import NOT_NODES
+from gale.rpc.concealment import concealed_data
 from gale.rpc.fanout import Fanout
 from gale.rpc.management.dataplane import HISTORIES_MAX, counters_message, own_counters
 from gale.rpc.v1 import api_pb2 as pb
@@ -24,10 +25,11 @@ from gale.web.metrics import MetricsInput, collect_metrics
 from gale.web.page_clients import PageClients
 from gale.web.page_data import NodeFilter, PageData, Snapshot
 from gale.web.page_traffic import ClusterTraffic, charts_data
-from gale.web.server import LOOPBACK, CachedResult, alive, read, readiness
+from gale.web.server import CachedResult, alive, read, readiness
 
 COMMAND_PATH = "/order"
 ASK_COUNTERS_S = 1.0
+ROWS = {"services", "nodes"}
 STATIC = Path(__file__).parent / "static"
 FILES = {
     "/": ("page.html", "text/html; charset=utf-8"),
@@ -101,28 +103,20 @@ class Site:
         data = await self._page_data.draw(
             snapshot,
             NodeFilter.of(request.query),
-            self._may_see_clients(request),
+            _may_see_clients(request),
             request.query.get("service", ""),
             request.query.get("search", ""),
             self._operator.statistics,
         )
+        # The rows of services and nodes have no lists of clients and no checks, and there can be thousands of them.
+        data |= concealed_data({key: data[key] for key in data.keys() - ROWS}, _may_see_clients(request))
         data["may_order"] = may_send_commands(request.who)
-        data["may_rank_clients"] = self._may_rank_clients(request)
+        data["may_rank_clients"] = _may_see_clients(request)
         data["who"] = str(request.who or "")
         return Response([msgspec.json.encode(data)], kind=JSON)
 
-    def _may_see_clients(self, request: Request) -> bool:
-        """Return whether the API would show this visitor the bans of clients. Over WireGuard, it may be a node."""
-        if self._credentials:
-            return request.who is not None and request.who.role in NOT_NODES
-        return not self._operator.state.mesh
-
-    def _may_rank_clients(self, request: Request) -> bool:
-        """Return whether the API would rank the clients for this visitor. Without TLS, it may be on loopback only."""
-        return self._may_see_clients(request) and (request.who is not None or request.source == LOOPBACK)
-
     async def _clients(self, request: Request) -> Response:
-        if not self._may_rank_clients(request):
+        if not _may_see_clients(request):
             return Response("this visitor may not see the addresses of clients: run gale-ctl client top\n", 403)
         return await self._page_clients.answer(request)
 
@@ -184,4 +178,10 @@ class Site:
         # It stays ready while no other load balancer is known to do better.
         if fault := local.consensus.disk or local.consensus.diverged:
             ready = f"{ready}, but {fault}"
-        return readiness([with_manual_paths(reason) for reason in local.not_ready_reasons], ready)
+        reasons = [with_manual_paths(reason) for reason in local.not_ready_reasons]
+        return readiness(concealed_data(reasons, with_clients=False), ready)
+
+
+def _may_see_clients(request: Request) -> bool:
+    """Return whether a visitor may learn the addresses of clients. That needs a certificate, even on loopback."""
+    return request.who is not None and request.who.role in NOT_NODES

@@ -32,7 +32,9 @@ SAMPLES = [
     PacketSample(TALKER, "default", 50, False, False, 100),
     PacketSample(OPENER, "default", 60, False, True, 4),
 ]
-FROM_THE_PAGE = Request("GET", "/clients.json", headers={"x-gale-order": "1"}, source="127.0.0.1")
+FROM_THE_PAGE = Request(
+    "GET", "/clients.json", headers={"x-gale-order": "1"}, source="127.0.0.1", who=Identity(Role.READER, "anna")
+)
 
 
 def sampling(box: Box, samples: list[PacketSample] = SAMPLES) -> AsyncMock:
@@ -110,7 +112,7 @@ async def test_an_invalid_request_samples_nothing() -> None:
         (True, Role.READER, "192.0.2.1", True),
         (True, Role.NODE, "127.0.0.1", False),
         (True, None, "127.0.0.1", False),
-        (False, None, "127.0.0.1", True),
+        (False, None, "127.0.0.1", False),
         (False, None, "192.0.2.1", False),
     ],
 )
