@@ -1,8 +1,9 @@
 # Install, configure or upgrade the nodes, one at a time. Run lb.yml first. A second run changes nothing.
 #
 # To add a node, list it in the inventory and run this with --limit NAME. To remove one, run `apt-get purge gale` on it,
-# and take it out of the inventory. With WireGuard, also revoke its key with `gale-ctl node expel NAME`. Before you
-# invite an expelled node again, remove /etc/gale/invitation.json on it.
+# take it out of the inventory, and revoke its certificate with `gale-ctl node remove NAME`. With WireGuard, first
+# revoke its key with `gale-ctl node expel NAME`. Before you add such a node again without a purge, delete
+# /etc/gale/tls/node and /etc/gale/invitation.json on it.
 ---
 - name: Nodes
   hosts: nodes

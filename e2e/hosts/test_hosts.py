@@ -86,7 +86,7 @@ def test_another_authority_is_refused_before_anything_changes(cluster: Inventory
     for playbook in PLAYBOOKS:
         output = play(cluster, playbook, f"gale_authority={tmp_path}", fails=True)
         assert "is of another authority" in output
-        assert "Hand out certificates" not in output
+        assert "Hand out the" not in output
     assert cluster.missing() is None
 
 

@@ -1,20 +1,28 @@
-"""Runs parts of the playbooks with real Ansible: their retry loops, and their WireGuard configurations.
+"""Runs parts of the playbooks with real Ansible: their retry loops, certificates and WireGuard configurations.
 
 For the retry loops, a fake gale-ctl succeeds on exactly one attempt.
 """
 
+import getpass
 import json
 import os
 import shutil
 import subprocess
 import sys
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 import yaml
 
+from gale.cli.setup.files import LB
 from gale.config import load_lb, load_node
+from gale.config.lb import LbTls
 from gale.core.config.check import TCP
+from gale.lb.cluster.authority import Authority
+from gale.net.certificate_files import pair
+from gale.net.certificates import issue, make_ca, write
+from gale.net.identities import Identity, Role
 from gale.net.wireguard_keys import new_private_key
 
 pytestmark = [
@@ -69,7 +77,7 @@ def run_play(folder: Path, play: str, hosts: str, gale_ctl: str, *options: str) 
         "PYTHONPATH": str(Path.cwd()),
     }
     command = ["ansible-playbook", "-i", folder / "hosts.ini", *options, folder / "play.yml"]
-    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
+    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=600, check=False)
 
 
 @pytest.mark.parametrize("role", WAITS)
@@ -138,12 +146,74 @@ def test_the_templates_produce_valid_wireguard_configurations(hosts: str, role: 
     assert played.returncode == 0, played.stdout + played.stderr
     if hosts == "nodes":
         config = load_node(tmp_path / "web-1.toml")
+        assert config.tls
+        assert config.tls.renew
         assert config.wireguard
         assert (str(config.wireguard.address), config.wireguard.invitation) == ("10.99.0.4/16", private_key)
         assert len(config.wireguard.members) == 2
     else:
         networks = [load_lb(tmp_path / f"{name}.toml").wireguard for name in ("lb-0", "lb-1")]
         assert load_lb(tmp_path / "lb-0.toml").shared.services[0].check == TCP
+        assert getattr(load_lb(tmp_path / "lb-0.toml").tls, "ca_key", None) == LB.ca_key
         assert networks[0]
         assert networks[0] == networks[1]
         assert [member.endpoint for member in networks[0].members] == ["198.51.100.2:51820", "198.51.100.3:51820"]
+
+
+CERTIFICATE_HOSTS = f"""
+[load_balancers]
+lb-0 gale_package_role=lb gale_package_holder=10.0.0.1
+
+[nodes]
+web-1 gale_package_role=node gale_package_holder=web-1
+
+[all:vars]
+ansible_connection=local
+ansible_pipelining=true
+ansible_python_interpreter={sys.executable}
+gale_package_user={getpass.getuser()}
+"""
+CERTIFICATE_PLAY = """
+- hosts: all
+  gather_facts: false
+  tasks:
+    - ansible.builtin.include_role:
+        name: gale_package
+        tasks_from: certificate
+      vars:
+        gale_authority: {folder}/authority
+        gale_package_tls: {folder}/{{{{ inventory_hostname }}}}
+"""
+WITHOUT_CLUSTER = """#!/bin/sh
+# Only `tls admit` needs a cluster. Instead, it collects the certificates.
+[ "$2" = admit ] && exec cat "$3" >>{folder}/admitted
+exec {python} -m gale.cli.ctl "$@"
+"""
+
+
+@pytest.mark.timeout(1_200)
+def test_a_machine_keeps_its_key_and_the_certificate_that_gale_has_renewed(tmp_path: Path) -> None:
+    """The load balancer has a certificate from the playbooks of 0.9 that expires soon, and the node is new."""
+    now, old, lb, node = datetime.now(UTC), tmp_path / "lb-0", tmp_path / "lb-0/lb", tmp_path / "web-1/node"
+    ca = make_ca(now)
+    earlier = issue(ca, Identity(Role.LOAD_BALANCER, "10.0.0.1"), now - timedelta(days=340))
+    for folder in (tmp_path / "authority", old):
+        folder.mkdir()
+    write(tmp_path / "authority", "ca", ca)
+    write(old, "machine", earlier)
+    (old / "ca.crt").write_bytes(ca.certificate)
+
+    def play() -> str:
+        gale_ctl = WITHOUT_CLUSTER.format(folder=tmp_path, python=sys.executable)
+        played = run_play(tmp_path, CERTIFICATE_PLAY.format(folder=tmp_path), CERTIFICATE_HOSTS, gale_ctl)
+        assert played.returncode == 0, played.stdout + played.stderr
+        return played.stdout
+
+    play()
+    pair(node / "ca.crt", node / "machine.crt", node / "machine.key")
+    assert not (node / "ca.key").exists()
+    Authority(LbTls(lb / "ca.crt", lb / "machine.crt", lb / "machine.key"), lb / "ca.key").renew_if_due(now)
+    assert play().count("changed=0") == 2
+    assert (old / "machine.key").read_bytes() == earlier.key
+    assert (old / "machine.crt").read_bytes() == (lb / "machine.crt").read_bytes() != earlier.certificate
+    assert (tmp_path / "admitted").read_text() == (node / "machine.crt").read_text()

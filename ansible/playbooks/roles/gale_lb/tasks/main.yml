@@ -28,8 +28,8 @@
     src: lb.toml.j2
     dest: /etc/gale/lb.toml
     owner: root
-    group: root
-    mode: "0644"
+    group: gale
+    mode: "0640"
     validate: gale-lb --config %s --check
   notify: Restart gale-lb
 

@@ -32,7 +32,7 @@
     dest: /etc/gale/node.toml
     owner: root
     group: gale
-    mode: '{{ "0640" if gale_wireguard_network is defined else "0644" }}'
+    mode: "0640"
     validate: gale-node --config %s --check
   notify: Restart gale-node
 

@@ -15,8 +15,13 @@ gale_package_file: >-
   {% endfor %}{{ best.file }}
 # This is gale-ctl on the machine that runs Ansible. It issues the certificates.
 gale_package_ctl: gale-ctl
-# A certificate that expires within this many days is renewed. gale itself warns 30 days before.
+# gale renews a certificate 121 days before it expires. If that has failed, and fewer days than this are left, the
+# playbooks replace it.
 gale_package_renew_within: 60
 # This is the identity in the machine's certificate: lb and its private address, or node and its name.
 gale_package_role: lb
 gale_package_holder: "{{ gale_address }}"
+# The systemd units run as this user, and may write to this folder.
+gale_package_user: gale
+gale_package_tls: /etc/gale/tls
+gale_package_folder: "{{ gale_package_tls }}/{{ gale_package_role }}"
