@@ -11,7 +11,7 @@ from gale.core.status.names import short_names, without_replaced
 from gale.core.text.host_port import host_of
 from gale.errors import DataplaneError, RemoteError
 from gale.net.tls import Credentials
-from gale.rpc.client import Server, ask, fetch_local_status
+from gale.rpc.client import KeptChannels, Server, ask, fetch_local_status
 from gale.rpc.patience import patiently
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -31,6 +31,7 @@ class Fanout:
         self._configured = quorum
         # This is the client certificate for calls to the other load balancers.
         self.credentials = credentials
+        self._channels = KeptChannels()
         self._operator = operator
         # This port is used for a load balancer that has not announced its API address yet.
         self._api_port = api_port
@@ -116,7 +117,7 @@ class Fanout:
             load_balancer = self._operator.state.load_balancers.get(address)
             api = load_balancer.api if load_balancer else f"{host_of(address)}:{self._api_port}"
             try:
-                return await fetch(Server(api, self.credentials))
+                return await fetch(Server(api, self.credentials, kept=self._channels))
             except RemoteError as error:
                 return error
 
