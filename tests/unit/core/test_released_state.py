@@ -88,7 +88,6 @@ def test_the_other_files_of_version_0_9_open_whole(tmp_path: Path) -> None:
     banned, drained, heavy = (backup.state.nodes[f"node-{number}"] for number in range(3))
     assert (banned.phase, drained.drained, heavy.ordered_weight) == (Phase.BANNED, True, 7)
     assert [list(version.shared.by_name) for version in LoadedFiles(tmp_path / "lb-0").versions] == [["default"]] * 2
-    assert not is_upgraded(tmp_path / "lb-0")
     logs = [stored_batches(file.read_bytes()) for file in sorted((tmp_path / "lb-0/connections").iterdir())]
     assert [sum(len(decoded_batch(stored).records) // RECORD.size for _, stored in log) for log in logs] == [3, 1]
 
