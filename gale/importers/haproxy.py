@@ -41,7 +41,7 @@ _NOBODY = ("0.0.0.0/0", "::/0")
 def read_haproxy(files: JoinedFiles, environment: Mapping[str, str], included: ReadIncluded) -> Imported:
     """Read a configuration. `environment` has the variables that it may use, and `included` reads its ACL files."""
     ledger = Ledger(files.names[0])
-    all_sections = sections(files, environment, ledger)
+    all_sections = sections(files, environment, ledger, needs_haproxy)
     backends = dict.fromkeys(section.name for section in all_sections if section.kind in ("backend", "listen"))
     proxies = _Proxies(ledger, files, all_sections, AccessReader(ledger.file, included, backends))
     frontends = [section for section in all_sections if section.kind in ("frontend", "listen")]

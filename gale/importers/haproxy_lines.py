@@ -1,7 +1,7 @@
 """Splits haproxy.cfg into sections, lines and words, following chapter 2 of HAProxy's manual."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from gale.errors import ConfigError
@@ -16,6 +16,7 @@ _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", **{character: character for charact
 _VARIABLE = re.compile(r"\$(?:\{(\w+)(?:\[\*\])?(?:-([^}]*))?\}|(\w+))")
 _ADDRESS_AT = {"bind": 1, "dispatch": 1, "listen": 2, "frontend": 2, "server": 2, "server-template": 3}
 """This is the position of the address in each line that has one."""
+_LineTest = Callable[[tuple[str, ...]], bool]
 _TEMPLATE = re.compile(r"\{\{|\{%|<%|\{#")
 
 
@@ -51,14 +52,16 @@ class Section:
         return f"{self.kind} {self.name}".strip()
 
 
-def sections(files: JoinedFiles, environment: Mapping[str, str], ledger: Ledger) -> list[Section]:
+def sections(
+    files: JoinedFiles, environment: Mapping[str, str], ledger: Ledger, is_obstacle: _LineTest
+) -> list[Section]:
     """Split the files into sections. A section ends with its file.
 
     `environment` has the variables that HAProxy would see. `setenv` and `presetenv` in a file add to them.
     """
     variables = dict(environment)
     result: list[Section] = []
-    for line in _outside_conditions(_lines(files, variables, ledger), ledger):
+    for line in _outside_conditions(_lines(files, variables, ledger), ledger, is_obstacle):
         keyword = line.words[0]
         if keyword in SECTIONS:
             result.append(Section(keyword, line.words[1] if len(line.words) > 1 else "", line))
@@ -128,14 +131,18 @@ def _with_addresses_expanded(words: tuple[str, ...], variables: Mapping[str, str
     )
 
 
-def _outside_conditions(lines: Iterator[Line], ledger: Ledger) -> Iterator[Line]:
-    """Yield the lines outside `.if` blocks. The importer cannot evaluate those conditions, so it skips the blocks."""
-    depth = 0
+def _outside_conditions(lines: Iterator[Line], ledger: Ledger, is_obstacle: _LineTest) -> Iterator[Line]:
+    """Yield the lines outside `.if` blocks. The importer cannot evaluate those conditions, so it skips the blocks.
+
+    A line that would keep the section around its block from being imported counts as if the condition held.
+    """
+    depth, has_own_section = 0, False
     for line in lines:
         keyword = line.words[0]
         if keyword == ".if":
             depth += 1
-        if depth:
+        has_own_section = bool(depth) and (has_own_section or keyword in SECTIONS)
+        if depth and (has_own_section or not is_obstacle(line.words)):
             advice = "it depends on .if: delete the blocks that do not apply and the directives, and import again"
             ledger.note(line.number, line.text, advice, Effect.LOST)
         elif keyword.startswith("."):

@@ -164,7 +164,7 @@ async def test_members_have_no_totals_while_a_load_balancer_is_too_old_to_report
 @pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium (Debian: chromium)")
 async def test_the_page_samples_only_at_the_press_of_a_button_and_fits_a_phone(tmp_path: Path) -> None:
     first, fits = text("#client-rows th"), "document.documentElement.scrollWidth <= 360"
-    async with shown(tmp_path, False, PAIR, peers=(SECOND,), drops=0) as (box, page, url):
+    async with shown(tmp_path, True, PAIR, peers=(SECOND,), drops=0) as (box, page, url):
         sample = sampling(box)
         box.consensus.connected -= {SECOND}
         await page.open(url, 360, 740, phone=True)

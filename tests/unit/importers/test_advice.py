@@ -66,6 +66,11 @@ def test_deleting_the_lines_that_the_notes_name_takes_the_service() -> None:
     assert planned("haproxy", rest).services
 
 
+def test_a_header_under_a_condition_keeps_only_its_own_section() -> None:
+    assert not planned("haproxy", WEB.format("", ".if defined(A)\n option forwardfor\n.endif", "")).services
+    assert planned("haproxy", WEB.format("", ".if defined(A)\nlisten x\n option forwardfor\n.endif", "")).services
+
+
 @pytest.mark.parametrize("line", HEADERS)
 def test_a_header_that_haproxy_does_not_send_keeps_no_service(line: str) -> None:
     texts = [f"defaults\n mode http\n {line}\n{QUEUE}", f"{QUEUE} {line}\n"]
