@@ -73,8 +73,10 @@ def test_a_cluster_grows_under_traffic_and_outlives_its_first_machine(lab: Lab, 
         second.ctl(f"{join} {token}")
         key = second.tls("lb/machine.key").read_bytes()
         await_voters(first, first)
+        assert "has admitted a load balancer already" in third.ctl(f"{join} {token}", code=1)
+        tokens = {second.ip: token, third.ip: create_token(first)}
         for machine, printed in zip(
-            (second, third), pool.map(lambda new: new.ctl(f"{join} {token}"), (second, third)), strict=True
+            (second, third), pool.map(lambda new: new.ctl(f"{join} {tokens[new.ip]}"), (second, third)), strict=True
         ):
             machine.start(printed)
         assert second.tls("lb/machine.key").read_bytes() == key

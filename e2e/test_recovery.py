@@ -82,6 +82,8 @@ class Operator:
                 pattern = "|".join(map(re.escape, words))
                 printed.append(machine.type(re.sub(pattern, lambda found: words[found[0]], line.strip())))
                 words.update(("TOKEN", token) for token in TOKEN.findall(printed[-1]))
+                if "cluster join" in line and machine is not new[-1]:  # Each machine needs a token of its own.
+                    words["TOKEN"] = create_token(survivor)
         assert printed, title
         self._commands += len(printed)
         return printed
@@ -115,10 +117,10 @@ def test_a_cluster_from_init_is_repaired_without_an_outage(lab: Lab, machines: l
     first, second, third, node = machines
     address = first.floating
     first.type(f"gale-ctl cluster init --address {address}")
-    token = create_token(first)
+    tokens = [create_token(first) for _ in (second, third)]
     await_voters(first, first)
     early = first.save_disk(tmp_path / "early")  # It knows neither the other machines nor the service.
-    for machine in (second, third):
+    for machine, token in zip((second, third), tokens, strict=True):
         machine.start(machine.ctl(f"cluster join {first.ip} --token {token}"))
     node.start(node.ctl(f"node join {first.ip} --token {create_token(first, '--role node')} --name web-9"))
     await_voters(first, first, second, third)

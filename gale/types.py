@@ -151,6 +151,7 @@ class LocalStatus:
     # For each floating address that would not work on this load balancer right now, this says why.
     ineligible: Mapping[str, str] = field(default_factory=dict)
     answered_elsewhere: tuple[str, ...] = ()  # It has no quorum, and hears another machine answer for these addresses.
+    waiting: tuple[str, ...] = ()  # These agents wait for admission, each given as "NAME ADDRESS".
     servers_lost: str = ""  # It has no quorum, and misses the "checks" or "heartbeats" of all healthy nodes.
 
     @property

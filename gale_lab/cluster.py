@@ -4,7 +4,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -14,7 +14,7 @@ from gale.config import load_lb, load_node
 from gale.errors import LabError
 from gale.node.drain import NO_NEW_FLOWS
 from gale_lab import certificates, netns, network, pins, processes, view, wireguard
-from gale_lab.clients.feed import StatusFeed, TrafficFeed
+from gale_lab.clients.feed import StatusFeed, TrafficFeed, python
 from gale_lab.clients.traffic import ANSWER_TIMEOUT_S, TrafficPlan
 from gale_lab.options import LabOptions, lb_toml, node_toml
 from gale_lab.owned_namespaces import check_names_are_free
@@ -189,10 +189,17 @@ class Lab:
                     missing = "no load balancer holds the floating address"
                 if missing is None:
                     return
+                self._admit_agents(view.waiting(watch.latest.values()).intersection(nodes))
                 self.check_running()
                 if time.monotonic() > deadline:
                     raise LabError(f"not every node receives traffic after {within_s:.0f} s: {missing}")
                 time.sleep(POLL_S)
+
+    def _admit_agents(self, names: Iterable[str]) -> None:
+        """Do what an operator does on one arm, where no agent registers by itself. A failure is retried later."""
+        for name in names if self.options.one_arm else ():
+            admit = python("gale.cli.ctl", "node", "admit", name, "--server", f"unix:{self.store.state('lb-0')}.sock")
+            self.run("lb-0", [*admit, "--address", self.topology.instance(name).private or ""])
 
     def down(self) -> bool:
         """Remove the lab with this prefix, even if it is incomplete. Return whether there was anything to remove."""
@@ -408,7 +415,9 @@ class Lab:
             if kind not in running:
                 log = self.store.log(instance.name if kind in ("lb", "agent") else f"{instance.name}-server")
                 started = record.processes.setdefault(instance.name, {})
-                started[kind] = self._spawn(instance, kind, command, log, record.environments.get(instance.name))
+                state = {"STATE_DIRECTORY": str(self.store.state(instance.name))} if kind == "agent" else {}
+                environment = {**state, **record.environments.get(instance.name, {})}
+                started[kind] = self._spawn(instance, kind, command, log, environment)
                 if kind == "lb" and not self._defers_priority:
                     processes.raise_priority(started[kind].pid)
                 self.store.write(record)

@@ -39,6 +39,12 @@ def holder(reports: Iterable[StatusReport]) -> str | None:
     return next((host(lb["address"]) for lb in newest["load_balancers"] if lb.get("addresses")), None)
 
 
+def waiting(reports: Iterable[StatusReport]) -> set[str]:
+    """Return the names of the agents that wait for admission."""
+    lbs = (lb for report in reports if report.status for lb in report.status["load_balancers"])
+    return {entry.split()[0] for lb in lbs for entry in lb.get("waiting", ())}
+
+
 def phases(report: StatusReport) -> dict[str, str]:
     """Return the phase of each node, by name, as one load balancer sees it."""
     return {node["id"]: node["phase"] for node in report.status["nodes"]} if report.status else {}

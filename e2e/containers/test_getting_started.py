@@ -87,7 +87,9 @@ def test_every_block_does_what_the_page_says(machines: dict[str, Machine]) -> No
 def test_two_interfaces_with_direct_return_and_keepalived(machines: dict[str, Machine]) -> None:
     commands = (
         ("lb-0", "gale-ctl cluster init --address 203.0.113.10 --source 192.168.1.110"),
-        ("lb-1 lb-2", "gale-ctl cluster join 192.168.1.2 --token TOKEN"),
+        ("lb-1", "gale-ctl cluster join 192.168.1.2 --token TOKEN"),
+        ("lb-0", "gale-ctl cluster token create"),
+        ("lb-2", "gale-ctl cluster join 192.168.1.2 --token TOKEN"),
         ("lb-0", "gale-ctl cluster token create --role node"),
         ("web-1", "gale-ctl node join 192.168.1.3 --token TOKEN"),
         ("lb-0", "gale-ctl service set web --port 8080 --node web-1:80"),

@@ -37,7 +37,7 @@ class TutorialCluster:
         self.machines = machines
         self.load_balancers = [machines[name] for name in NUMBERS if name not in SERVERS]
         self.agent = machines["web-3"]
-        self.token = ""
+        self.token = self._spent = ""
         self._requests, self._log = requests, log
         self._typed = ""
         self._excused = 0  # So many requests have failed in the outages that the present procedure announces.
@@ -46,6 +46,10 @@ class TutorialCluster:
     def type(self, machine: Machine, text: str, user: str = OPERATOR) -> str:
         """Type commands, with the token that was printed last in place of TOKEN, and return their output."""
         self._typed += text
+        if re.search("cluster join .*--token TOKEN", text):
+            if self.token == self._spent:  # Each load balancer needs a token of its own.
+                self.type(self.load_balancers[0], "sudo gale-ctl cluster token create")
+            self._spent = self.token
         try:
             printed = machine.type(text.replace("--token TOKEN", f"--token {self.token}"), user)
         except RuntimeError as error:

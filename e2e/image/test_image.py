@@ -124,7 +124,8 @@ def test_a_cluster_of_containers_is_replaced_under_traffic(
         ]
         with losing_nothing(lab, floating_address(host)):
             for other in others:
-                printed += other.type(joining).stdout
+                created = host.ctl("cluster token create")
+                printed += other.type(joining.replace(join[1], re.findall(r"--token (\S+)", created)[0])).stdout
             await_ready(host, 3)
         with losing_nothing(lab, floating_address(host)):
             for member in (host, *others):

@@ -194,6 +194,7 @@ def configuration(case: Case, state: str) -> str:
     keys = {"l2": 'mode = "l2"\n', "l3": 'mode = "l3"\n', "cookies": 'syn_cookies = "always"\n'}
     services = "".join(
         f'[[service]]\nname = "{name}"\nport = {PORT}\naddresses = ["{address(case, name)}"]\n{keys.get(name, "")}'
+        f'more_nodes = ["node"]\n'  # On one arm, only agents that the file names may register.
         for name in case.services
     )
     if "floating" in case.services:

@@ -33,6 +33,7 @@ NODE = {
     "unban": LazyCommand("node:unban", "Lift a node's ban."),
     "weight": LazyCommand("node:weight", "Set a node's weight, its relative share of new flows."),
     "remove": LazyCommand("member:node_remove", "Remove a node that is gone for good."),
+    "admit": LazyCommand("node:admit", "Let a waiting, replaced or removed agent use a node's name."),
     "join": LazyCommand("node_join:node_join", "Add this machine to a cluster as a node that runs gale-node."),
     "invite": LazyCommand("wireguard:invite", "Invite a machine to join gale's WireGuard network as a node."),
     "expel": LazyCommand("wireguard:expel", "Remove a node from gale's WireGuard network."),
@@ -56,7 +57,7 @@ COMMANDS = {
     "service": LazyCommand("show:service", "Show, add, change and remove services."),
     "status": CLUSTER["status"],
     "support-bundle": LazyCommand("support_bundle:support_bundle", "Collect diagnostics in a file, for a bug report."),
-    "tls": LazyCommand("tls:tls", "Create and inspect certificates."),
+    "tls": LazyCommand("tls:tls", "Create, inspect and revoke certificates."),
     "top": LazyCommand("top:top", "Show a live view of the cluster and its traffic."),
     "wireguard": LazyCommand("wireguard:wireguard", "Show the tunnels of gale's WireGuard network, and create keys."),
 }

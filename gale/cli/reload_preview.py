@@ -32,13 +32,17 @@ def preview_request(file: Path) -> Iterator[pb.PreviewReloadRequest]:
     return (pb.PreviewReloadRequest(text=text[start : start + PIECE]) for start in range(0, len(text), PIECE))
 
 
+def local_server(config: LbConfig) -> Server:
+    if config.api_socket is None:
+        return Server(f"127.0.0.1:{config.api_port}", own_credentials(config, None))
+    return Server(f"unix:{config.api_socket}")
+
+
 def preview_here(file: Path, config: LbConfig) -> Preview | None:
     """Ask the gale-lb that runs on the file's public interface. Returns None if none runs there."""
     if not is_interface_locked(config.public_interface):
         return None
-    server = Server(f"unix:{config.api_socket}")
-    if config.api_socket is None:
-        server = Server(f"127.0.0.1:{config.api_port}", own_credentials(config, None))
+    server = local_server(config)
 
     async def ask() -> Preview:
         async with operator_link(server) as link:

@@ -73,6 +73,8 @@ def _records(state: s.ClusterState, before_last: Entry, last: Entry) -> Iterator
         yield pb.SnapshotRecord(bans=codec.encode_shard(number, shard))
     for piece in state.restoring:
         yield pb.SnapshotRecord(restore_part=piece, nodes=pb.Nodes())
+    for records in _batches(state.admissions.values()):
+        yield pb.SnapshotRecord(admissions=[to_message(record, pb.Admission) for record in records], nodes=pb.Nodes())
     for transitions in _batches(state.transitions):
         packed = pb.Transitions(transitions=[to_message(transition, pb.Transition) for transition in transitions])
         yield pb.SnapshotRecord(transitions=packed)

@@ -4,11 +4,11 @@ Since 0.6, a refusal carries its `ErrorKind` beside its text. Versions 0.2 to 0.
 below in what they receive. So these words must stay in the messages, and no other module may search for them.
 """
 
+from gale.core.admin.admissions import REVOKED as REVOKED
 from gale.core.status.problems import LOADING
 from gale.errors import ErrorKind
 
 TRY_AGAIN = "try again"
-REVOKED = "its certificate is revoked"
 STILL_CONNECTED = "leaves after its last connection; repeat this command then"
 
 

@@ -6,6 +6,7 @@ without a restart.
 Many modules need this one, so whatever needs the large cryptography library is in certificate_files.py.
 """
 
+import asyncio
 import math
 import ssl
 import threading
@@ -56,8 +57,10 @@ class Credentials:
         self.peers_without_tls: set[str] = set()
         self._also_trusted = b""
         self._unlisted: Collection[str] = ()
-        # This returns the identifiers of the keys that are no longer accepted.
-        self.revoked: Callable[[], Collection[str]] = frozenset
+        # This returns why a certificate does not count from an address. The cluster's records decide that.
+        self.judge: Callable[[Identity, str], str] = lambda who, address: ""
+        # These calls are running, for these callers at these addresses. Letting a timeout expire ends its call.
+        self.open_calls: dict[asyncio.Timeout, tuple[Identity, str]] = {}
         self._paths = (ca, cert, key)
         self._reload_interval_s = reload_interval_s
         self._lock = threading.Lock()
@@ -76,11 +79,11 @@ class Credentials:
     def valid_until(self) -> datetime:
         return self._current().valid_until
 
-    def why_revoked(self, who: Identity | None) -> str:
+    def why_revoked(self, who: Identity | None, address: str = "") -> str:
         """Return why a peer with a valid certificate must be refused all the same, or an empty string."""
-        if who and (who.key in self.revoked() or (who.role is Role.LOAD_BALANCER and who.name in self._unlisted)):
+        if who and who.role is Role.LOAD_BALANCER and who.name in self._unlisted:
             return f"{who} was removed from the cluster, and {REVOKED}"
-        return ""
+        return self.judge(who, address) if who else ""
 
     def trust(self, certificates: bytes, unlisted: Collection[str]) -> None:
         """Accept these certificates too from now on. Load balancers at `unlisted` addresses count as removed."""

@@ -10,6 +10,7 @@ import socket
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from datetime import datetime
+from functools import cache
 
 import structlog
 
@@ -18,6 +19,7 @@ from gale.config import NodeConfig
 from gale.config.reload import reload_node, reread
 from gale.core.text.host_port import split_host_port
 from gale.errors import HostError
+from gale.net.agent_keys import load_secret
 from gale.net.identities import Role
 from gale.net.prober import Prober
 from gale.net.renewal import NOT_RENEWED, keep_renewed
@@ -57,6 +59,7 @@ class NodeAgent:
         self._cleanup = ExitStack()
         self._load_balancers = LoadBalancerList(config.load_balancers, state_directory())
         self._weight: int | None = None
+        self._secret = cache(lambda: load_secret(state_directory()))
         self._sockets = SocketReporter(self._leaving)
         self._conditions = ConditionTracker()
 
@@ -159,6 +162,7 @@ class NodeAgent:
                     self._wireguard,
                     self._load_balancers,
                     self._sockets,
+                    self._secret,
                 )
                 session.weight = self._weight
                 self._sessions.append(session)

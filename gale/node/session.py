@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 
@@ -15,6 +15,7 @@ from gale.core.cluster.membership import MEMBERS_MAX
 from gale.core.state.cluster_state import Phase
 from gale.core.status.node_counters import CheckCounters
 from gale.errors import ErrorKind, NoAnswerError, RemoteError, UnknownCallError
+from gale.net.agent_keys import make_proof
 from gale.net.prober import Prober
 from gale.net.tls import Credentials
 from gale.node.drain import POLL_S, first_of
@@ -60,7 +61,9 @@ class LoadBalancerSession:
         keys: NodeWireGuard | None = None,
         load_balancers: LoadBalancerList | None = None,
         sockets: SocketReporter | None = None,
+        secret: Callable[[], bytes] = bytes,
     ) -> None:
+        self._secret = secret
         self._sockets = sockets
         self._load_balancers = load_balancers
         self._keys = keys
@@ -165,6 +168,8 @@ class LoadBalancerSession:
             async with node_link(self._server) as link, AsyncExitStack() as cleanup:
                 config = await link.get_config(gale.__version__, CONNECT_S)
                 self._has_answered, self._revision = True, config.revision
+                if not self._server.credentials and (secret := self._secret()):
+                    link.proof = await make_proof(secret, self._config.name, self._server.source, self.server)
                 if self._sockets and config.wants_sockets:  # A load balancer that starts waits for this stream.
                     await cleanup.enter_async_context(self._sockets.reporting(link, self._config.name))
                 self.has_list = bool(config.load_balancers)

@@ -19,7 +19,8 @@ from gale.errors import ErrorKind
 from gale.linux.netlink.socket_owner import Endpoint
 from gale.net.identities import Identity, Role
 from gale.net.rate_limit import Limits, Sources
-from gale.net.tls import identity
+from gale.net.released_texts import kind_of_refusal
+from gale.net.tls import Credentials, identity
 from gale.rpc.client import KIND
 from gale.rpc.handshake_failures import HandshakeFailures
 from gale.rpc.local_users import REMOTE, LocalUsers
@@ -138,9 +139,9 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         handshakes: HandshakeFailures | None,
         refusals: Refusals,
         plain: WithoutCertificate | None = None,
-        why_revoked: Callable[[Identity | None], str] | None = None,
+        credentials: Credentials | None = None,
     ) -> None:
-        self._why_revoked = why_revoked
+        self._credentials = credentials
         self._plain = plain
         self._sources = Sources(limits)
         self._handshakes = handshakes
@@ -167,9 +168,19 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
         async def admitted(request: Any, context: grpc.aio.ServicerContext) -> Any:
             source = await self._admit(method, context)
+            tls, who, call = self._credentials, caller(context), asyncio.timeout(None)
             try:
-                return await behaviour(request, context)
+                async with call:
+                    if tls and who:
+                        tls.open_calls[call] = who, source
+                    return await behaviour(request, context)
+            except TimeoutError:
+                if call.expired():
+                    await self._require_admitted(context, source)
+                raise
             finally:
+                if tls:
+                    tls.open_calls.pop(call, None)
                 self._sources.leave(source)
 
         return HANDLER_FACTORIES[kind](admitted, handler.request_deserializer, handler.response_serializer)
@@ -185,8 +196,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             if reason := _forbidden(method, context):
                 await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason)
             who = caller(context)
-            if self._why_revoked and (reason := self._why_revoked(who)):
-                await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason, ErrorKind.REVOKED)
+            await self._require_admitted(context, source)
             called_by_node.set(who is not None and who.role is Role.NODE)
         elif self._plain:
             why_untrusted = await self._plain.why_untrusted(context.peer())
@@ -204,6 +214,10 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             self._sources.leave(source)
             raise
         return source
+
+    async def _require_admitted(self, context: grpc.aio.ServicerContext, source: str) -> None:
+        if self._credentials and (reason := self._credentials.why_revoked(caller(context), source)):
+            await self._refuse(context, grpc.StatusCode.PERMISSION_DENIED, source, reason, kind_of_refusal("", reason))
 
     async def _refuse(
         self,

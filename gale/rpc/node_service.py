@@ -14,15 +14,16 @@ import grpc
 
 import gale
 from gale.config.reading import SERVICES_MAX
-from gale.contracts import NodeGate
+from gale.contracts import AgentGate, NodeGate
+from gale.core.admin.admissions import Caller
 from gale.core.config.keys import node_address6
 from gale.core.flows.sockets import SocketQuery, SocketReport
 from gale.core.state.cluster_state import ClusterState, NodeInfo
 from gale.core.text.host_port import host_of
 from gale.core.text.names import is_name
-from gale.net.identities import Identity
 from gale.net.rate_limit import CHECKS_BURST, CHECKS_PER_S, REPORT_PARTS_PER_S, RateLimiter
 from gale.rpc.auth import caller, peer_address
+from gale.rpc.client import PROOF
 from gale.rpc.socket_messages import query_message, report_of
 from gale.rpc.v1 import node_pb2 as pb
 from gale.rpc.v1 import node_pb2_grpc as services
@@ -92,7 +93,9 @@ class NodeApi(services.NodeServiceServicer):
         key: str = "",
         tunnels: TunnelPrefixes | None = None,
         sockets: SocketGate | None = None,
+        agents: AgentGate | None = None,
     ) -> None:
+        self._agents = agents
         self._tunnels = tunnels
         self._key = key
         self._sockets = sockets
@@ -161,37 +164,64 @@ class NodeApi(services.NodeServiceServicer):
         )
 
     async def Checks(self, _: AsyncIterator[pb.Check], context: grpc.aio.ServicerContext) -> None:
+        if (first := await context.read()) is grpc.aio.EOF:
+            return
+        agent = self._identify(first.node, context)
+        try:
+            await self._take_checks(first, agent, context)
+        finally:
+            if self._agents:
+                self._agents.disconnected(agent)
+
+    def _identify(self, name: str, context: grpc.aio.ServicerContext) -> Caller:
+        """Return the agent whose stream begins with this name, with the key of its certificate or of its proof."""
+        who, source = caller(context), peer_address(context.peer())
+        if who or not self._agents:
+            return Caller("node", who.name if who else name, who.key if who else "", source)
+        key = ""
+        if isinstance(proof := dict(context.invocation_metadata() or ()).get(PROOF), bytes) and proof:
+            from gale.net.agent_keys import proved_key  # A load balancer without agents saves this import's memory.
+
+            key = proved_key(proof, name, source)
+        return Caller("node", name, key, source, self._agents.channel(source))
+
+    async def _take_checks(self, check: pb.Check, agent: Caller, context: grpc.aio.ServicerContext) -> None:
         """Read a node's checks and reply to them, until the stream ends or the settings change.
 
         A check marked `quiet` gets a reply only if the node's status has changed. This is not written as a generator,
         because that would cost another kilobyte of memory for each node.
         """
-        address = peer_address(context.peer())
-        who = caller(context)
+        address = agent.address
         pace = RateLimiter(CHECKS_PER_S, CHECKS_BURST)
         revision_at_start = self._revision()
         previous = pb.Check()
         info = None
         last_status = None
         now_s = asyncio.get_running_loop().time
-        while (check := await context.read()) is not grpc.aio.EOF:
+        while check is not grpc.aio.EOF:
             if delay_s := pace.delay_s(now_s()):
                 await asyncio.sleep(delay_s)
             quiet = check.quiet
             check.quiet = False
             if info is None or check != previous:  # Most checks repeat the previous one, and need no validation.
                 previous = check
-                info = await _validated_info(check, address, who, context)
+                info = await _validated_info(check, agent, context)
+                refusal = self._agents.refusal(agent) if self._agents else ""
                 if check.condition == pb.CONDITION_GOODBYE:
-                    await context.write(_reply(await self._gate.goodbye(info)))
+                    status = NodeStatus("unknown", refusal) if refusal else await self._gate.goodbye(info)
+                    await context.write(_reply(status))
                     return
-                if self._tunnels:
+                if self._tunnels and not refusal:
                     self._tunnels.note_check(address, check.tunnel_sources)
                 is_serving, reason = check.condition == pb.CONDITION_SERVING, one_line(check.reason)
                 # The node's own revision also reveals a change between its GetConfig and the start of this stream.
                 revision = check.revision or revision_at_start
-            status = self._gate.check(info, is_serving, reason)
-            if self._keys:
+            verdict = self._agents.report(agent) if self._agents else ""
+            if verdict == "":
+                status = self._gate.check(info, is_serving, reason)
+            else:
+                status, previous = NodeStatus("unknown", verdict or "", flows=0 if info.leaving else None), pb.Check()
+            if self._keys and verdict == "":
                 accepted, renew = self._keys.offer(info.id, info.address, check.next_key[:KEY_MAX])
                 status = replace(status, accepted_key=accepted, renew_key=renew)
             if not quiet or (status is not last_status and status != last_status):
@@ -199,12 +229,15 @@ class NodeApi(services.NodeServiceServicer):
             last_status = status
             if revision != self._revision():
                 return  # The node reconnects, and fetches its settings again.
+            check = await context.read()
 
     async def Sockets(self, _: AsyncIterator[pb.SocketReport], context: grpc.aio.ServicerContext) -> None:
         """Send a node its queries, and pass its reports on."""
         if (gate := self._sockets) is None or (first := await context.read()) is grpc.aio.EOF:
             return
-        await _require_own_name(first.node, caller(context), context)
+        agent = self._identify(first.node, context)
+        await _require_own_name(first.node, agent, context)
+        await self._require_admitted(agent, context)
         # Otherwise, gRPC would send the headers twice if the stream ended during the first query.
         await context.send_initial_metadata(())
         sender = first.node[:64], peer_address(context.peer())
@@ -221,6 +254,7 @@ class NodeApi(services.NodeServiceServicer):
             asking = asyncio.create_task(ask(changed))
             try:
                 while (message := await context.read()) is not grpc.aio.EOF:
+                    await self._require_admitted(agent, context)
                     async with self._taking:  # However many nodes report, a turn of the event loop takes one part.
                         gate.take(sender, report_of(message))
                         await asyncio.sleep(0)
@@ -230,20 +264,23 @@ class NodeApi(services.NodeServiceServicer):
             finally:
                 asking.cancel()
 
-
-async def _require_own_name(name: str, who: Identity | None, context: grpc.aio.ServicerContext) -> None:
-    """Abort the stream if it names another node than its certificate."""
-    if who and who.name != name:
-        await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"node name {name[:64]!r}: the certificate is for {who}")
+    async def _require_admitted(self, agent: Caller, context: grpc.aio.ServicerContext) -> None:
+        if self._agents and (refusal := self._agents.refusal(agent)):
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, refusal)
 
 
-async def _validated_info(
-    check: pb.Check, address: str, who: Identity | None, context: grpc.aio.ServicerContext
-) -> NodeInfo:
+async def _require_own_name(name: str, agent: Caller, context: grpc.aio.ServicerContext) -> None:
+    """Abort the stream if it names another node than its certificate, or than its first message."""
+    if agent.name != name:
+        reason = f"the {'certificate' if caller(context) else 'stream'} is for node {agent.name[:64]}"
+        await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"node name {name[:64]!r}: {reason}")
+
+
+async def _validated_info(check: pb.Check, agent: Caller, context: grpc.aio.ServicerContext) -> NodeInfo:
     """Return the node's description of itself. Abort the stream if it is invalid, or if it names another node."""
-    await _require_own_name(check.node, who, context)
+    await _require_own_name(check.node, agent, context)
     try:
-        return node_info(check, address)
+        return node_info(check, agent.address)
     except ValueError as error:
         await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         raise  # not reached: abort raises

@@ -76,7 +76,7 @@ def _server(
         ("grpc.server.max_pending_requests_hard_limit", limits.open_total),
     )
     handshakes = HandshakeFailures(refusals) if credentials else None
-    interceptor = AuthInterceptor(limits, handshakes, refusals, plain, credentials.why_revoked if credentials else None)
+    interceptor = AuthInterceptor(limits, handshakes, refusals, plain, credentials)
     server = grpc.aio.server(options=(*OPTIONS, *bounds), interceptors=(interceptor,))
     return server, lambda: _secure(credentials, handshakes) if credentials and handshakes else None
 

@@ -87,7 +87,7 @@ class Site:
         }
 
     async def answer(self, request: Request) -> Response:
-        if self._credentials and (reason := self._credentials.why_revoked(request.who)):
+        if self._credentials and (reason := self._credentials.why_revoked(request.who, request.source)):
             return Response(f"{reason}\n", 403)
         if request.path == COMMAND_PATH:
             if request.method != "POST":

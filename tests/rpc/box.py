@@ -165,6 +165,7 @@ async def node(
     prober: Prober | None = None,
     leaving: asyncio.Event | None = None,
     tls: NodeTls | None = None,
+    secret: bytes = b"",
     **connection: Any,
 ) -> AsyncIterator[LoadBalancerSession]:
     """Run the session of a node called "web" with one load balancer, and stop it at the end of the block.
@@ -175,7 +176,13 @@ async def node(
     config = NodeConfig("web", (server,), weight=2, tls=tls)
     preparation = PreparationLoop(Preparer(UndoFile(), 1, "2001:db8::11"))
     session = LoadBalancerSession(
-        config, Server(server, **connection), prober or Prober(None, 1, 1), preparation, leaving, stop
+        config,
+        Server(server, **connection),
+        prober or Prober(None, 1, 1),
+        preparation,
+        leaving,
+        stop,
+        secret=lambda: secret,
     )
     task = asyncio.create_task(session.run())
     try:

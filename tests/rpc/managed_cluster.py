@@ -62,6 +62,8 @@ class RecordedRefusals(Refusals):
 class Member:
     """A Member is one load balancer with a new key and an empty disk. Only its BPF maps are in memory."""
 
+    has_authority = False
+
     def __init__(self, directory: Path, ip: str, ports: tuple[int, int]) -> None:
         self.ip, self.address, self.api = ip, f"{ip}:{ports[0]}", f"{ip}:{ports[1]}"
         self.directory = directory
@@ -81,7 +83,6 @@ class Member:
         founds = may_found(self.directory)
         self.consensus = RaftConsensus(hello, Disk(self.directory), LogCodec(), streams, clock, refusals, founds)
         self._running.push_async_callback(self.consensus.stop)
-        tls.revoked = lambda: self.consensus.state.revoked
         me = Announce(0, self.address, self.api, gale.__version__, SHARED, False, False, self.contacts)
         self.controller = controller = ControlLoop(me, self.consensus, MemoryDataplane(), clock)
         controller.features.append(
@@ -94,11 +95,17 @@ class Member:
             )
         )
         self.operator = controller.operations()
+        admissions = controller.admissions()
+        admissions.guard(tls, self.has_authority, ())
+        self.consensus.judge_peers(admissions.why_not_peer)
+        controller.features.append(admissions)
         server = await listen([self.api], API_LIMITS, tls)
         add_ManagementServiceServicer_to_server(
             ManagementApi(self.operator, self.contacts, self._api_port, tls), server
         )
-        nodes = NodeApi(self.address, controller.heartbeats, state=lambda: controller.state, key=tls.who.key)
+        nodes = NodeApi(
+            self.address, controller.heartbeats, state=lambda: controller.state, key=tls.who.key, agents=admissions
+        )
         add_NodeServiceServicer_to_server(nodes, server)
         await server.start()
         self._running.push_async_callback(server.stop, None)

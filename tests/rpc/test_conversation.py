@@ -192,6 +192,7 @@ async def test_the_status_has_the_documented_fields_and_needs_no_quorum() -> Non
         "hook_reason": "",
         "problems": {},
         "warnings": [],
+        "waiting": [],
         "drained": False,
         "alive": True,
         "in_contact": True,

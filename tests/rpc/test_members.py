@@ -254,7 +254,7 @@ async def test_only_a_node_that_is_gone_is_removed(box):
     )
     assert f"node drain {B} --wait first" in await ctl(box, f"node remove {B}", code=1)
     await ctl(box, "node ban agent")
-    assert "unban agent first" in await ctl(box, "node remove agent", code=1)
+    assert "node agent: forgotten" in await ctl(box, "node remove agent --dry-run")
     await ctl(box, "node unban agent")
     await box.consensus.propose(Admit(0, "agent", "A" * 43 + "=", agent.address))
     assert "expel agent first" in await ctl(box, "node remove agent", code=1)

@@ -122,7 +122,7 @@ async def test_the_page_shows_clients_only_to_visitors_whom_the_api_would_tell(
     request = replace(FROM_THE_PAGE, who=role and Identity(role, "somebody"), source=source)
     async with load_balancer() as box:
         sample = sampling(box)
-        credentials = Mock(why_revoked=lambda _: "") if has_tls else None
+        credentials = Mock(why_revoked=lambda *_: "") if has_tls else None
         site = Site(box.operator, {}, credentials)
         page = json.loads(b"".join((await site.answer(replace(request, path="/page.json"))).pieces))
         assert (await site.answer(replace(request, headers={}))).code == 403

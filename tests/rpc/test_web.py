@@ -4,6 +4,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from pathlib import Path
@@ -261,7 +262,8 @@ async def test_a_revoked_certificate_is_refused(tmp_path: Path) -> None:
     request = "GET /healthz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
     async with load_balancer() as box, shown(box, own) as site:
         assert (await site.ask(request, OTHER, removed.client_context()))[0] == 200
-        own.revoked = lambda: {removed.who.key}
+        box.consensus.state = replace(box.consensus.state, revoked=frozenset({removed.who.key}))
+        box.controller.admissions().guard(own, False, ())
         code, _, body = await site.ask(request, OTHER, removed.client_context())
     assert (code, "its certificate is revoked" in body) == (403, True)
 

@@ -15,6 +15,7 @@ from gale.lb.changes.configuration import Configurator
 from gale.lb.checks.heartbeats import HeartbeatReceiver
 from gale.lb.checks.node_checks import NodeChecks
 from gale.lb.checks.prober import Probe
+from gale.lb.cluster.admissions import Admissions
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.local_addresses import LocalAddresses
 from gale.lb.floating.reach_exchange import ReachExchange
@@ -75,6 +76,9 @@ class ControlLoop(Controller):
     def floating_addresses(self, **options: Any) -> FloatingAddresses:
         parts = self.local, self.scheduler, self.dataplane, self.health, self.reconciler, self.conditions
         return FloatingAddresses(*parts, self.addresses, **options)
+
+    def admissions(self) -> Admissions:
+        return Admissions(self.local, str, lambda: False)
 
     def statistics(self) -> Statistics:
         return Statistics(self.clock, self.dataplane, self.health, self.programmed, self.local_status)

@@ -15,7 +15,7 @@ from gale.core.config.config_change import FILE, OPERATOR, Change, change_of
 from gale.core.config.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
 from gale.core.health.verdict_reports import verdict_report
 from gale.core.private_state import apply_alone, private_copy
-from gale.core.state.cluster_state import BLOCKED, DOWN, DRAIN, UP, Answer, ClusterState, NodeInfo
+from gale.core.state.cluster_state import BLOCKED, DOWN, DRAIN, UP, Admission, Answer, ClusterState, NodeInfo
 from gale.core.state.commands import (
     AddJoinToken,
     Admit,
@@ -52,6 +52,7 @@ from gale.core.state.commands import (
     Resolve,
     RevokeJoinToken,
     RotateKey,
+    SetAdmissions,
     SetAlive,
     SetClock,
     SetWeight,
@@ -193,6 +194,7 @@ keys = st.sampled_from(["A" * 43 + "=", "B" * 43 + "=", "no key"])
 clients = st.sampled_from([("192.0.2.7",), ("192.0.2.7", "2001:db8::/32"), ("nobody",)])
 token_ids = st.sampled_from(["0000000a", "0000000b"])
 given_by = st.sampled_from([AuditInfo(), AuditInfo("operator anna", "new disks")])
+admissions = st.builds(Admission, nodes.map("node {}".format), st.integers(1, 2), st.tuples(keys), closed=st.booleans())
 orders: st.SearchStrategy[Command] = st.one_of(
     st.builds(Drain, times, nodes, st.booleans(), given_by),
     st.builds(Ban, times, nodes, st.sampled_from([0, 0, 5_000]), given_by),
@@ -209,6 +211,7 @@ orders: st.SearchStrategy[Command] = st.one_of(
     st.builds(AddJoinToken, times, token_ids, st.sampled_from(["lb", "node"]), st.just(bytes(32)), times, given_by),
     st.builds(RevokeJoinToken, times, token_ids, given_by),
     st.builds(RemoveNode, times, nodes, given_by),
+    st.builds(SetAdmissions, times, st.tuples(admissions), given_by),
 )
 commands: st.SearchStrategy[Command] = st.one_of(
     reports,

@@ -60,6 +60,7 @@ def create_cluster(first: Machine, *others: Machine) -> None:
     for machine in others:
         join(machine, first, printed)
         machine.run(f"{kubeadm_join} {_PREFLIGHT}")
+        printed = first.run("gale-pod gale-ctl cluster token create")
 
 
 def join(machine: Machine, first: Machine, printed: str) -> None:

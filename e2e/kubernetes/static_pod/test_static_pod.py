@@ -215,6 +215,7 @@ def take_over(master: Machine, *others: Machine) -> None:
     printed = master.run(documented("the machine with the address"))
     for machine in others:
         recipe.join(machine, master, printed)
+        printed = master.run("gale-pod gale-ctl cluster token create")
     await_healthy(master, "keepalived may still be running", services=0)
     master.run(documented("a machine that adds the service"))
     await_healthy(master, "keepalived may still be running|so another program on this machine gets its clients")

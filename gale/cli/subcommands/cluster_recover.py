@@ -63,7 +63,7 @@ async def recover(session: Session, temporary: bool, dry_run: bool, yes: bool, w
         for address in answer["awaited"]:
             yield f"load balancer {address}: becomes a member again by itself when it returns"
         if answer["given_up"] and answer["managed"]:
-            yield "the lost machines' disks still have the authority's key, so erase them before you give them away"
+            yield "the lost machines' disks still have the authority's key, so only recorded certificates are valid now"
             yield f"to add load balancers, run {installation().while_running('gale-ctl cluster token create')}"
         elif answer["given_up"]:
             yield "to replace the lost load balancers, start gale-lb on machines with the same addresses and lb.toml"

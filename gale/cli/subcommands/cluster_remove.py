@@ -1,6 +1,7 @@
 """Implements `gale-ctl cluster remove`."""
 
 from collections.abc import Iterable
+from contextlib import suppress
 
 import click
 
@@ -8,6 +9,9 @@ from gale.cli.command import Session, complete_load_balancer
 from gale.cli.confirm import previewed
 from gale.cli.output import CommandResult
 from gale.cli.subcommands.node import why_option
+from gale.cli.subcommands.tls import people
+from gale.core.versions import ADMISSIONS_SINCE, parse_version
+from gale.errors import RemoteError
 from gale.rpc.to_dict import to_dict
 from gale.rpc.v1 import api_pb2 as pb
 
@@ -38,6 +42,7 @@ async def remove(session: Session, load_balancer: str, why: str) -> CommandResul
     wording = await session.wording()  # The cluster forgets the name of a load balancer that is removed.
     request = pb.RemoveLoadBalancerRequest(load_balancer=load_balancer, why=why)
     answer = to_dict(await session.ask("RemoveLoadBalancer", request))
+    advice = await _certificate_advice(session)
 
     def lines() -> Iterable[str]:
         if answer["removed"]:
@@ -47,10 +52,20 @@ async def remove(session: Session, load_balancer: str, why: str) -> CommandResul
                 f"load balancer {answer['load_balancer']}: no longer votes, but is not removed until another one has"
                 " taken over from it: see gale-ctl address list"
             )
-        yield (
-            "its disk still has the authority's key, which can issue new certificates: once it is removed, run gale-ctl"
-            " cluster reset there and delete /var/lib/gale-old, or erase the disk"
-        )
+        yield advice
         yield f"these load balancers vote: {', '.join(answer['voters'])}"
 
     return CommandResult(answer, lambda: map(wording, lines()), failed=not answer["removed"])
+
+
+async def _certificate_advice(session: Session) -> str:
+    """Say which certificates of people remain valid after a removal."""
+    with suppress(RemoteError):
+        versions = [lb["version"] for lb in (await session.cluster_status())["load_balancers"] if lb["version"]]
+        if min(map(parse_version, versions), default=()) >= ADMISSIONS_SINCE:
+            valid = [f"{person['role']} {person['name']}" for person in await people(session) if person["keys"]]
+            return (
+                f"only recorded certificates are valid now, which for people are: {', '.join(valid) or 'none'};"
+                " gale-ctl tls revoke and gale-ctl tls admit change that"
+            )
+    return "its copy of the authority's key can issue valid certificates until all load balancers run gale 0.10"

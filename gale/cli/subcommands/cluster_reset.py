@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -21,8 +22,10 @@ from gale.dataplane.host.interface_lock import is_gale_lb_running
 from gale.dataplane.host.records import attached_interfaces
 from gale.errors import ConfigError, GaleError, HostError, RemoteError
 from gale.installed.installation import installation
+from gale.lb.cluster.removal import is_recorded
 from gale.lb.floating.interface_addresses import ON_INTERFACE
 from gale.lb.machine import programs
+from gale.net.certificate_files import key_id, read_certificates
 from gale.node import agent
 from gale.node.load_balancers import state_directory
 from gale.runtime.log import configure_for_cli
@@ -37,8 +40,8 @@ def reset(dry_run: bool, yes: bool, debug: bool) -> None:
     """Take gale off this machine, so that `cluster init`, `cluster join` or `node join` can start over.
 
     This stops gale-lb and gale-node, and removes their BPF programs, so this machine forwards nothing afterwards. It
-    moves their configuration, certificates and state into a new directory in /var/lib/gale-old. Without systemd, stop
-    the daemons first.
+    moves their configuration, certificates and state into a new directory in /var/lib/gale-old. On a load balancer that
+    knows that it was removed, it deletes the authority's key instead. Without systemd, stop the daemons first.
 
     It changes only this machine. If other load balancers go on, first run `gale-ctl cluster remove` on one of them.
 
@@ -71,6 +74,8 @@ def reset(dry_run: bool, yes: bool, debug: bool) -> None:
         _detach()
     if "node" in roles and not agent.undo():
         raise HostError("some changes of gale-node could not be undone: see the lines above")
+    if _was_removed():  # The other load balancers have the key too.
+        LB.ca_key.unlink(missing_ok=True)
     archive = move_away([*_paths(LB), *_paths(NODE)])
     click.echo(f"gale no longer runs on this machine, and the files of {daemons} are in {archive}")
     click.echo("They include private keys, so delete them once you are sure that you do not need them.")
@@ -78,6 +83,13 @@ def reset(dry_run: bool, yes: bool, debug: bool) -> None:
         click.echo(f"{key}: is the key of a certificate authority, and gives control of every cluster that trusts it")
     for line in later_advice:
         click.echo(line)
+
+
+def _was_removed() -> bool:
+    """Return whether this load balancer has learned that it was removed from its cluster."""
+    with suppress(GaleError):
+        return is_recorded(STATE_DIRECTORY, key_id(read_certificates(LB.cert)[0].public_key()))
+    return False
 
 
 def _removal_advice() -> tuple[list[str], list[str]]:

@@ -184,15 +184,15 @@ async def node_remove(session: Session, name: str, confirmation: Confirmation, w
     """Remove a node that is gone for good.
 
     NODE is a name or an address. If the node ran gale-node and has failed or left, gale forgets it, including its drain
-    and weight. It joins again if its gale-node ever reconnects.
+    and weight. No agent can use its name or its certificate until you run `node admit`.
 
     If the configuration names the node and it has failed or is drained, it is also removed from the configuration and
     from all services. A drained node keeps its open connections. The command then ends with exit code 1; repeat it
     after they have ended.
 
-    The command is refused for a node that still works (stop its gale-node or drain it first), that is banned (unban
-    it), that has a WireGuard key (expel it), or that several owners name (run `member remove` for the other owners'
-    services).
+    The command is refused for a node that still works (stop or ban its gale-node, or drain it first), that is banned
+    and has no agent (unban it), that has a WireGuard key (expel it), or that several owners name (run `member remove`
+    for the other owners' services).
 
     \b
     Example:

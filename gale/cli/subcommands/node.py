@@ -13,7 +13,15 @@ from typing import Any
 
 import click
 
-from gale.cli.command import ClickFunction, Command, Part, Session, complete_load_balancer, error_lines, node_argument
+from gale.cli.command import (
+    ClickFunction,
+    Command,
+    Part,
+    Session,
+    complete_load_balancer,
+    error_lines,
+    node_argument,
+)
 from gale.cli.confirm import previewed
 from gale.cli.output import CommandResult, with_options
 from gale.cli.progress import progress
@@ -248,6 +256,26 @@ async def weight(session: Session, name: str, weight: int, why: str) -> CommandR
       gale-ctl node weight web-1 own
     """
     return node_result(await session.ask("SetWeight", pb.SetWeightRequest(node=name, weight=weight, why=why)))
+
+
+@click.command()
+@click.argument("name", metavar="NODE")
+@click.option("--address", default="", metavar="IP", help="Address of the agent. By default, that of the waiting one.")
+@why_option
+@previewed()
+async def admit(session: Session, name: str, address: str, why: str) -> CommandResult:
+    """Let a waiting, replaced or removed agent use a node's name.
+
+    `gale-ctl status` shows the agents that wait. The machine that has had the name so far loses it at once. If no agent
+    of this name waits and you give no address, the first one to report gets the name, from anywhere.
+
+    \b
+    Example:
+      gale-ctl node admit web-3
+    """
+    address = (await session.ask("AdmitNode", pb.AdmitNodeRequest(node=name, address=address, why=why))).address
+    who = f"the agent at {address}" if address else "the next agent with this name"
+    return CommandResult({"id": name, "address": address or None}, lambda: [f"node {name}: {who} is admitted"])
 
 
 @click.command()

@@ -1,23 +1,34 @@
-"""Implements `gale-ctl tls`, which creates and inspects certificates without contacting a load balancer."""
+"""Implements `gale-ctl tls`, which creates and inspects certificates, and records and revokes them in a cluster."""
 
+import asyncio
 import os
 from collections.abc import Collection
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
 
 import click
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
+from rich.table import Table
 
+from gale.cli.command import Session, query
+from gale.cli.confirm import previewed
 from gale.cli.errors import debug_option, one_line_errors
 from gale.cli.output import CommandResult, offline
 from gale.cli.setup.files import LB
 from gale.cli.setup.permissions import Use, write_file
-from gale.errors import ConfigError, HostError
+from gale.cli.setup.steps import ask_local
+from gale.cli.subcommands.node import why_option
+from gale.config import load_lb
+from gale.errors import ConfigError, GaleError, HostError, RemoteError
 from gale.net.certificate_files import CERTIFICATE_ERRORS, pair, read_certificates, read_pem
 from gale.net.certificates import CA_DAYS, DAYS, Pair, issue, make_ca, write
 from gale.net.identities import Identity, Role
 from gale.net.tls import identity
+from gale.rpc.to_dict import to_dict
+from gale.rpc.v1 import api_pb2 as pb
 from gale.runtime.files import make_directory
 
 DIRECTORY = Path("/etc/gale/tls")
@@ -25,7 +36,7 @@ DIRECTORY = Path("/etc/gale/tls")
 
 @click.group()
 def tls() -> None:
-    """Create and inspect certificates."""
+    """Create, inspect and revoke certificates."""
 
 
 directory_option = click.option(
@@ -100,7 +111,7 @@ def issue_(
 
     This writes NAME.crt and NAME.key. For a load balancer (lb), NAME is its private IPv4 address. For a node, it is the
     node.name in its node.toml. Operators, who may change the cluster, and readers, who may only query it, can have any
-    name.
+    name. On a load balancer, the command also records the certificate in the cluster, as `tls admit` does.
 
     A PEM certificate from another tool works too, if it has the URI `gale:ROLE:NAME` among its subject alternative
     names, such as `gale:lb:192.168.1.2` or `gale:node:web-1`. That of a load balancer must be valid for both server and
@@ -143,6 +154,82 @@ def issue_(
         raise HostError(f"{directory}: cannot issue: {error}") from error
     click.echo(f"{certificate}: {who}, valid until {_holder_and_expiry(certificate)[1]:%Y-%m-%d}")
     click.echo(f"{key}: keep it secret")
+    if _is_cluster_authority(ca):
+        try:
+            asyncio.run(ask_local(lambda session: _admit(session, certificate, "tls issue")))
+        except RemoteError as error:
+            remedy = f"run gale-ctl tls admit {certificate} later, or the cluster may refuse it"
+            click.echo(f"warning: the certificate was not recorded ({error}): {remedy}", err=True)
+
+
+def _is_cluster_authority(ca: Pair) -> bool:
+    """Return whether this machine is a load balancer that trusts the authority."""
+    with suppress(GaleError):
+        files = load_lb(LB.config).tls
+        return bool(files and ca.certificate in read_pem(files.ca))
+    return False
+
+
+async def _admit(session: Session, file: Path, why: str) -> CommandResult:
+    if (who := _holder_and_expiry(file)[0]) is None:
+        raise ConfigError(f"{file}: is an authority: name the certificate of a machine or a person")
+    request = pb.AdmitCertificateRequest(role=who.role, name=who.name, key=who.key, why=why)
+    changed = (await session.ask("AdmitCertificate", request)).changed
+    data = {"role": who.role.value, "name": who.name, "changed": changed}
+    return CommandResult(data, lambda: [f"{who}: {'admitted' if changed else 'was admitted already'}"])
+
+
+@tls.command("admit")
+@click.argument("file", type=click.Path(path_type=Path))
+@why_option
+@previewed()
+async def admit(session: Session, file: Path, why: str) -> CommandResult:
+    """Record a certificate in the cluster, so that it is accepted.
+
+    A certificate is also recorded at its first use. You need this command for a name that was revoked, and for every
+    name once a load balancer with the authority's key has been removed. It may be repeated.
+
+    \b
+    Example:
+      gale-ctl tls admit ca/anna.crt
+    """
+    return await _admit(session, file, why)
+
+
+@tls.command("revoke")
+@click.argument("name")
+@why_option
+@previewed()
+async def revoke(session: Session, name: str, why: str) -> CommandResult:
+    """Revoke all certificates of an operator or a reader.
+
+    This includes those that were never used, and ends the calls that are running. A new certificate with this name
+    works once it is recorded by `tls issue` or `tls admit`. For a machine, use `node remove` or `cluster remove`.
+
+    \b
+    Example:
+      gale-ctl tls revoke anna --why "has left"
+    """
+    answer = await session.ask("RevokeCertificates", pb.RevokeCertificatesRequest(name=name, why=why))
+    note = "" if answer.former_keys else ", but none was recorded: is the name spelt as in the certificate?"
+    return CommandResult(
+        {"name": name, "recorded": answer.former_keys}, lambda: [f"{name}: all certificates are revoked{note}"]
+    )
+
+
+async def people(session: Session) -> list[dict[str, Any]]:
+    """Return the records of operators and readers. Raises RemoteError."""
+    return list(map(to_dict, (await session.ask("GetCertificates", pb.GetCertificatesRequest())).people))
+
+
+@tls.command("list")
+@query()
+async def list_(session: Session) -> CommandResult:
+    """List the operators and readers whose certificates are recorded or revoked."""
+    records, table = await people(session), Table("name", "role", "recorded certificates", "others", box=None)
+    for person in records:
+        table.add_row(person["name"], person["role"], str(len(person["keys"])), "revoked" if person["revoked"] else "")
+    return CommandResult(records, lambda: [table])
 
 
 @tls.command("show")

@@ -42,8 +42,11 @@ async def create_token(session: Session, role: str, for_ms: int, why: str) -> di
 
 def instructions(created: dict[str, Any]) -> str:
     """Return the text that tells an operator how to use a new token."""
-    machines = ROLES[created["role"]]
-    return f"To add {machines}, run this on each of them before {created['expires']}:\n\n  {created['command']}\n"
+    command = f"before {created['expires']}:\n\n  {created['command']}\n"
+    if created["role"] == "node":
+        return f"To add nodes, run this on each of them {command}"
+    more = "Each further load balancer needs its own token, from gale-ctl cluster token create."
+    return f"To add a load balancer, run this on it {command}\n{more}\n"
 
 
 @token.command()
@@ -66,8 +69,8 @@ def instructions(created: dict[str, Any]) -> str:
 async def create(session: Session, role: str, for_ms: int, why: str) -> CommandResult:
     """Create a token, and print the command that joins with it.
 
-    The token works for any number of machines until it expires or is revoked. It is shown only now, because the cluster
-    keeps just a hash. Treat a token for load balancers like a root password: whoever has it can control the cluster.
+    A token admits one load balancer, or any number of nodes, until it expires or is revoked. It is shown only now,
+    because the cluster keeps just a hash. Treat an unused token for a load balancer like a root password.
 
     \b
     Examples:

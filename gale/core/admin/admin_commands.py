@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from gale.core import versions
+from gale.core.admin.admissions import admission_of, changed_records, handed_over, set_admissions
 from gale.core.admin.bans import ban_clients
 from gale.core.admin.join_tokens import apply_token_command
 from gale.core.admin.roster_changes import set_roster
@@ -32,6 +33,7 @@ SINCE: Mapping[type[c.AdminCommand], versions.Version] = {
     c.BanClients: versions.CLIENT_BANS_SINCE,
     c.RemoveNode: versions.REMOVE_NODE_SINCE,
     c.SetRoster: versions.ROSTER_SINCE,
+    c.SetAdmissions: versions.ADMISSIONS_SINCE,
 }
 
 
@@ -98,6 +100,8 @@ def apply_admin_command(draft: StateBuilder, command: c.AdminCommand) -> Outcome
             error = apply_token_command(draft, command)
         case c.SetRoster():
             error = set_roster(draft, command)
+        case c.SetAdmissions():
+            error = set_admissions(draft, command)
         case c.RemoveNode():
             error = _remove_node(draft, command)
         case _:
@@ -146,23 +150,26 @@ def why_not_removable(state: ClusterState, name: str) -> str:
         return f"node {name} still has a key to the WireGuard network: run gale-ctl node expel {name} first"
     if node is None:
         return ""
+    if node.phase is Phase.BANNED and not (node.info.agentless or state.why_unsupported(versions.ADMISSIONS_SINCE)):
+        return ""
     if node.phase is Phase.BANNED:
         return f"node {name} is banned, and removing it would lift the ban: run gale-ctl node unban {name} first"
     if not node.phase.forwards and not any(count for voter, count in node.checks.items() if voter in state.voters()):
         return ""
     if node.info.agentless:
         return f"node {name} still passes its checks: run gale-ctl node drain {name} --wait first"
-    return (
-        f"node {name} still checks in, and would join again: stop its gale-node first, or use gale-ctl node ban {name}"
-    )
+    return f"node {name} still checks in: stop its gale-node first, or use gale-ctl node ban {name}"
 
 
 def _remove_node(draft: StateBuilder, command: c.RemoveNode) -> str:
-    """Forget a node, and free its WireGuard address. Returns an error, or an empty string."""
+    """Forget a node, keep its agent out, and free its WireGuard address. Returns an error, or an empty string."""
     if reason := why_not_removable(draft.state, command.node):
         return reason
     cause = _cause("an operator removes it", command.audit)
-    if node := draft.nodes.get(command.node):
+    node, record = draft.nodes.get(command.node), admission_of(draft, "node", command.node)
+    if record.version or (node and not node.info.agentless):  # This does nothing while a load balancer is older.
+        set_admissions(draft, c.SetAdmissions(0, changed_records(draft.state, [handed_over(record)])))
+    if node:
         draft.forget(node, cause)
     elif command.node in draft.mesh:
         draft.record(f"node {command.node}", "expelled", "forgotten", cause)

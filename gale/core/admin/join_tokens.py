@@ -1,14 +1,16 @@
 """Keeps the tokens with which machines join the cluster, and decides whether a token admits a machine.
 
-The state has only the hash of each token's secret, so neither the log nor a snapshot lets anybody join. A token works
-any number of times until it expires or is revoked, which is why an interrupted join can simply be repeated.
+The state has only the hash of each token's secret, so neither the log nor a snapshot lets anybody join. A token for
+nodes works until it expires or is revoked. One for load balancers admits one machine, which may repeat its join.
 """
 
 import hashlib
 import hmac
 import re
 
-from gale.core.state.cluster_state import ClusterState, JoinToken
+from gale.core.admin.admissions import admission_of, with_key
+from gale.core.cluster.roster import VOTER
+from gale.core.state.cluster_state import Admission, ClusterState, JoinToken
 from gale.core.state.commands import AddJoinToken, RevokeJoinToken
 from gale.core.state.state_builder import StateBuilder
 
@@ -58,6 +60,15 @@ def apply_token_command(draft: StateBuilder, command: AddJoinToken | RevokeJoinT
     draft.join_tokens = {**valid, command.id: token}
     draft.record(subject, "none", "valid", f"an operator creates it for {ROLES[command.role]}{why}")
     return ""
+
+
+def spent(state: ClusterState, id_: str, address: str, key: str) -> Admission:
+    """Return the record that binds a token to a joining load balancer. Raises ValueError if another one has used it."""
+    record, entry = admission_of(state, "token", id_), state.roster.entry(address)
+    is_repeated = key in record.keys or (entry and entry.role != VOTER and entry.key in record.keys)
+    if record.keys and not is_repeated:
+        raise ValueError("the token has admitted a load balancer already: run gale-ctl cluster token create for each")
+    return with_key(record, key)
 
 
 def why_not_admitted(state: ClusterState, id_: str, secret: str, role: str, now_ms: int) -> str:

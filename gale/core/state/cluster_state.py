@@ -108,6 +108,20 @@ class JoinToken:
 
 
 @dataclass(frozen=True, slots=True)
+class Admission:
+    """An Admission says which keys a name belongs to (admin/admissions.py)."""
+
+    # This is a role and a name, or "token ID" for the load balancer that has used a token. A record called "authority"
+    # says that a machine with the authority's key has left a hand-written list.
+    name: str
+    version: int = 0  # This increases with each change.
+    keys: tuple[str, ...] = ()  # the hashes of public keys, with the newest last
+    address: str = ""  # where the owner was recorded; without keys, the next caller from there gets the name
+    revoked: tuple[str, ...] = ()  # its former keys
+    closed: bool = False  # It was revoked once, so a certificate alone no longer vouches for it.
+
+
+@dataclass(frozen=True, slots=True)
 class Answer:
     """An Answer has the addresses that a host name stands for, each of which is a server (dns/tracking.py)."""
 
@@ -193,6 +207,7 @@ class ClusterState:
     answers: Mapping[str, Answer] = field(default_factory=dict)  # by host name
     signing: SigningKeys = field(default_factory=SigningKeys)
     choices: Mapping[str, Choice] = field(default_factory=dict)  # by service
+    admissions: Mapping[str, Admission] = field(default_factory=dict)  # by name, in the order of their last change
 
     @property
     def revision(self) -> int:

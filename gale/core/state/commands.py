@@ -15,7 +15,7 @@ from gale.core.cluster.roster import Roster
 from gale.core.config.config_change import Change
 from gale.core.config.shared_config import SharedConfig
 from gale.core.forwarding.ban_table import BanGroup
-from gale.core.state.cluster_state import Answer, Choice, Node, NodeInfo, Transition
+from gale.core.state.cluster_state import Admission, Answer, Choice, Node, NodeInfo, Transition
 
 
 @dataclass(frozen=True, slots=True)
@@ -366,6 +366,15 @@ class RevokeJoinToken:
 
 
 @dataclass(frozen=True, slots=True)
+class SetAdmissions:
+    """Store each of these records, unless another change of it has come first (admin/admissions.py)."""
+
+    time_ms: int
+    records: tuple[Admission, ...]
+    audit: AuditInfo = AuditInfo()
+
+
+@dataclass(frozen=True, slots=True)
 class Configure:
     """Change the shared configuration (changes/owners.py). A large change comes in parts, and the last one commits."""
 
@@ -461,6 +470,7 @@ AdminCommand = (
     | BanClients
     | RemoveNode
     | SetRoster
+    | SetAdmissions
 )
 Command = (
     Report

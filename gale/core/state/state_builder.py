@@ -75,6 +75,7 @@ class StateBuilder:
         self.signing = state.signing
         self.answers = state.answers
         self.choices = state.choices
+        self.admissions = state.admissions
 
         self.voters = state.voters()
         """These are the load balancers whose health reports count. The set follows the changes made so far."""

@@ -11,12 +11,15 @@ from cryptography import x509
 from gale.config import LbConfig
 from gale.config.limits import limited_json
 from gale.contracts import Operator
-from gale.core.admin.join_tokens import why_not_admitted
-from gale.core.cluster.roster import StillLeavingError
+from gale.core.admin.admissions import admission_of, why_not_certified, with_key
+from gale.core.admin.join_tokens import spent, why_not_admitted
+from gale.core.cluster.roster import StillLeavingError, adding
 from gale.core.floating.held_addresses import held_addresses
 from gale.core.floating.placement import place_addresses
+from gale.core.state.cluster_state import Admission, ClusterState
 from gale.core.state.commands import AuditInfo, Noted
 from gale.core.text.host_port import split_host_port
+from gale.core.versions import ADMISSIONS_SINCE
 from gale.dataplane.floating.subnets import read_subnets
 from gale.errors import ConsensusError, ErrorKind, HostError
 from gale.lb.cluster.authority import Authority
@@ -28,6 +31,7 @@ from gale.net.joining import REQUEST_MAX, AuthorityRequest, JoinRequest, Renewal
 from gale.net.listener import Bounds, LimitedListener
 from gale.net.renewal import keep_renewed
 from gale.net.tls import Credentials, identity
+from gale.rpc.management.admissions import change_records
 from gale.rpc.management.roster import add_load_balancer
 from gale.runtime.log import Refusals
 from gale.runtime.runner import on_disk
@@ -93,7 +97,7 @@ class JoinPort(Feature):
             elif isinstance(request, JoinRequest):
                 reply = await self._join(request, source)
             else:
-                reply = self._renew(request, writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
+                reply = self._renew(request, writer.get_extra_info("ssl_object").getpeercert(binary_form=True), source)
         except msgspec.DecodeError:
             reply = Reply(refusal="the request is not understood: do both machines run the same version of gale?")
         except ConsensusError as error:
@@ -129,16 +133,29 @@ class JoinPort(Feature):
         """Admit a machine. Raises ValueError with the reason for a refusal, ConsensusError or HostError."""
         await self._admit_token(request.token_id, request.secret, request.role)
         who = Identity(Role(request.role), request.name)
-        self._require_free_name(who, source)
+        if who.role is Role.LOAD_BALANCER and who.name != source:
+            raise ValueError(f"{who.name} connects from {source}: load balancers must reach each other without NAT")
         certificate = self._authority.certify(who, request.public_key.encode(), datetime.now(UTC))
         config, authority = self._config, self._authority.pair()
         is_load_balancer = who.role is Role.LOAD_BALANCER
         audit = AuditInfo(f"token {request.token_id}")
-        if is_load_balancer:
-            key = key_id(x509.load_pem_x509_certificate(certificate).public_key())
-            if key in self._operator.state.revoked:
+        key, address = key_id(x509.load_pem_x509_certificate(certificate).public_key()), f"{source}:{config.raft_port}"
+
+        def records(state: ClusterState) -> list[Admission]:
+            if key in state.revoked:
                 raise ValueError(f"{who.name} was removed from the cluster, and its key is revoked: {JOIN_AGAIN}")
-            await add_load_balancer(self._operator, f"{who.name}:{config.raft_port}", key, audit)
+            if is_load_balancer:
+                adding(state.roster, state.revoked, address, key)  # A refused machine does not spend the token.
+                record = spent(state, request.token_id, address, key)
+            elif reason := why_not_certified(state, who.name, key, source):
+                raise ValueError(reason)
+            else:
+                record = with_key(admission_of(state, "node", who.name), key, source)
+            return [] if state.why_unsupported(ADMISSIONS_SINCE) else [record]
+
+        await change_records(self._operator, self._operator.commit_command, records, AuditInfo())
+        if is_load_balancer:
+            await add_load_balancer(self._operator, address, key, audit)
         await self._operator.commit_command(
             Noted(0, audit.who, "valid", "used", f"{who} at {source} gets a certificate", audit)
         )
@@ -164,20 +181,12 @@ class JoinPort(Feature):
         if reason := why_not_admitted(self._operator.state, token_id, secret, role, now_ms):
             raise ValueError(reason)
 
-    def _require_free_name(self, who: Identity, source: str) -> None:
-        """Raise ValueError if a certificate with this name would let the caller pose as another machine."""
-        if who.role is Role.LOAD_BALANCER:
-            if who.name != source:
-                raise ValueError(f"{who.name} connects from {source}: load balancers must reach each other without NAT")
-            return
-        node = self._operator.state.nodes.get(who.name)
-        if node and node.phase.forwards and node.info.address != source:
-            raise ValueError(f"node {who.name} runs at {node.info.address}: choose another --name, or stop it first")
-
-    def _renew(self, request: RenewalRequest, der: bytes | None) -> Reply:
+    def _renew(self, request: RenewalRequest, der: bytes | None, source: str) -> Reply:
         """Renew the certificate that the handshake has verified. This needs no quorum. Raises ValueError, HostError."""
         if not der or (who := identity(der)).role is not Role.NODE:
             raise ValueError("only a node can renew its certificate here, and it must connect with that certificate")
+        if reason := self._credentials.why_revoked(who, source):
+            raise ValueError(reason)
         now = datetime.now(UTC)
         begin = BEGIN if request.accepts_any_begin else now - OLD_AGENTS_SKEW
         certificate = self._authority.recertify(x509.load_der_x509_certificate(der), now, begin)

@@ -82,11 +82,18 @@ from gale.rpc.v1.orders_pb2 import SetBanRequest as SetBanRequest
 from gale.rpc.v1.orders_pb2 import SetDrainRequest as SetDrainRequest
 from gale.rpc.v1.orders_pb2 import SetDrainResponse as SetDrainResponse
 from gale.rpc.v1.orders_pb2 import SetWeightRequest as SetWeightRequest
+from gale.rpc.v1.tokens_pb2 import AdmissionChanged as AdmissionChanged
+from gale.rpc.v1.tokens_pb2 import AdmitCertificateRequest as AdmitCertificateRequest
+from gale.rpc.v1.tokens_pb2 import AdmitNodeRequest as AdmitNodeRequest
+from gale.rpc.v1.tokens_pb2 import Certificates as Certificates
 from gale.rpc.v1.tokens_pb2 import CreateJoinTokenRequest as CreateJoinTokenRequest
 from gale.rpc.v1.tokens_pb2 import CreateJoinTokenResponse as CreateJoinTokenResponse
+from gale.rpc.v1.tokens_pb2 import GetCertificatesRequest as GetCertificatesRequest
+from gale.rpc.v1.tokens_pb2 import GetCertificatesResponse as GetCertificatesResponse
 from gale.rpc.v1.tokens_pb2 import GetJoinTokensRequest as GetJoinTokensRequest
 from gale.rpc.v1.tokens_pb2 import GetJoinTokensResponse as GetJoinTokensResponse
 from gale.rpc.v1.tokens_pb2 import JoinTokenStatus as JoinTokenStatus
+from gale.rpc.v1.tokens_pb2 import RevokeCertificatesRequest as RevokeCertificatesRequest
 from gale.rpc.v1.tokens_pb2 import RevokeJoinTokenRequest as RevokeJoinTokenRequest
 from gale.rpc.v1.tokens_pb2 import RevokeJoinTokenResponse as RevokeJoinTokenResponse
 from gale.rpc.v1.wireguard_pb2 import ExpelNodeRequest as ExpelNodeRequest
@@ -271,6 +278,9 @@ class PreviewCommandRequest(_message.Message):
     INVITE_NODE_FIELD_NUMBER: _builtins.int
     EXPEL_NODE_FIELD_NUMBER: _builtins.int
     REVOKE_JOIN_TOKEN_FIELD_NUMBER: _builtins.int
+    ADMIT_NODE_FIELD_NUMBER: _builtins.int
+    ADMIT_CERTIFICATE_FIELD_NUMBER: _builtins.int
+    REVOKE_CERTIFICATES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def set_drain(self) -> _orders_pb2.SetDrainRequest: ...
     @_builtins.property
@@ -291,6 +301,12 @@ class PreviewCommandRequest(_message.Message):
     def expel_node(self) -> _wireguard_pb2.ExpelNodeRequest: ...
     @_builtins.property
     def revoke_join_token(self) -> _tokens_pb2.RevokeJoinTokenRequest: ...
+    @_builtins.property
+    def admit_node(self) -> _tokens_pb2.AdmitNodeRequest: ...
+    @_builtins.property
+    def admit_certificate(self) -> _tokens_pb2.AdmitCertificateRequest: ...
+    @_builtins.property
+    def revoke_certificates(self) -> _tokens_pb2.RevokeCertificatesRequest: ...
     def __init__(
         self,
         *,
@@ -304,12 +320,15 @@ class PreviewCommandRequest(_message.Message):
         invite_node: _wireguard_pb2.InviteNodeRequest | None = ...,
         expel_node: _wireguard_pb2.ExpelNodeRequest | None = ...,
         revoke_join_token: _tokens_pb2.RevokeJoinTokenRequest | None = ...,
+        admit_node: _tokens_pb2.AdmitNodeRequest | None = ...,
+        admit_certificate: _tokens_pb2.AdmitCertificateRequest | None = ...,
+        revoke_certificates: _tokens_pb2.RevokeCertificatesRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "drain_load_balancer", b"drain_load_balancer", "expel_node", b"expel_node", "hand_over", b"hand_over", "invite_node", b"invite_node", "move_address", b"move_address", "remove_load_balancer", b"remove_load_balancer", "revoke_join_token", b"revoke_join_token", "set_ban", b"set_ban", "set_drain", b"set_drain", "set_weight", b"set_weight"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["admit_certificate", b"admit_certificate", "admit_node", b"admit_node", "command", b"command", "drain_load_balancer", b"drain_load_balancer", "expel_node", b"expel_node", "hand_over", b"hand_over", "invite_node", b"invite_node", "move_address", b"move_address", "remove_load_balancer", b"remove_load_balancer", "revoke_certificates", b"revoke_certificates", "revoke_join_token", b"revoke_join_token", "set_ban", b"set_ban", "set_drain", b"set_drain", "set_weight", b"set_weight"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "drain_load_balancer", b"drain_load_balancer", "expel_node", b"expel_node", "hand_over", b"hand_over", "invite_node", b"invite_node", "move_address", b"move_address", "remove_load_balancer", b"remove_load_balancer", "revoke_join_token", b"revoke_join_token", "set_ban", b"set_ban", "set_drain", b"set_drain", "set_weight", b"set_weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admit_certificate", b"admit_certificate", "admit_node", b"admit_node", "command", b"command", "drain_load_balancer", b"drain_load_balancer", "expel_node", b"expel_node", "hand_over", b"hand_over", "invite_node", b"invite_node", "move_address", b"move_address", "remove_load_balancer", b"remove_load_balancer", "revoke_certificates", b"revoke_certificates", "revoke_join_token", b"revoke_join_token", "set_ban", b"set_ban", "set_drain", b"set_drain", "set_weight", b"set_weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["set_drain", "set_ban", "set_weight", "hand_over", "move_address", "drain_load_balancer", "remove_load_balancer", "invite_node", "expel_node", "revoke_join_token"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["set_drain", "set_ban", "set_weight", "hand_over", "move_address", "drain_load_balancer", "remove_load_balancer", "invite_node", "expel_node", "revoke_join_token", "admit_node", "admit_certificate", "revoke_certificates"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -658,6 +677,7 @@ class LoadBalancerStatus(_message.Message):
     ADDRESSES_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
     HOOK_REASON_FIELD_NUMBER: _builtins.int
     ALIVE_FIELD_NUMBER: _builtins.int
     IN_CONTACT_FIELD_NUMBER: _builtins.int
@@ -737,6 +757,10 @@ class LoadBalancerStatus(_message.Message):
         """These describe settings that work but are unsafe, and that an operator should change."""
 
     @_builtins.property
+    def waiting(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 1,000 agents that wait for admission are listed here, each as "NAME ADDRESS"."""
+
+    @_builtins.property
     def not_ready_reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """These say why its /readyz fails. There are none while clients may use it."""
 
@@ -772,6 +796,7 @@ class LoadBalancerStatus(_message.Message):
         addresses: _abc.Iterable[_builtins.str] | None = ...,
         problems: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        waiting: _abc.Iterable[_builtins.str] | None = ...,
         hook_reason: _builtins.str = ...,
         alive: _builtins.bool = ...,
         in_contact: _builtins.bool = ...,
@@ -787,7 +812,7 @@ class LoadBalancerStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "routed_clients", b"routed_clients", "unannounced", b"unannounced"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "address", b"address", "addresses", b"addresses", "alive", b"alive", "applied_index", b"applied_index", "attachments", b"attachments", "config_hash", b"config_hash", "degraded", b"degraded", "drained", b"drained", "generation", b"generation", "holds", b"holds", "hook_reason", b"hook_reason", "host_name", b"host_name", "in_contact", b"in_contact", "lost_s", b"lost_s", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "problems", b"problems", "reason", b"reason", "refused", b"refused", "role", b"role", "routed_clients", b"routed_clients", "servers_lost", b"servers_lost", "unannounced", b"unannounced", "unanswered", b"unanswered", "version", b"version", "warnings", b"warnings", "withdrawn", b"withdrawn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "address", b"address", "addresses", b"addresses", "alive", b"alive", "applied_index", b"applied_index", "attachments", b"attachments", "config_hash", b"config_hash", "degraded", b"degraded", "drained", b"drained", "generation", b"generation", "holds", b"holds", "hook_reason", b"hook_reason", "host_name", b"host_name", "in_contact", b"in_contact", "lost_s", b"lost_s", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "problems", b"problems", "reason", b"reason", "refused", b"refused", "role", b"role", "routed_clients", b"routed_clients", "servers_lost", b"servers_lost", "unannounced", b"unannounced", "unanswered", b"unanswered", "version", b"version", "waiting", b"waiting", "warnings", b"warnings", "withdrawn", b"withdrawn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__routed_clients: _TypeAlias = _typing.Literal["routed_clients"]  # noqa: Y015
     _WhichOneofArgType__routed_clients: _TypeAlias = _typing.Literal["_routed_clients", b"_routed_clients"]  # noqa: Y015
@@ -1313,6 +1338,7 @@ class LocalStatus(_message.Message):
     REPLICATION_FIELD_NUMBER: _builtins.int
     DOUBTED_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
     HOOK_REASON_FIELD_NUMBER: _builtins.int
     BIRTH_FIELD_NUMBER: _builtins.int
     LAST_TERM_FIELD_NUMBER: _builtins.int
@@ -1409,6 +1435,10 @@ class LocalStatus(_message.Message):
         """These describe settings that work but are unsafe, and that an operator should change."""
 
     @_builtins.property
+    def waiting(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 1,000 agents that wait for admission are listed here, each as "NAME ADDRESS"."""
+
+    @_builtins.property
     def connected(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """It has Raft connections with these load balancers. This field and the next two are empty before version 0.6."""
 
@@ -1485,6 +1515,7 @@ class LocalStatus(_message.Message):
         replication: _abc.Mapping[_builtins.str, _orders_pb2.Replication] | None = ...,
         doubted: _abc.Iterable[_builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        waiting: _abc.Iterable[_builtins.str] | None = ...,
         hook_reason: _builtins.str = ...,
         birth: _builtins.str = ...,
         last_term: _builtins.int = ...,
@@ -1507,7 +1538,7 @@ class LocalStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "leader", b"leader", "routed_clients", b"routed_clients", "unannounced", b"unannounced"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "address", b"address", "answered_elsewhere", b"answered_elsewhere", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "birth", b"birth", "candidacy", b"candidacy", "config_hash", b"config_hash", "conflicts", b"conflicts", "connected", b"connected", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "ejected", b"ejected", "evidence", b"evidence", "generation", b"generation", "hook_reason", b"hook_reason", "host_names", b"host_names", "ignored", b"ignored", "ineligible", b"ineligible", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learner", b"learner", "leases", b"leases", "limits", b"limits", "member_faults", b"member_faults", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "replication", b"replication", "routed_clients", b"routed_clients", "servers_lost", b"servers_lost", "term", b"term", "unannounced", b"unannounced", "unanswered", b"unanswered", "verdicts", b"verdicts", "version", b"version", "warnings", b"warnings", "withdrawn", b"withdrawn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader", b"_leader", "_routed_clients", b"_routed_clients", "_unannounced", b"_unannounced", "address", b"address", "answered_elsewhere", b"answered_elsewhere", "applied_index", b"applied_index", "attachments", b"attachments", "behind", b"behind", "birth", b"birth", "candidacy", b"candidacy", "config_hash", b"config_hash", "conflicts", b"conflicts", "connected", b"connected", "degraded", b"degraded", "differs", b"differs", "doubted", b"doubted", "ejected", b"ejected", "evidence", b"evidence", "generation", b"generation", "hook_reason", b"hook_reason", "host_names", b"host_names", "ignored", b"ignored", "ineligible", b"ineligible", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learner", b"learner", "leases", b"leases", "limits", b"limits", "member_faults", b"member_faults", "node_interfaces", b"node_interfaces", "not_ready_reasons", b"not_ready_reasons", "not_serving", b"not_serving", "problems", b"problems", "quorum", b"quorum", "refused", b"refused", "replication", b"replication", "routed_clients", b"routed_clients", "servers_lost", b"servers_lost", "term", b"term", "unannounced", b"unannounced", "unanswered", b"unanswered", "verdicts", b"verdicts", "version", b"version", "waiting", b"waiting", "warnings", b"warnings", "withdrawn", b"withdrawn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader: _TypeAlias = _typing.Literal["leader"]  # noqa: Y015
     _WhichOneofArgType__leader: _TypeAlias = _typing.Literal["_leader", b"_leader"]  # noqa: Y015

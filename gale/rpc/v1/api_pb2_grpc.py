@@ -273,6 +273,26 @@ class ManagementServiceStub:
                 request_serializer=gale_dot_v1_dot_tokens__pb2.RevokeJoinTokenRequest.SerializeToString,
                 response_deserializer=gale_dot_v1_dot_tokens__pb2.RevokeJoinTokenResponse.FromString,
                 _registered_method=True)
+        self.AdmitNode = channel.unary_unary(
+                '/gale.v1.ManagementService/AdmitNode',
+                request_serializer=gale_dot_v1_dot_tokens__pb2.AdmitNodeRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_tokens__pb2.AdmissionChanged.FromString,
+                _registered_method=True)
+        self.AdmitCertificate = channel.unary_unary(
+                '/gale.v1.ManagementService/AdmitCertificate',
+                request_serializer=gale_dot_v1_dot_tokens__pb2.AdmitCertificateRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_tokens__pb2.AdmissionChanged.FromString,
+                _registered_method=True)
+        self.RevokeCertificates = channel.unary_unary(
+                '/gale.v1.ManagementService/RevokeCertificates',
+                request_serializer=gale_dot_v1_dot_tokens__pb2.RevokeCertificatesRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_tokens__pb2.AdmissionChanged.FromString,
+                _registered_method=True)
+        self.GetCertificates = channel.unary_unary(
+                '/gale.v1.ManagementService/GetCertificates',
+                request_serializer=gale_dot_v1_dot_tokens__pb2.GetCertificatesRequest.SerializeToString,
+                response_deserializer=gale_dot_v1_dot_tokens__pb2.GetCertificatesResponse.FromString,
+                _registered_method=True)
         self.InviteNode = channel.unary_unary(
                 '/gale.v1.ManagementService/InviteNode',
                 request_serializer=gale_dot_v1_dot_wireguard__pb2.InviteNodeRequest.SerializeToString,
@@ -632,6 +652,31 @@ class ManagementServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AdmitNode(self, request, context):
+        """These give a node's name to another machine, and record, revoke and list certificates. They exist since 0.10.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AdmitCertificate(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RevokeCertificates(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetCertificates(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def InviteNode(self, request, context):
         """These invite, expel and rekey a node of gale's WireGuard network, and list the tunnels. They fail with
         FAILED_PRECONDITION if gale does not manage a WireGuard network.
@@ -888,6 +933,26 @@ def add_ManagementServiceServicer_to_server(servicer, server):
                     servicer.RevokeJoinToken,
                     request_deserializer=gale_dot_v1_dot_tokens__pb2.RevokeJoinTokenRequest.FromString,
                     response_serializer=gale_dot_v1_dot_tokens__pb2.RevokeJoinTokenResponse.SerializeToString,
+            ),
+            'AdmitNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.AdmitNode,
+                    request_deserializer=gale_dot_v1_dot_tokens__pb2.AdmitNodeRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_tokens__pb2.AdmissionChanged.SerializeToString,
+            ),
+            'AdmitCertificate': grpc.unary_unary_rpc_method_handler(
+                    servicer.AdmitCertificate,
+                    request_deserializer=gale_dot_v1_dot_tokens__pb2.AdmitCertificateRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_tokens__pb2.AdmissionChanged.SerializeToString,
+            ),
+            'RevokeCertificates': grpc.unary_unary_rpc_method_handler(
+                    servicer.RevokeCertificates,
+                    request_deserializer=gale_dot_v1_dot_tokens__pb2.RevokeCertificatesRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_tokens__pb2.AdmissionChanged.SerializeToString,
+            ),
+            'GetCertificates': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetCertificates,
+                    request_deserializer=gale_dot_v1_dot_tokens__pb2.GetCertificatesRequest.FromString,
+                    response_serializer=gale_dot_v1_dot_tokens__pb2.GetCertificatesResponse.SerializeToString,
             ),
             'InviteNode': grpc.unary_unary_rpc_method_handler(
                     servicer.InviteNode,
@@ -2115,6 +2180,114 @@ class ManagementService:
             '/gale.v1.ManagementService/RevokeJoinToken',
             gale_dot_v1_dot_tokens__pb2.RevokeJoinTokenRequest.SerializeToString,
             gale_dot_v1_dot_tokens__pb2.RevokeJoinTokenResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AdmitNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/AdmitNode',
+            gale_dot_v1_dot_tokens__pb2.AdmitNodeRequest.SerializeToString,
+            gale_dot_v1_dot_tokens__pb2.AdmissionChanged.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AdmitCertificate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/AdmitCertificate',
+            gale_dot_v1_dot_tokens__pb2.AdmitCertificateRequest.SerializeToString,
+            gale_dot_v1_dot_tokens__pb2.AdmissionChanged.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RevokeCertificates(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/RevokeCertificates',
+            gale_dot_v1_dot_tokens__pb2.RevokeCertificatesRequest.SerializeToString,
+            gale_dot_v1_dot_tokens__pb2.AdmissionChanged.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetCertificates(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gale.v1.ManagementService/GetCertificates',
+            gale_dot_v1_dot_tokens__pb2.GetCertificatesRequest.SerializeToString,
+            gale_dot_v1_dot_tokens__pb2.GetCertificatesResponse.FromString,
             options,
             channel_credentials,
             insecure,

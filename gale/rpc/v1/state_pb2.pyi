@@ -89,6 +89,7 @@ class Command(_message.Message):
     ROTATE_KEY_FIELD_NUMBER: _builtins.int
     REPORT_VERDICTS_FIELD_NUMBER: _builtins.int
     STOP_WAITING_FIELD_NUMBER: _builtins.int
+    SET_ADMISSIONS_FIELD_NUMBER: _builtins.int
     GIVEN_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     @_builtins.property
@@ -158,6 +159,8 @@ class Command(_message.Message):
     @_builtins.property
     def stop_waiting(self) -> Global___StopWaiting: ...
     @_builtins.property
+    def set_admissions(self) -> Global___SetAdmissions: ...
+    @_builtins.property
     def given(self) -> Global___Given:
         """For an admin command, this says who gave it and why."""
 
@@ -198,17 +201,83 @@ class Command(_message.Message):
         rotate_key: Global___RotateKey | None = ...,
         report_verdicts: Global___ReportVerdicts | None = ...,
         stop_waiting: Global___StopWaiting | None = ...,
+        set_admissions: Global___SetAdmissions | None = ...,
         given: Global___Given | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "report_verdicts", b"report_verdicts", "resolve", b"resolve", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "rotate_key", b"rotate_key", "set_alive", b"set_alive", "set_clock", b"set_clock", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "stop_waiting", b"stop_waiting", "unban", b"unban"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "report_verdicts", b"report_verdicts", "resolve", b"resolve", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "rotate_key", b"rotate_key", "set_admissions", b"set_admissions", "set_alive", b"set_alive", "set_clock", b"set_clock", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "stop_waiting", b"stop_waiting", "unban", b"unban"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "report_verdicts", b"report_verdicts", "resolve", b"resolve", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "rotate_key", b"rotate_key", "set_alive", b"set_alive", "set_clock", b"set_clock", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "stop_waiting", b"stop_waiting", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "admit", b"admit", "announce", b"announce", "assign", b"assign", "ban", b"ban", "ban_clients", b"ban_clients", "barrier", b"barrier", "configure", b"configure", "drain", b"drain", "drain_load_balancer", b"drain_load_balancer", "expel", b"expel", "given", b"given", "hand_over", b"hand_over", "kind", b"kind", "lift_bans", b"lift_bans", "move_address", b"move_address", "noted", b"noted", "rekey", b"rekey", "release", b"release", "remove_node", b"remove_node", "report", b"report", "report_members", b"report_members", "report_verdicts", b"report_verdicts", "resolve", b"resolve", "restore", b"restore", "revoke_join_token", b"revoke_join_token", "rotate_key", b"rotate_key", "set_admissions", b"set_admissions", "set_alive", b"set_alive", "set_clock", b"set_clock", "set_roster", b"set_roster", "set_weight", b"set_weight", "share_secret", b"share_secret", "slow_start", b"slow_start", "stop_waiting", b"stop_waiting", "time_ms", b"time_ms", "unban", b"unban"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members", "ban_clients", "remove_node", "restore", "add_join_token", "revoke_join_token", "set_roster", "resolve", "set_clock", "rotate_key", "report_verdicts", "stop_waiting"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["report", "announce", "set_alive", "lift_bans", "drain", "barrier", "ban", "unban", "set_weight", "hand_over", "noted", "assign", "release", "move_address", "drain_load_balancer", "share_secret", "slow_start", "admit", "rekey", "expel", "configure", "report_members", "ban_clients", "remove_node", "restore", "add_join_token", "revoke_join_token", "set_roster", "resolve", "set_clock", "rotate_key", "report_verdicts", "stop_waiting", "set_admissions"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___Command: _TypeAlias = Command  # noqa: Y015
+
+@_typing.final
+class SetAdmissions(_message.Message):
+    """SetAdmissions stores each of these records if its version follows the present one. It exists since 0.10.0."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECORDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Admission]: ...
+    def __init__(
+        self,
+        *,
+        records: _abc.Iterable[Global___Admission] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["records", b"records"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetAdmissions: _TypeAlias = SetAdmissions  # noqa: Y015
+
+@_typing.final
+class Admission(_message.Message):
+    """An Admission says which keys a name belongs to."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    REVOKED_FIELD_NUMBER: _builtins.int
+    CLOSED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """This is a role and a name, such as "node web-1"."""
+    version: _builtins.int
+    address: _builtins.str
+    """Without keys, the next caller from this address gets the name. "*" stands for any address."""
+    closed: _builtins.bool
+    """The name was revoked once, so a certificate alone no longer vouches for it."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These are SHA-256 hashes of public keys, as are those in `revoked`."""
+
+    @_builtins.property
+    def revoked(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        version: _builtins.int = ...,
+        keys: _abc.Iterable[_builtins.str] | None = ...,
+        address: _builtins.str = ...,
+        revoked: _abc.Iterable[_builtins.str] | None = ...,
+        closed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "closed", b"closed", "keys", b"keys", "name", b"name", "revoked", b"revoked", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Admission: _TypeAlias = Admission  # noqa: Y015
 
 @_typing.final
 class AddJoinToken(_message.Message):
@@ -2743,6 +2812,7 @@ class SnapshotRecord(_message.Message):
     BANS_FIELD_NUMBER: _builtins.int
     CONFIGURATION_FIELD_NUMBER: _builtins.int
     RESTORE_PART_FIELD_NUMBER: _builtins.int
+    ADMISSIONS_FIELD_NUMBER: _builtins.int
     restore_part: _builtins.bytes
     """This is a piece of a backup file whose restore has not finished."""
     @_builtins.property
@@ -2761,6 +2831,8 @@ class SnapshotRecord(_message.Message):
     def bans(self) -> Global___BanShard: ...
     @_builtins.property
     def configuration(self) -> Global___ConfigurationPart: ...
+    @_builtins.property
+    def admissions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Admission]: ...
     def __init__(
         self,
         *,
@@ -2773,10 +2845,11 @@ class SnapshotRecord(_message.Message):
         bans: Global___BanShard | None = ...,
         configuration: Global___ConfigurationPart | None = ...,
         restore_part: _builtins.bytes | None = ...,
+        admissions: _abc.Iterable[Global___Admission] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_restore_part", b"_restore_part", "bans", b"bans", "configuration", b"configuration", "end", b"end", "head", b"head", "kind", b"kind", "load_balancer", b"load_balancer", "nodes", b"nodes", "restore_part", b"restore_part", "table", b"table", "transitions", b"transitions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_restore_part", b"_restore_part", "bans", b"bans", "configuration", b"configuration", "end", b"end", "head", b"head", "kind", b"kind", "load_balancer", b"load_balancer", "nodes", b"nodes", "restore_part", b"restore_part", "table", b"table", "transitions", b"transitions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_restore_part", b"_restore_part", "admissions", b"admissions", "bans", b"bans", "configuration", b"configuration", "end", b"end", "head", b"head", "kind", b"kind", "load_balancer", b"load_balancer", "nodes", b"nodes", "restore_part", b"restore_part", "table", b"table", "transitions", b"transitions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__restore_part: _TypeAlias = _typing.Literal["restore_part"]  # noqa: Y015
     _WhichOneofArgType__restore_part: _TypeAlias = _typing.Literal["_restore_part", b"_restore_part"]  # noqa: Y015

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14gale/v1/tokens.proto\x12\x07gale.v1\"_\n\x16\x43reateJoinTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\x0e\n\x06\x66or_ms\x18\x04 \x01(\x04\x12\x0b\n\x03why\x18\x05 \x01(\t\"f\n\x17\x43reateJoinTokenResponse\x12\'\n\x05token\x18\x01 \x01(\x0b\x32\x18.gale.v1.JoinTokenStatus\x12\x11\n\tauthority\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\"<\n\x0fJoinTokenStatus\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x0f\n\x07\x65xpires\x18\x03 \x01(\t\"\x16\n\x14GetJoinTokensRequest\"A\n\x15GetJoinTokensResponse\x12(\n\x06tokens\x18\x01 \x03(\x0b\x32\x18.gale.v1.JoinTokenStatus\"1\n\x16RevokeJoinTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0b\n\x03why\x18\x02 \x01(\t\"*\n\x17RevokeJoinTokenResponse\x12\x0f\n\x07revoked\x18\x01 \x01(\x08\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14gale/v1/tokens.proto\x12\x07gale.v1\"_\n\x16\x43reateJoinTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\x0e\n\x06\x66or_ms\x18\x04 \x01(\x04\x12\x0b\n\x03why\x18\x05 \x01(\t\"f\n\x17\x43reateJoinTokenResponse\x12\'\n\x05token\x18\x01 \x01(\x0b\x32\x18.gale.v1.JoinTokenStatus\x12\x11\n\tauthority\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\"<\n\x0fJoinTokenStatus\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x0f\n\x07\x65xpires\x18\x03 \x01(\t\"\x16\n\x14GetJoinTokensRequest\"A\n\x15GetJoinTokensResponse\x12(\n\x06tokens\x18\x01 \x03(\x0b\x32\x18.gale.v1.JoinTokenStatus\"1\n\x16RevokeJoinTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0b\n\x03why\x18\x02 \x01(\t\"*\n\x17RevokeJoinTokenResponse\x12\x0f\n\x07revoked\x18\x01 \x01(\x08\">\n\x10\x41\x64mitNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0b\n\x03why\x18\x03 \x01(\t\"O\n\x17\x41\x64mitCertificateRequest\x12\x0c\n\x04role\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0b\n\x03why\x18\x04 \x01(\t\"6\n\x19RevokeCertificatesRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03why\x18\x02 \x01(\t\"I\n\x10\x41\x64missionChanged\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x13\n\x0b\x66ormer_keys\x18\x03 \x01(\r\"\x18\n\x16GetCertificatesRequest\"@\n\x17GetCertificatesResponse\x12%\n\x06people\x18\x01 \x03(\x0b\x32\x15.gale.v1.Certificates\"I\n\x0c\x43\x65rtificates\x12\x0c\n\x04role\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0c\n\x04keys\x18\x03 \x03(\t\x12\x0f\n\x07revoked\x18\x04 \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,4 +45,18 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REVOKEJOINTOKENREQUEST']._serialized_end=436
   _globals['_REVOKEJOINTOKENRESPONSE']._serialized_start=438
   _globals['_REVOKEJOINTOKENRESPONSE']._serialized_end=480
+  _globals['_ADMITNODEREQUEST']._serialized_start=482
+  _globals['_ADMITNODEREQUEST']._serialized_end=544
+  _globals['_ADMITCERTIFICATEREQUEST']._serialized_start=546
+  _globals['_ADMITCERTIFICATEREQUEST']._serialized_end=625
+  _globals['_REVOKECERTIFICATESREQUEST']._serialized_start=627
+  _globals['_REVOKECERTIFICATESREQUEST']._serialized_end=681
+  _globals['_ADMISSIONCHANGED']._serialized_start=683
+  _globals['_ADMISSIONCHANGED']._serialized_end=756
+  _globals['_GETCERTIFICATESREQUEST']._serialized_start=758
+  _globals['_GETCERTIFICATESREQUEST']._serialized_end=782
+  _globals['_GETCERTIFICATESRESPONSE']._serialized_start=784
+  _globals['_GETCERTIFICATESRESPONSE']._serialized_end=848
+  _globals['_CERTIFICATES']._serialized_start=850
+  _globals['_CERTIFICATES']._serialized_end=923
 # @@protoc_insertion_point(module_scope)

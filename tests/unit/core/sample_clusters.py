@@ -8,7 +8,7 @@ from gale.codec.commands import decode, encode
 from gale.core.apply import apply
 from gale.core.config.config_change import FILE, Change, change_of
 from gale.core.state import commands as c
-from gale.core.state.cluster_state import Answer, ClusterState, NodeInfo
+from gale.core.state.cluster_state import Admission, Answer, ClusterState, NodeInfo
 from gale.core.state.outcome import Applied, Outcome
 from tests.unit.strategies import LOAD_BALANCERS, proposed
 
@@ -65,6 +65,7 @@ def used() -> ClusterState:
         c.Drain(NOW_MS, "drained", True),
         c.Ban(NOW_MS, "banned", 60_000),
         c.SetWeight(NOW_MS, "heavy", 7),
+        c.SetAdmissions(NOW_MS, (Admission("operator anna", 1, ("new",), "", ("stolen",), closed=True),)),
         c.BanClients(NOW_MS, ("192.0.2.7", "2001:db8::/32"), True, 60_000, ANNA, owner="sshd"),
         c.BanClients(NOW_MS, ("192.0.2.7",), True),
         c.DrainLoadBalancer(NOW_MS, LOAD_BALANCERS[2], True),
