@@ -4,10 +4,11 @@
 ARG BASE=docker.io/library/debian:13-slim
 
 FROM ${BASE} AS runtime
-# The support bundle runs ip, tc and ss. curl is for the operator's address_command and health checks.
+# The support bundle runs ip, tc and ss. curl is for the operator's address_command and health checks. gale-lb reads
+# the host's firewall with nftables and iptables.
 RUN apt-get update -q \
     && DEBIAN_FRONTEND=noninteractive apt-get install -q --yes --no-install-recommends \
-        ca-certificates curl iproute2 python3 tini \
+        ca-certificates curl iproute2 iptables nftables python3 tini \
     && apt-get clean && rm -rf /var/lib/apt/lists/*
 
 # This stage lists what has to be compiled. That imports much of gale, but the result seldom changes.

@@ -1,5 +1,6 @@
 """Tests that the README's ten-line configuration serves clients on a new machine, and opens no other port."""
 
+import json
 import re
 import socket
 
@@ -8,7 +9,7 @@ import pytest
 from e2e.containers.doc_commands import quick_start
 from gale_lab.cluster import Lab
 from tests.support.clients import assert_no_failures, wait_for_answers
-from tests.support.commands import run
+from tests.support.commands import filtered, run
 from tests.support.connections import UNANSWERED, await_served_by, responding_nodes
 from tests.support.labs import BARE
 from tests.support.machines import Machine
@@ -49,6 +50,52 @@ def test_ten_lines_forward_and_open_no_port_to_the_outside(lab: Lab, machines: l
     endpoints = [line.split()[4] for line in run(lab, machine.name, "ss -Hltun").splitlines()]
     assert endpoints
     assert all(endpoint.startswith("127.0.0.1:") for endpoint in endpoints), endpoints
+
+
+def test_a_firewall_is_not_passed_unless_the_service_names_its_clients(lab: Lab, machines: list[Machine]) -> None:
+    machine, text = machines[0], minimal_config(lab)
+    refusal = "may keep clients from port 80/tcp of service web"
+
+    def await_status(words: str) -> None:
+        def missing() -> str | None:
+            status = " ".join(machine.ctl.run("status", code=None).stdout.split())
+            return None if words in status else status
+
+        until(missing, 60, pause_s=0.3)
+
+    def restart(config: str) -> None:
+        machine.stop()
+        machine.log.write_text("")
+        machine.boot(config)
+
+    with filtered(lab, machine.name, "tcp dport { 80, 81 } drop"):
+        machine.boot(text)
+        await_status(refusal)
+        assert responding_nodes(lab, (machine.ip, 80), timeout_s=6) == {UNANSWERED: 1}
+        assert "event=forwarding" not in machine.log.read_text()
+    machine.reload()
+    machine.await_routing()
+
+    with filtered(lab, machine.name, "tcp dport { 80, 81 } drop"):
+        nodes = text[text.index("nodes") :]
+        restart(f'{text}\n[[service]]\nname = "db"\nport = 81\ntarget_port = 80\n{nodes}')
+        await_status("port 81/tcp of service db")
+        await_status(f"{refusal}, but gale serves them all")
+        assert UNANSWERED not in responding_nodes(lab, (machine.ip, 80), 5)
+        assert responding_nodes(lab, (machine.ip, 81), timeout_s=2) == {UNANSWERED: 1}
+        assert 'write allow = "all"' in machine.ctl.run("service change web ports=81", code=1).stderr
+        machine.config.write_text(f'{text}\nallow = "all"\n')
+        machine.reload()
+        await_status("with no problems")
+
+    assert json.loads((machine.root / "var/lib/gale/interfaces").read_text()) == {"version": 1, "public": ["private"]}
+    restart(text.replace('"private"', '["private", "public"]') + '\nallow = "all"\n')
+    await_status("would answer on the new public interface public")
+    assert "event=forwarding" not in machine.log.read_text()
+    machine.ctl.run(f"service change web addresses={machine.ip}")
+    await_status("with no problems")
+    assert UNANSWERED not in responding_nodes(lab, (machine.ip, 80), 5)
+    machine.stop()
 
 
 @pytest.mark.release

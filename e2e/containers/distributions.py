@@ -94,7 +94,7 @@ def token_in(printed: str) -> str:
 def create_cluster(machine: Machine, options: str = "") -> str:
     """Serve the web server at the floating address, and return what `cluster init` has printed."""
     printed = ctl(machine, f"cluster init --address {ADDRESS} {options}")
-    ctl(machine, f"service set web --port 80 --node {SERVER}")
+    ctl(machine, f"service set web --port 80 --node {SERVER} --set allow=all")
     until(unanswered, STARTS_WITHIN_S, pause_s=0.5)
     return printed
 

@@ -29,7 +29,9 @@ def test_closed_ports_are_named_and_a_reload_costs_no_request() -> None:
         second.run(as_in_the_manual.text)
         assert "firewalld" not in ctl(second, join)
         assert not REMEDY.search(first.run(CHECK))
-        first.run("firewall-cmd --permanent --add-port=81/tcp && firewall-cmd --reload")
+        for machine in machines:  # The service needs no `allow` once both firewalls admit everybody.
+            assert "may keep clients from port 81/tcp" in first.run(f"! {CTL} service set port-81 --port 81")
+            machine.run("firewall-cmd --permanent --add-port=81/tcp && firewall-cmd --reload")
         lab.serve_from(first, first, 81, "--node 192.168.1.2")
         with steady_clients(80), steady_clients(81):
             for command in ("firewall-cmd --reload", "systemctl restart firewalld", "systemctl restart gale-lb"):

@@ -147,7 +147,7 @@ def test_a_cluster_in_gales_wireguard_network(release: str, tmp_path: Path, monk
 @pytest.mark.parametrize(("version", "options"), [("0.7.0", replace(FLOATING, load_balancers=2))])
 def test_a_table_with_several_addresses_waits_for_the_upgrade(released_lab: Lab, version: str) -> None:
     lab, ctl = released_lab, Ctl.of(released_lab)
-    table = '\n[[floating_address]]\npublic = ["10.77.1.60", "10.77.2.60"]\nsource = ["10.77.2.61"]\n'
+    table = '\n[[floating_address]]\npublic = ["10.77.1.60", "10.77.1.61"]\nsource = ["10.77.2.61"]\n'
 
     with intact_flows(lab, [clients.endpoint_of(lab, "l4", 4, "lb-0")]) as assert_serving:
         rewrite(lab, lambda text: text + table)

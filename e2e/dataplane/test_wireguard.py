@@ -23,7 +23,9 @@ ip rule add priority 5270 lookup 52
 TAILSCALE_FIREWALL = """\
 add table ip tailscale
 add chain ip tailscale input { type filter hook input priority 0; }
-add rule ip tailscale input ip saddr 10.77.2.0/24 iifname != "private" iifname != "lo" drop
+add chain ip tailscale ts-input
+add rule ip tailscale input jump ts-input
+add rule ip tailscale ts-input ip saddr 10.77.2.0/24 iifname != "private" iifname != "lo" drop
 add chain ip tailscale forward { type filter hook forward priority 0; }
 add rule ip tailscale forward ip saddr 10.77.2.0/24 oifname "private" drop
 """

@@ -19,7 +19,6 @@ save these lines as {file}, with the addresses of your own servers:
 
   [public_interface]
   net_interface_public = "{interface}"
-  clients_port = false
 
   [[service]]
   name = "web"

@@ -100,8 +100,7 @@ class PublicInterface(Table, frozen=True):
     clients_port: Any = None
     """This is the port of the service `default`, an [older form](#older-forms). Write `false` for no such service.
 
-    If you set no key of that service, gale leaves it out only when every `[[service]]` lists its `nodes` and no
-    `[[node]]` names it, or when a `[[service]]` has that name.
+    A file with any `[[service]]` has that service only if it sets one of its keys, or if a `[[node]]` names it.
 
     Default: `8080`.
     """

@@ -8,6 +8,7 @@ from hashlib import sha256
 from ipaddress import ip_network
 
 from gale.core.config.keys import one_of, read_key, require
+from gale.core.config.networks import EVERYBODY
 from gale.kubernetes.addresses import ADDRESSES, POOL, AddressRequest, Allocator
 from gale.kubernetes.config import KubernetesConfig
 from gale.kubernetes.members import MemberRules, UsableNodes, missing_pods_reason, usable_nodes
@@ -220,7 +221,8 @@ def _port_name(name: str, port: KubePort) -> str:
 
 def _allowed(service: KubeService) -> list[str]:
     annotated = service.metadata.annotations.get(SOURCE_RANGES, "").replace(",", " ").split()
-    return read_key("loadBalancerSourceRanges", _networks, service.spec.load_balancer_source_ranges or annotated)
+    ranges = read_key("loadBalancerSourceRanges", _networks, service.spec.load_balancer_source_ranges or annotated)
+    return ranges or list(EVERYBODY)  # Without ranges, the type LoadBalancer asks for all clients.
 
 
 def _networks(texts: Collection[str]) -> list[str]:
@@ -239,7 +241,7 @@ def _tables_to_keep(name: str, service: KubeService, logged: list[Json], held: l
             for table in logged
             if table["name"] in ports
             and (table["mode"] == "l2" or table.get("target_port", table["port"]) == ports[table["name"]])
-            and (table["addresses"], _networks(table.get("allow", ()))) == (held, _allowed(service))
+            and (table["addresses"], _networks(table.get("allow", EVERYBODY))) == (held, _allowed(service))
         ]
     return []
 

@@ -12,4 +12,5 @@ def host_from(message: pb.Host) -> Host:
         tuple(message.public),
         frozenset((listener.address, listener.port, listener.protocol) for listener in message.sockets),
         dict(message.flows),
+        {kind: int.from_bytes(ports, "little") for kind, ports in message.filtered_ports.items()},
     )

@@ -13,11 +13,13 @@ from gale.cli.lb import main as gale_lb
 from gale.config import load_lb
 from gale.core.config.service import Service
 from gale.core.health.checks.heartbeat_refusals import HeartbeatRefusals
+from gale.core.machine.firewall import UNREADABLE
 from gale.core.machine.interface_checks import LayeredInterface
 from gale.core.state.cluster_state import ClusterState, NodeInfo, Reference
 from gale.dataplane.host.interface_lock import lock_interfaces
 from gale.errors import HostError
 from gale.lb.machine.findings import await_interfaces
+from gale.linux.netlink.firewall import read_firewall
 from gale.runtime.systemd import ServiceManager
 from tests.packet.network import CLIENT, NODE, PRIVATE, PUBLIC, Network, run
 from tests.packet.two_balancers import FLOATING, SOURCE
@@ -111,16 +113,42 @@ def test_a_gale_node_on_a_load_balancer(mode: str) -> None:
     assert refused.reason_for(state, NodeInfo("web", PRIVATE)) is None
 
 
-def test_a_firewall(tmp_path: Path) -> None:
-    for chain, filters in (
-        ("filter hook input priority 0;", False),
-        ("filter hook output priority 0; policy drop;", False),
-        ("filter hook input priority 0; policy drop;", True),
-        ("filter hook prerouting priority 0; ip saddr 192.0.2.9 drop;", True),
+def test_a_firewall(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each case has the rules of a chain, and which of the TCP ports 22, 80 and 443 they do not plainly leave open."""
+    ports = "set web { type inet_service; flags interval; elements = { 80, 440-450 }; }"
+    helpers = f"{ports}; chain out {{ return; drop; }}; chain some {{ tcp dport 80 accept; }}"
+    closed, every = "input priority 0; policy drop;", {22, 80, 443}
+    for rules, filtered in (
+        ("input priority 0; ct state invalid drop; icmp type echo-request drop; udp dport 80 drop;", set()),
+        ("output priority 0; policy drop;", set()),
+        ("forward priority 0; policy drop;", set()),
+        ("prerouting priority 0; ip saddr 192.0.2.9 drop;", every),
+        ("input priority 0; tcp dport 22 ip saddr 192.0.2.9 reject;", {22}),
+        ("input priority 0; tcp dport != 80 drop;", {22, 443}),
+        ("input priority 0; ip6 saddr 2001:db8::/32 drop; jump out;", set()),
+        ("input priority 0; ip saddr . tcp dport { 192.0.2.9 . 80 } drop;", every),
+        ("input priority 0; tcp dport 22 jump { ip saddr 10.0.0.1 drop; accept; }; tcp dport 80 drop;", {22, 80}),
+        (f"{closed} ct state established accept; iif lo accept;", every),
+        (f'{closed} tcp dport 80 counter log prefix "drop it" accept comment "not drop";', {22, 443}),
+        (f"{closed} ct state vmap {{ established : accept, invalid : drop }}; tcp dport @web accept;", {22}),
+        (f"{closed} tcp dport vmap {{ 22 : drop, 443 : accept }}; jump some;", {22}),
+        (f"{closed} goto some; accept;", {22, 443}),
+        (f"{closed} ip saddr 10.0.0.0/8 accept; iifname public accept; limit rate 5/second accept;", every),
+        (f"{closed} tcp dport 80 ip saddr 192.0.2.9 drop; meta l4proto tcp ct state new accept;", {80}),
+        (f"{closed} udp dport 80 accept; meta nfproto ipv6 accept; tcp sport 443 accept;", every),
     ):
-        run("nft", f"table inet t {{ chain c {{ type {chain} }}; }}")
-        assert ("firewall (chain c of table t) does not protect services" in check(tmp_path)) == filters, chain
+        run("nft", f"table inet t {{ {helpers}; chain c {{ type filter hook {rules} }}; }}")
+        assert {port for port in every if read_firewall().get("tcp4", 0) >> port & 1} == filtered, rules
+        if filtered == every:
+            assert "this machine's firewall may keep clients from port" in check(tmp_path), rules
         run("nft", "delete table inet t")
+    run("nft", "table inet t { chain c { type filter hook input priority 0; counter; }; }")
+    assert "firewall" not in check(tmp_path)
+    (tmp_path / "nft").symlink_to("/bin/false")
+    with monkeypatch.context() as patch:
+        patch.setenv("PATH", str(tmp_path))
+        assert read_firewall() == UNREADABLE
+    run("nft", "delete table inet t")
 
 
 def test_a_second_public_interface(tmp_path: Path) -> None:

@@ -86,3 +86,17 @@ def test_a_service_works_only_if_a_load_balancer_answers_for_its_address(lease_m
     service = pb.ServiceStatus(addresses=["192.0.2.50"], routing=1, shares=[pb.Share(node=A, phase="routing")])
     serving = describe(service, [pb.AddressStatus(public=["192.0.2.50"], lease_ms=lease_ms)])
     assert (serving.works, serving.is_settled, not serving.reasons) == (bool(lease_ms),) * 3
+
+
+async def test_a_script_cannot_drop_an_access_list_without_saying_so(box):
+    again = f"service set api --port 8000 --target-port 8080 --node {A}"
+    await ctl(box, f"{again} --set allow=10.0.0.0/8")
+    for line in (again, f"{again} --output json", "config undo"):
+        assert "service api loses its allow" in await ctl(box, line, code=1)
+        assert box.consensus.state.shared.by_name["api"].allow == ("10.0.0.0/8",)
+    await ctl(box, f"{again} --set allow=all --set deny=192.0.2.7")
+    assert "service api loses its deny" in await ctl(box, again, code=1)
+    await ctl(box, "service change api --unset deny")
+    await ctl(box, "service change api allow=10.0.0.0/8")
+    await ctl(box, f"{again} --yes")
+    assert not box.consensus.state.shared.by_name["api"].allow

@@ -26,7 +26,7 @@ from gale.core.config.config_change import FILE, OPERATOR, change_of
 from gale.core.config.keys import keys_of, read_key
 from gale.core.config.service import Service, read_member
 from gale.core.text.listing import join_some
-from gale.errors import ConfigError, RemoteError
+from gale.errors import ConfigError, GaleError, RemoteError
 from gale.net.released_texts import is_loading
 from gale.rpc.client import TABLES_MAX, TOO_LONG, ChangeRequest, in_pieces
 from gale.rpc.to_dict import to_dict
@@ -160,8 +160,9 @@ async def service_set(
 ) -> CommandResult:
     """Add a service, or replace its whole definition.
 
-    Keys that you leave out are reset to their defaults. To keep them, use `service change` or `member add` instead. You
-    can repeat --node, --address, --protocol and --set. The first three also take comma-separated lists.
+    Keys that you leave out are reset to their defaults. To keep them, use `service change` or `member add` instead. A
+    script that leaves out the service's `allow` or `deny` needs --yes. You can repeat --node, --address, --protocol and
+    --set. The first three also take comma-separated lists.
 
     The command returns when the service is ready for clients, or else says why it is not. The exit code is 0 also if
     its servers fail their health checks, because they may be started later; scripts can read `serving` in the JSON.
@@ -317,10 +318,12 @@ async def commit_change(
     are no differences. With `service`, the command also waits until that service works.
     """
     request.dry_run = confirmation.dry_run
-    request.accept = "" if confirmation.prints else ANY
+    request.accept = "" if confirmation.prints or confirmation.is_unattended else ANY
     while True:
         messages = in_pieces(request) if isinstance(request, pb.ApplyConfigRequest) else request
         changed = await session.ask(method, messages)
+        if changed.dropped_lists and confirmation.is_unattended:
+            raise GaleError(f"{changed.dropped_lists[0]}: nothing was changed; repeat the list, or add --yes")
         if changed.token or changed.dry_run:
             confirmation.warn(await session.worded(changed.warnings), changed.differences)
         if not changed.token:
@@ -355,7 +358,7 @@ async def _result(session: Session, changed: pb.ConfigChanged, unchanged: str, s
             yield from (f"  {reason}" for reason in serving.reasons)
         yield from undo_lines(undo, changed.warnings)
 
-    data = {name: value for name, value in to_dict(changed).items() if name != "token"}
+    data = {name: value for name, value in to_dict(changed).items() if name not in ("token", "dropped_lists")}
     if service and not changed.dry_run:
         data["serving"] = bool(serving and serving.works) and not is_unfinished(pending)
         data["not_serving"] = list(serving.reasons) if serving else []

@@ -18,7 +18,18 @@ from gale.core.steps import Steps
 from gale.core.text.listing import join_some
 
 _NO_MEMBER_LEFT = "service {} has no member left that takes new connections"
-_WARNED_ELSEWHERE = ("nodes", "more_nodes", "except_nodes", "addresses", "port", "ports", "protocols", "server_names")
+_WARNED_ELSEWHERE = (
+    "nodes",
+    "more_nodes",
+    "except_nodes",
+    "addresses",
+    "port",
+    "ports",
+    "protocols",
+    "server_names",
+    "allow",
+    "deny",
+)
 
 
 def command_warnings(state: ClusterState, command: AdminCommand) -> Steps[list[str]]:

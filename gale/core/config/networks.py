@@ -11,6 +11,7 @@ from gale.core.config.keys import list_of, require, string
 NETWORKS_MAX = 100_000  # This limits the lists of all services together, and separately the bans.
 NETWORK_BATCH_SIZE = 200  # This many networks go into one step of the event loop, or one part of a change.
 SHOWN_MAX = 8
+EVERYBODY = ("0.0.0.0/0", "::/0")  # `allow = "all"` is stored as this list, which every version understands.
 _IPV4 = re.compile(r"\.".join(["(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"] * 4) + "(?:/(3[01]|[12]?[0-9]))?")
 
 
@@ -48,8 +49,8 @@ def networks(value: object, maximum: int = NETWORKS_MAX) -> tuple[str, ...]:
 
 def allowed_networks(value: object) -> tuple[str, ...]:
     """Read the key `allow`. An empty list is refused, because it would admit everybody but may mean nobody."""
-    allowed = networks(value)
-    require(allowed, "", [], 'name a network, or remove the key to admit all; deny = ["0.0.0.0/0", "::/0"] admits none')
+    allowed = EVERYBODY if value in ("all", ["all"]) else networks(value)
+    require(allowed, "", [], 'name a network, or write "all"; deny = ["0.0.0.0/0", "::/0"] admits none')
     return allowed
 
 
@@ -75,7 +76,7 @@ class AccessList:
     @classmethod
     def of(cls, allow: tuple[str, ...] = (), deny: tuple[str, ...] = ()) -> "AccessList":
         digest = sha256(f"{summary(allow)} but {summary(deny)}".encode()).digest()
-        return cls(int.from_bytes(digest[:8]) & ~7 | 1 << 63, allow or ("0.0.0.0/0", "::/0"), deny)
+        return cls(int.from_bytes(digest[:8]) & ~7 | 1 << 63, allow or EVERYBODY, deny)
 
     @property
     def size(self) -> int:

@@ -49,7 +49,7 @@ from gale.core.config.limits import (
     rate_of,
     read_rate,
 )
-from gale.core.config.networks import AccessList, allowed_networks, networks, summary
+from gale.core.config.networks import EVERYBODY, AccessList, allowed_networks, networks, summary
 from gale.core.config.ports import PORT_MAX, merged, port_range, span
 from gale.core.config.server_names import WILDCARD, read_server_names
 from gale.core.text.host_port import with_port
@@ -340,9 +340,11 @@ class Service:
     lack the client's last bytes.
     """
     allow: tuple[str, ...] = key(allowed_networks, (), since=(0, 4))
-    """Only clients with these addresses and networks [are served](docs/SECURITY.md#who-may-connect).
+    """Only clients with these addresses and networks [are served](docs/SECURITY.md#who-may-connect). `"all"` is
+    short for `["0.0.0.0/0", "::/0"]`, and costs packets nothing.
 
-    Default: all clients.
+    Default: all clients. A new service, address or port needs this key if the
+    [firewall of a load balancer](docs/SERVICES.md#behind-a-firewall) may keep clients from that port.
     """
     deny: tuple[str, ...] = key(networks, (), since=(0, 4))
     """Clients with these addresses and networks are not served. The `allow` and `deny` lists of all services may have
@@ -706,7 +708,7 @@ class Service:
 
     @cached_property
     def access(self) -> AccessList | None:
-        return AccessList.of(self.allow, self.deny) if self.network_count else None
+        return AccessList.of(self.allow, self.deny) if self.deny or self.allow not in ((), EVERYBODY) else None
 
     @property
     def network_count(self) -> int:

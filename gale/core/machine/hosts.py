@@ -11,6 +11,7 @@ from functools import cached_property
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, ip_address, ip_interface, ip_network
 
 from gale.core.config.shared_config import SharedConfig
+from gale.core.machine.firewall import FilteredPorts
 from gale.core.text.listing import join_some
 
 
@@ -24,6 +25,7 @@ class Host:
     public: tuple[str, ...] = ()  # where it serves the services that name no address
     sockets: frozenset[tuple[str, int, str]] = frozenset()  # address, port and protocol of its listening programs
     flows: Mapping[str, int] = field(default_factory=dict)  # the number of new flows so far, by service
+    filtered: FilteredPorts = field(default_factory=dict)  # where its firewall may keep clients out
 
     @cached_property
     def networks(self) -> tuple[IPv4Interface | IPv6Interface, ...]:

@@ -182,6 +182,13 @@ PROBLEM_KINDS: Mapping[str, ProblemKind] = {
         "docs/NETWORKS.md#other-tc-programs",
         is_local=True,
     ),
+    "firewall": ProblemKind(
+        "A service has no allow, so gale serves clients that this machine's firewall may be meant to keep out.",
+        'Give the service an allow list, or allow = "all". If the firewall does admit everybody at that port, check'
+        " that nftables is installed, because gale reads the rules with nft.",
+        "docs/SERVICES.md#behind-a-firewall",
+        is_harmless=True,
+    ),
     "flows": ProblemKind("The kernel has refused to end flows.", _KERNEL_REMEDY, is_harmless=True),
     "socket reports": ProblemKind(
         "The table of reported l2 and l3 connections is full, so idle ones in moved slots can break.",

@@ -22,6 +22,7 @@ from gale.core.versions import ADOPTION_SINCE, CONFIGURATION_SINCE, parse_versio
 from gale.errors import ConfigError, ConsensusError, HostError
 from gale.lb.changes.file_sync import FileSync
 from gale.lb.changes.loaded_files import LoadedFiles
+from gale.lb.changes.openings import OpeningGuard
 from gale.lb.loop.feature import Feature
 from gale.lb.loop.local import LocalLoadBalancer
 from gale.runtime.conditions import ConditionTracker
@@ -45,9 +46,11 @@ class Configurator(Feature):
         require_possible: Callable[[SharedConfig], object] = lambda _: None,
         loaded: LoadedFiles | None = None,
         file: FileVersion | None = None,
+        guard: OpeningGuard | None = None,
     ) -> None:
         super().__init__(lb.clock)
         self._require_possible = require_possible
+        self._guard = guard
         self._lb = lb
         self._consensus = lb.consensus
         self._reserved = reserved
@@ -61,6 +64,7 @@ class Configurator(Feature):
             require_possible,
             loaded or LoadedFiles(),
             file or FileVersion(lb.me.shared),
+            guard,
         )
         self._syncing = self.add_job(self.file.sync, every_ms=0)
 
@@ -82,11 +86,14 @@ class Configurator(Feature):
             state = self._consensus.state
             if reason := why_change_refused(state, change):
                 return Rejected(reason)
+            named = {service.name for service in change.services if service.addresses}
             change = with_file_defaults(state, change)
             try:
                 preview, pieces = await run_steps(self._prepare(change))
                 if change.size > len(change.remove):
                     self._require_possible(replace(change.shared, floating=preview.shared.floating))
+                if self._guard:
+                    await self._guard.require_named(state, preview.shared, named)
                 if not preview.changed or (review and not await review(state, preview)) or dry_run:
                     return Changed(state.revision, effects(state, preview))
                 command = Configure(0, change, audit=AuditInfo(audit.who[:WHO_MAX], audit.why[:WHY_MAX]))

@@ -31,6 +31,7 @@ from gale.core.text.redaction import program_of
 from gale.core.versions import CONFIGURATION_SINCE, parse_version
 from gale.errors import ConfigError, ConsensusError
 from gale.lb.changes.loaded_files import LoadedFiles
+from gale.lb.changes.openings import OpeningGuard
 from gale.lb.loop.local import LocalLoadBalancer
 from gale.runtime.conditions import ConditionTracker
 from gale.runtime.runner import Run, run_steps
@@ -57,7 +58,9 @@ class FileSync:
         require_possible: Callable[[SharedConfig], object],
         loaded: LoadedFiles,
         file: FileVersion,
+        guard: OpeningGuard | None,
     ) -> None:
+        self._guard = guard
         self._lb = lb
         self._loop_conditions = loop_conditions
         self._consensus = lb.consensus
@@ -85,9 +88,11 @@ class FileSync:
                 raise ConfigError(reason)
             self._require_possible(file.shared)
         try:
-            edit, changes, _ = at_once(self._plan_edit(state, file, enforces or state.enforced, leads=True))
+            edit, changes, _, after = at_once(self._plan_edit(state, file, enforces or state.enforced, leads=True))
         except (EditRefusedError, InvalidKeyError) as error:
             raise ConfigError(str(error)) from None
+        if self._guard and after:
+            self._guard.require_from_thread(state, after, file.pinned)
         return ReloadEffects(changes, edit.lagging) if state.config_in_log else None
 
     def admit(self, file: FileVersion, enforces: bool) -> ReloadEffects | None:
@@ -157,8 +162,8 @@ class FileSync:
 
     def _plan_edit(
         self, state: ClusterState, file: FileVersion, enforced: bool, leads: bool
-    ) -> Steps[tuple[FileEdit, tuple[str, ...], list[Change]]]:
-        """Return the edit, a line for each entry that it changes, and its parts for the log.
+    ) -> Steps[tuple[FileEdit, tuple[str, ...], list[Change], SharedConfig | None]]:
+        """Return the edit, a line for each entry that it changes, its parts for the log, and the result of a change.
 
         Raises EditRefusedError or InvalidKeyError."""
         me, previous = self._lb.address, self._loaded.versions
@@ -167,7 +172,7 @@ class FileSync:
         else:
             edit = yield from merge_file(state, me, file, previous, self._started_with)
         if edit.change is None:
-            return edit, (), [Change(FILE)]
+            return edit, (), [Change(FILE)], None
         try:
             preview, pieces = yield from self._prepare(edit.change)
         except InvalidKeyError as error:
@@ -177,21 +182,23 @@ class FileSync:
                 f"{error} (the edit was merged with changes made elsewhere in {join_some(edit.lagging, 3)}:"
                 " gale-ctl config export shows them)"
             ) from None
-        return edit, effects(state, preview), pieces
+        return edit, effects(state, preview), pieces, preview.shared
 
     async def _propose_file(self, file: FileVersion) -> None:
         """Propose the file once. If the outcome is unknown, or another change came first, the next step tries again."""
         me, digest = self._lb.address, file.shared.digest
-        await self._loaded.keep(file, self._consensus.state.files.get(me))
         async with self._lock:
             state, leads = self._consensus.state, self._lb.leads
             if not (is_due(state, me, file.shared, leads=leads) and (state.config_in_log or leads)):
                 return
             try:
-                edit, changes, pieces = await run_steps(self._plan_edit(state, file, state.enforced, leads))
-            except (EditRefusedError, InvalidKeyError) as error:
+                edit, changes, pieces, after = await run_steps(self._plan_edit(state, file, state.enforced, leads))
+                if self._guard and after:
+                    await self._guard.require_named(state, after, file.pinned)
+            except (EditRefusedError, InvalidKeyError, ConfigError) as error:
                 self._refused, self._older_when_refused = (digest, str(error)), self._describe_older(state)
                 return
+            await self._loaded.keep(file, state.files.get(me))
             command = Configure(0, edit.change or Change(FILE), file=digest, edited=edit.change is not None)
             with suppress(ConsensusError):
                 if isinstance(await self._propose(command, pieces), Applied) and state.config_in_log:

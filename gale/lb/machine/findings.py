@@ -13,6 +13,10 @@ from contextlib import closing, suppress
 from functools import partial
 
 from gale.config import LbConfig
+from gale.config.services import DEFAULT_PORT, DEFAULT_SERVICE
+from gale.core.changes.openings import NAME_CLIENTS, past_firewall
+from gale.core.config.ports import PORT_MAX
+from gale.core.config.shared_config import SharedConfig
 from gale.core.machine.card_report import card_lines
 from gale.core.machine.filter_order import FILTER_REMEDY, Obstacle, describe_obstacles
 from gale.core.machine.hooks import choose_hook
@@ -31,6 +35,7 @@ from gale.dataplane.next_hops.resolver import NextHop, Resolver
 from gale.dataplane.programs.program import HAIRPIN_PROGRAM, HANDOVER_PROGRAM, PUBLIC_PROGRAM
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import ConfigError, DataplaneError, GaleError
+from gale.lb.changes.loaded_files import LoadedFiles
 from gale.lb.machine.local_servers import is_within, loopback_only_warnings, nodes_at, servers_of
 from gale.lb.network.addresses import initial_settings, own_address, own_public_addresses
 from gale.linux.bpf.by_id import program_name
@@ -39,7 +44,7 @@ from gale.linux.host.routing import why_no_ipv6
 from gale.linux.netlink import dumps
 from gale.linux.netlink.attach import PASS_PROGRAM
 from gale.linux.netlink.cards import card_of, outgoing_card, qdiscs_of
-from gale.linux.netlink.firewall import find_input_filter
+from gale.linux.netlink.firewall import read_firewall
 from gale.linux.netlink.interfaces import interface_addresses
 from gale.linux.netlink.offloads import read_interface_stack
 from gale.runtime.systemd import ServiceManager
@@ -171,10 +176,26 @@ def cautions(settings: DataplaneSettings, servers: Collection[Endpoint] = ()) ->
         if direct := next((listener for listener in settings.listeners if listener.mode != "l4"), None):
             yield f"service {direct.service}: mode {direct.mode} serves only clients on {settings.public_interface}"
     yield from _unsuitable_bonds(settings)
-    if where := find_input_filter():
+
+
+def opening_cautions(config: LbConfig) -> Iterator[str]:
+    """Yield a line for services that need `allow`, and one if an implicit service of the last loaded file would end."""
+    filtered = read_firewall() if os.geteuid() == 0 else {}
+    is_strict = any(closed.bit_count() > PORT_MAX // 2 for closed in filtered.values())
+    if ports := past_firewall(SharedConfig(), config.shared, filtered):
         yield (
-            f"this machine's firewall ({where}) does not protect services: gale forwards packets before it sees them;"
-            " block clients with a service's allow and deny, or gale-ctl client ban"
+            f"this machine's firewall may keep clients from {ports}, so gale refuses that if it is new, and reports a"
+            f" problem if it is served already: {NAME_CLIENTS}"
+        )
+    elif is_strict and not any(service.allow for service in config.shared.services):
+        yield f"a new service needs allow unless this machine's firewall admits everybody at its port: {NAME_CLIENTS}"
+    loaded = LoadedFiles(config.state_directory).versions if os.access(config.state_directory, os.R_OK) else ()
+    former = loaded[0].shared.by_name.get(DEFAULT_SERVICE) if loaded else None
+    is_gone = DEFAULT_SERVICE not in config.shared.by_name and config.file.public_interface.clients_port is None
+    if former and former.port == DEFAULT_PORT and is_gone:
+        yield (
+            f"the service {DEFAULT_SERVICE} at port {DEFAULT_PORT} ends, because the file has a [[service]] and does"
+            f" not ask for it: to keep it, write clients_port = {DEFAULT_PORT} in [public_interface]"
         )
 
 

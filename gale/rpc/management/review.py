@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
 
+from gale.core.changes.openings import dropped_lists
 from gale.core.changes.owners import Preview
 from gale.core.changes.shared_ports import sharing_warnings
 from gale.core.changes.warnings import conflicts, losses, services_with_new_endpoints
@@ -38,6 +39,8 @@ class Review:
     ask_hosts: AskHosts
     replaces: bool = False  # This is true if the request replaces single services. It is passed to `losses`.
     extra_warnings: Sequence[str] = ()  # The caller adds these warnings, which do not follow from the configuration.
+    names_keys: bool = False  # This is true if the request names each key that it removes.
+    dropped_lists: Sequence[str] = ()
     warnings: list[str] = field(default_factory=list)
     token: str = ""  # This is set if the change is held back.
 
@@ -45,7 +48,8 @@ class Review:
         """Find the warnings of a change, and return whether it may be made."""
         if self.accept is None:
             return True
-        lines = await run_steps(losses(state, preview.shared, self.replaces))
+        self.dropped_lists = () if self.names_keys else dropped_lists(state.shared, preview.shared)
+        lines = [*self.dropped_lists, *await run_steps(losses(state, preview.shared, self.replaces))]
         lines += await run_steps(sharing_warnings(state, preview))
         if services_with_new_endpoints(state.shared, preview.shared):
             # These come first, because the differences do not show them.
@@ -71,7 +75,8 @@ def some_warnings(warnings: Sequence[str]) -> list[str]:
 def review_of(request: ChangeRequest, ask_hosts: AskHosts, extra_warnings: Sequence[str] = ()) -> Review:
     """Create the review for a request."""
     replaces = isinstance(request, pb.ApplyConfigRequest) and not request.prune
-    return Review(request.accept if request.HasField("accept") else None, ask_hosts, replaces, extra_warnings)
+    accept = request.accept if request.HasField("accept") else None
+    return Review(accept, ask_hosts, replaces, extra_warnings, isinstance(request, pb.EditServiceRequest))
 
 
 def change_response(changed: Changed, dry_run: bool, review: Review) -> pb.ConfigChanged:
@@ -81,5 +86,6 @@ def change_response(changed: Changed, dry_run: bool, review: Review) -> pb.Confi
         differences=truncate_lines(changed.differences),
         dry_run=dry_run,
         warnings=review.warnings,
+        dropped_lists=some_warnings(review.dropped_lists),
         token="" if dry_run else review.token,
     )

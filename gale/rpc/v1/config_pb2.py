@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14gale/v1/config.proto\x12\x07gale.v1\"\xa5\x01\n\x12\x41pplyConfigRequest\x12\x0e\n\x06tables\x18\x01 \x01(\t\x12\x0e\n\x06remove\x18\x02 \x03(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\r\n\x05prune\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\x12\x13\n\x0bif_revision\x18\x06 \x01(\r\x12\x0b\n\x03why\x18\x07 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x14 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"c\n\x11UndoConfigRequest\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x14 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"s\n\x12\x41\x64optConfigRequest\x12\x10\n\x08services\x18\x01 \x03(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\x12\x0b\n\x03why\x18\x04 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x05 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"\xa1\x01\n\x12\x45\x64itServiceRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x02 \x01(\t\x12\x0f\n\x07members\x18\x03 \x03(\t\x12\x0c\n\x04keys\x18\x04 \x01(\t\x12\r\n\x05unset\x18\x05 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x06 \x01(\x08\x12\x0b\n\x03why\x18\x07 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x08 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"_\n\x11RemoveNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x04 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"w\n\rConfigChanged\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x13\n\x0b\x64ifferences\x18\x02 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\x12\x10\n\x08warnings\x18\x14 \x03(\t\x12\r\n\x05token\x18\x15 \x01(\t\x12\r\n\x05owner\x18\x16 \x01(\t\"$\n\x14PreviewReloadRequest\x12\x0c\n\x04text\x18\x01 \x01(\t\"x\n\rReloadPreview\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0f\n\x07\x63hanges\x18\x02 \x03(\t\x12\x0f\n\x07refusal\x18\x03 \x01(\t\x12\x15\n\rneeds_restart\x18\x04 \x03(\t\x12\x0f\n\x07lagging\x18\x05 \x03(\t\x12\x0c\n\x04\x66ile\x18\x06 \x01(\t\"K\n\x13\x45xportConfigRequest\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x64 \x01(\r\x12\x12\n\npage_token\x18\x65 \x01(\t\"a\n\x14\x45xportConfigResponse\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0e\n\x06tables\x18\x02 \x01(\t\x12\x0e\n\x06owners\x18\x03 \x03(\t\x12\x17\n\x0fnext_page_token\x18\x64 \x01(\t\"\x19\n\x17GetConfigHistoryRequest\"F\n\x18GetConfigHistoryResponse\x12*\n\trevisions\x18\x01 \x03(\x0b\x32\x17.gale.v1.ConfigRevision\"j\n\x0e\x43onfigRevision\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\x0b\n\x03who\x18\x04 \x01(\t\x12\x0b\n\x03why\x18\x05 \x01(\t\x12\x0f\n\x07summary\x18\x06 \x01(\t\"?\n\x0fGetHostsRequest\x12\x0c\n\x04here\x18\x01 \x01(\x08\x12\x0f\n\x07sockets\x18\x02 \x01(\x08\x12\r\n\x05\x66lows\x18\x03 \x01(\x08\"9\n\x10GetHostsResponse\x12%\n\x0eload_balancers\x18\x01 \x03(\x0b\x32\r.gale.v1.Host\"\xcc\x01\n\x04Host\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x12\n\ninterfaces\x18\x03 \x03(\t\x12\x0e\n\x06public\x18\x04 \x03(\t\x12)\n\x07sockets\x18\x05 \x03(\x0b\x32\x18.gale.v1.ListeningSocket\x12\'\n\x05\x66lows\x18\x06 \x03(\x0b\x32\x18.gale.v1.Host.FlowsEntry\x1a,\n\nFlowsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"B\n\x0fListeningSocket\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0c\n\x04port\x18\x02 \x01(\r\x12\x10\n\x08protocol\x18\x03 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14gale/v1/config.proto\x12\x07gale.v1\"\xa5\x01\n\x12\x41pplyConfigRequest\x12\x0e\n\x06tables\x18\x01 \x01(\t\x12\x0e\n\x06remove\x18\x02 \x03(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\r\n\x05prune\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\x12\x13\n\x0bif_revision\x18\x06 \x01(\r\x12\x0b\n\x03why\x18\x07 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x14 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"c\n\x11UndoConfigRequest\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x14 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"s\n\x12\x41\x64optConfigRequest\x12\x10\n\x08services\x18\x01 \x03(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\x12\x0b\n\x03why\x18\x04 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x05 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"\xa1\x01\n\x12\x45\x64itServiceRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x02 \x01(\t\x12\x0f\n\x07members\x18\x03 \x03(\t\x12\x0c\n\x04keys\x18\x04 \x01(\t\x12\r\n\x05unset\x18\x05 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x06 \x01(\x08\x12\x0b\n\x03why\x18\x07 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x08 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"_\n\x11RemoveNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\x13\n\x06\x61\x63\x63\x65pt\x18\x04 \x01(\tH\x00\x88\x01\x01\x42\t\n\x07_accept\"\x8e\x01\n\rConfigChanged\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x13\n\x0b\x64ifferences\x18\x02 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\x12\x10\n\x08warnings\x18\x14 \x03(\t\x12\r\n\x05token\x18\x15 \x01(\t\x12\r\n\x05owner\x18\x16 \x01(\t\x12\x15\n\rdropped_lists\x18\x17 \x03(\t\"$\n\x14PreviewReloadRequest\x12\x0c\n\x04text\x18\x01 \x01(\t\"x\n\rReloadPreview\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0f\n\x07\x63hanges\x18\x02 \x03(\t\x12\x0f\n\x07refusal\x18\x03 \x01(\t\x12\x15\n\rneeds_restart\x18\x04 \x03(\t\x12\x0f\n\x07lagging\x18\x05 \x03(\t\x12\x0c\n\x04\x66ile\x18\x06 \x01(\t\"K\n\x13\x45xportConfigRequest\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x64 \x01(\r\x12\x12\n\npage_token\x18\x65 \x01(\t\"a\n\x14\x45xportConfigResponse\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0e\n\x06tables\x18\x02 \x01(\t\x12\x0e\n\x06owners\x18\x03 \x03(\t\x12\x17\n\x0fnext_page_token\x18\x64 \x01(\t\"\x19\n\x17GetConfigHistoryRequest\"F\n\x18GetConfigHistoryResponse\x12*\n\trevisions\x18\x01 \x03(\x0b\x32\x17.gale.v1.ConfigRevision\"j\n\x0e\x43onfigRevision\x12\x10\n\x08revision\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\x0b\n\x03who\x18\x04 \x01(\t\x12\x0b\n\x03why\x18\x05 \x01(\t\x12\x0f\n\x07summary\x18\x06 \x01(\t\"Q\n\x0fGetHostsRequest\x12\x0c\n\x04here\x18\x01 \x01(\x08\x12\x0f\n\x07sockets\x18\x02 \x01(\x08\x12\r\n\x05\x66lows\x18\x03 \x01(\x08\x12\x10\n\x08\x66irewall\x18\x04 \x01(\x08\"9\n\x10GetHostsResponse\x12%\n\x0eload_balancers\x18\x01 \x03(\x0b\x32\r.gale.v1.Host\"\xbc\x02\n\x04Host\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x12\n\ninterfaces\x18\x03 \x03(\t\x12\x0e\n\x06public\x18\x04 \x03(\t\x12)\n\x07sockets\x18\x05 \x03(\x0b\x32\x18.gale.v1.ListeningSocket\x12\'\n\x05\x66lows\x18\x06 \x03(\x0b\x32\x18.gale.v1.Host.FlowsEntry\x12\x38\n\x0e\x66iltered_ports\x18\x07 \x03(\x0b\x32 .gale.v1.Host.FilteredPortsEntry\x1a,\n\nFlowsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a\x34\n\x12\x46ilteredPortsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"B\n\x0fListeningSocket\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0c\n\x04port\x18\x02 \x01(\r\x12\x10\n\x08protocol\x18\x03 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,6 +33,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_HOST_FLOWSENTRY']._loaded_options = None
   _globals['_HOST_FLOWSENTRY']._serialized_options = b'8\001'
+  _globals['_HOST_FILTEREDPORTSENTRY']._loaded_options = None
+  _globals['_HOST_FILTEREDPORTSENTRY']._serialized_options = b'8\001'
   _globals['_APPLYCONFIGREQUEST']._serialized_start=34
   _globals['_APPLYCONFIGREQUEST']._serialized_end=199
   _globals['_UNDOCONFIGREQUEST']._serialized_start=201
@@ -43,30 +45,32 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EDITSERVICEREQUEST']._serialized_end=581
   _globals['_REMOVENODEREQUEST']._serialized_start=583
   _globals['_REMOVENODEREQUEST']._serialized_end=678
-  _globals['_CONFIGCHANGED']._serialized_start=680
-  _globals['_CONFIGCHANGED']._serialized_end=799
-  _globals['_PREVIEWRELOADREQUEST']._serialized_start=801
-  _globals['_PREVIEWRELOADREQUEST']._serialized_end=837
-  _globals['_RELOADPREVIEW']._serialized_start=839
-  _globals['_RELOADPREVIEW']._serialized_end=959
-  _globals['_EXPORTCONFIGREQUEST']._serialized_start=961
-  _globals['_EXPORTCONFIGREQUEST']._serialized_end=1036
-  _globals['_EXPORTCONFIGRESPONSE']._serialized_start=1038
-  _globals['_EXPORTCONFIGRESPONSE']._serialized_end=1135
-  _globals['_GETCONFIGHISTORYREQUEST']._serialized_start=1137
-  _globals['_GETCONFIGHISTORYREQUEST']._serialized_end=1162
-  _globals['_GETCONFIGHISTORYRESPONSE']._serialized_start=1164
-  _globals['_GETCONFIGHISTORYRESPONSE']._serialized_end=1234
-  _globals['_CONFIGREVISION']._serialized_start=1236
-  _globals['_CONFIGREVISION']._serialized_end=1342
-  _globals['_GETHOSTSREQUEST']._serialized_start=1344
-  _globals['_GETHOSTSREQUEST']._serialized_end=1407
-  _globals['_GETHOSTSRESPONSE']._serialized_start=1409
-  _globals['_GETHOSTSRESPONSE']._serialized_end=1466
-  _globals['_HOST']._serialized_start=1469
-  _globals['_HOST']._serialized_end=1673
-  _globals['_HOST_FLOWSENTRY']._serialized_start=1629
-  _globals['_HOST_FLOWSENTRY']._serialized_end=1673
-  _globals['_LISTENINGSOCKET']._serialized_start=1675
-  _globals['_LISTENINGSOCKET']._serialized_end=1741
+  _globals['_CONFIGCHANGED']._serialized_start=681
+  _globals['_CONFIGCHANGED']._serialized_end=823
+  _globals['_PREVIEWRELOADREQUEST']._serialized_start=825
+  _globals['_PREVIEWRELOADREQUEST']._serialized_end=861
+  _globals['_RELOADPREVIEW']._serialized_start=863
+  _globals['_RELOADPREVIEW']._serialized_end=983
+  _globals['_EXPORTCONFIGREQUEST']._serialized_start=985
+  _globals['_EXPORTCONFIGREQUEST']._serialized_end=1060
+  _globals['_EXPORTCONFIGRESPONSE']._serialized_start=1062
+  _globals['_EXPORTCONFIGRESPONSE']._serialized_end=1159
+  _globals['_GETCONFIGHISTORYREQUEST']._serialized_start=1161
+  _globals['_GETCONFIGHISTORYREQUEST']._serialized_end=1186
+  _globals['_GETCONFIGHISTORYRESPONSE']._serialized_start=1188
+  _globals['_GETCONFIGHISTORYRESPONSE']._serialized_end=1258
+  _globals['_CONFIGREVISION']._serialized_start=1260
+  _globals['_CONFIGREVISION']._serialized_end=1366
+  _globals['_GETHOSTSREQUEST']._serialized_start=1368
+  _globals['_GETHOSTSREQUEST']._serialized_end=1449
+  _globals['_GETHOSTSRESPONSE']._serialized_start=1451
+  _globals['_GETHOSTSRESPONSE']._serialized_end=1508
+  _globals['_HOST']._serialized_start=1511
+  _globals['_HOST']._serialized_end=1827
+  _globals['_HOST_FLOWSENTRY']._serialized_start=1729
+  _globals['_HOST_FLOWSENTRY']._serialized_end=1773
+  _globals['_HOST_FILTEREDPORTSENTRY']._serialized_start=1775
+  _globals['_HOST_FILTEREDPORTSENTRY']._serialized_end=1827
+  _globals['_LISTENINGSOCKET']._serialized_start=1829
+  _globals['_LISTENINGSOCKET']._serialized_end=1895
 # @@protoc_insertion_point(module_scope)

@@ -245,6 +245,7 @@ class ConfigChanged(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    DROPPED_LISTS_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """This is the revision of the configuration after the call."""
     dry_run: _builtins.bool
@@ -260,6 +261,10 @@ class ConfigChanged(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Each line describes harm that the change may do. Only a request with `accept` gets them."""
 
+    @_builtins.property
+    def dropped_lists(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These are the warnings about an `allow` or `deny` that the request drops without naming it."""
+
     def __init__(
         self,
         *,
@@ -269,10 +274,11 @@ class ConfigChanged(_message.Message):
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         token: _builtins.str = ...,
         owner: _builtins.str = ...,
+        dropped_lists: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["differences", b"differences", "dry_run", b"dry_run", "owner", b"owner", "revision", b"revision", "token", b"token", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["differences", b"differences", "dropped_lists", b"dropped_lists", "dry_run", b"dry_run", "owner", b"owner", "revision", b"revision", "token", b"token", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -486,21 +492,25 @@ class GetHostsRequest(_message.Message):
     HERE_FIELD_NUMBER: _builtins.int
     SOCKETS_FIELD_NUMBER: _builtins.int
     FLOWS_FIELD_NUMBER: _builtins.int
+    FIREWALL_FIELD_NUMBER: _builtins.int
     here: _builtins.bool
     sockets: _builtins.bool
     """Also list the listening sockets."""
     flows: _builtins.bool
     """Also count the new flows of each service."""
+    firewall: _builtins.bool
+    """Also read the firewall."""
     def __init__(
         self,
         *,
         here: _builtins.bool = ...,
         sockets: _builtins.bool = ...,
         flows: _builtins.bool = ...,
+        firewall: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["flows", b"flows", "here", b"here", "sockets", b"sockets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["firewall", b"firewall", "flows", b"flows", "here", b"here", "sockets", b"sockets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -552,12 +562,33 @@ class Host(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class FilteredPortsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ADDRESS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     INTERFACES_FIELD_NUMBER: _builtins.int
     PUBLIC_FIELD_NUMBER: _builtins.int
     SOCKETS_FIELD_NUMBER: _builtins.int
     FLOWS_FIELD_NUMBER: _builtins.int
+    FILTERED_PORTS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     error: _builtins.str
     @_builtins.property
@@ -574,6 +605,12 @@ class Host(_message.Message):
     def flows(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """This counts each service's new flows since the maps were created."""
 
+    @_builtins.property
+    def filtered_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
+        """Its firewall may keep clients from these ports. A key is "tcp4", "tcp6", "udp4" or "udp6", and a value has a bit for
+        each port, the lowest first.
+        """
+
     def __init__(
         self,
         *,
@@ -583,10 +620,11 @@ class Host(_message.Message):
         public: _abc.Iterable[_builtins.str] | None = ...,
         sockets: _abc.Iterable[Global___ListeningSocket] | None = ...,
         flows: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        filtered_ports: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "flows", b"flows", "interfaces", b"interfaces", "public", b"public", "sockets", b"sockets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "filtered_ports", b"filtered_ports", "flows", b"flows", "interfaces", b"interfaces", "public", b"public", "sockets", b"sockets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,6 +23,7 @@ net_interface_public = "eth1"
 [load_balancer_quorum]
 addresses = [{ ip = "192.168.1.2" }, { ip = "192.168.1.3" }, { ip = "192.168.1.4" }]
 """
+DEFAULT = "[forwarding]\nmode = 'l4'\n"  # This asks for the service default.
 NAMED = "[[service]]\nname = 'a'\n"
 SERVICE = f"{NAMED}port = 1\n"
 
@@ -147,7 +148,7 @@ def test_services_without_addresses_are_served_at_all_floating_addresses() -> No
         FloatingAddress(("203.0.113.11",), ("192.168.1.111",)),
     )
     everywhere = ("2001:db8::10", "203.0.113.10", "203.0.113.11")
-    assert [service.addresses for service in shared.services] == [everywhere, everywhere, ("203.0.113.99",)]
+    assert [service.addresses for service in shared.services] == [everywhere, ("203.0.113.99",)]
     assert dict(shared.canonical())["floating_address.203.0.113.10.prefer"] == "192.168.1.2"
 
 
@@ -320,7 +321,7 @@ BAD_TUNNEL_SOURCES = ("10.0.0.0/8", "10.9.1.1", "10.9.1.1/24", "fd09::/64", "127
         ("[forwarding]\nflows = 512", "forwarding.flows = 512: must be a whole number from 1024 to 16777216"),
         ("[forwarding]\ntarget_port = 70000", "forwarding.target_port = 70000: must be a whole number from 1 to"),
         ("[forwarding]\ntarget_port = true", "forwarding.target_port = true: must be a whole number"),
-        (f"{NAMED}port = 8080", "service[0].port = 8080: another service has this port"),
+        (f"{DEFAULT}{NAMED}port = 8080", "service[0].port = 8080: another service has this port"),
         (
             "[forwarding]\nmode = 'l4'\n[[service]]\nname = 'default'\nport = 1",
             'service[0].name = "default": is the name of another service',
@@ -353,7 +354,7 @@ BAD_TUNNEL_SOURCES = ("10.0.0.0/8", "10.9.1.1", "10.9.1.1/24", "fd09::/64", "127
             "service[0].port = 5555: load balancers themselves listen there (192.168.1.3 5555 tcp)",
         ),
         (
-            f"{NAMED}ports = ['10000-42766']",
+            f"{DEFAULT}{NAMED}ports = ['10000-42766']",
             'service[0].ports = ["10000-42766"]: with it there are 32768 addresses, ports and protocols, and the limit'
             " is 32767",
         ),
@@ -384,7 +385,7 @@ BAD_TUNNEL_SOURCES = ("10.0.0.0/8", "10.9.1.1", "10.9.1.1/24", "fd09::/64", "127
             "service[0].target_port = 81: applies only to `port`",
         ),
         (
-            f"{NAMED}ports = ['8000-9000']",
+            f"{DEFAULT}{NAMED}ports = ['8000-9000']",
             'service[0].ports = ["8000-9000"]: another service has this',
         ),
         *((f"{SERVICE}balance = 'round_robin'\nmode = '{mode}'", "use mode l4") for mode in ("l2", "l3")),

@@ -31,6 +31,7 @@ from gale.dataplane.programs import program
 from gale.dataplane.replacing.stages import AT_ONCE_MAX
 from gale.dataplane.settings import FLOWS_MAX, DataplaneSettings
 from gale.errors import ConfigError
+from gale.lb.changes import openings
 from gale.lb.cluster import peer_file, removal
 from gale.linux.bpf.compiler import PARTS
 from gale.linux.bpf.headers import BPF_DIRECTORY, verdicts
@@ -304,6 +305,7 @@ def test_data_formats_are_those_of_the_code() -> None:
     magic["connections/*.log"] = bytes([int(connection_log.MAGIC.split()[-1])])
     magic[load_balancers.FILE] = bytes([load_balancers.FORMAT])
     magic["verdicts"] = VERDICTS_MAGIC
+    magic[openings.INTERFACES] = bytes([openings.FORMAT])
     magic[removal.RECORD] = bytes([removal.FORMAT])
     assert documented == {f"`{name}`": str(first_bytes[-1]) for name, first_bytes in magic.items()}
 
