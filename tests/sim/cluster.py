@@ -46,6 +46,7 @@ from tests.sim.rosters import MajorityChecker, RosterChanges
 from tests.sim.services import Editors, in_small_steps
 from tests.sim.trace import Trace, Violation
 from tests.sim.workload import Workload
+from tests.support.rules import has_todays_rules
 
 SLOTS = 61
 CONVERGE_S = 3.0
@@ -55,7 +56,7 @@ RECOVER_S = 3.0
 ANSWERED_S = 2.0
 STABLE_S = 1.0
 SPEEDS = (11 / 12, 1.0, 13 / 12)  # Clocks deviate by as much as chrony slews them.
-POLICY = HealthPolicy(2, checks_timeout_ms=700, black_list_after_fails=3, black_list_expiry_ms=1_500)
+POLICY = HealthPolicy(2, checks_timeout_ms=1_000, black_list_after_fails=3, black_list_expiry_ms=1_500)
 
 
 @dataclass(frozen=True)
@@ -161,9 +162,7 @@ class Cluster:
         floating = tuple(FloatingAddress((f"203.0.113.{n}",), (f"10.0.0.{200 + n}",)) for n in range(setting.floating))
         if setting.services:
             floating = tuple(replace(address, ranges=(f"198.18.{n}.0/24",)) for n, address in enumerate(floating))
-        shared = SharedConfig(
-            replace(POLICY, checks_timeout_ms=1_000) if setting.services else POLICY, services, floating
-        )
+        shared = SharedConfig(POLICY, services, floating)
         self.machines = {
             address: Machine(self.world, self.network, Drive(rng(f"disk {address}")), address, members)
             for address in addresses
@@ -174,13 +173,12 @@ class Cluster:
             shared = self.servers.add_to(shared)
         for machine in self.machines.values():
             machine.shared = shared
-            machine.configures = setting.services or setting.health
             machine.servers = self.servers
             machine.entries_before_snapshot = setting.entries_before_snapshot
             machine.append_bytes = setting.append_bytes
             machine.enforces = setting.another_configuration
         if setting.another_configuration:
-            self.machines[addresses[-1]].shared = replace(shared, health=replace(POLICY, checks_timeout_ms=800))
+            self.machines[addresses[-1]].shared = replace(shared, health=replace(POLICY, checks_timeout_ms=1_100))
         self.holders = Holders(self.trace, setting.floating)
         self._held: tuple[list[str], float] = ([], 0.0)  # the holder of each address, and since when
         if setting.floating:
@@ -220,6 +218,7 @@ class Cluster:
         """Run the simulation. Raises Violation if an invariant does not hold."""
         with self.running():
             self._run()
+            self._require_todays_rules()
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -300,6 +299,14 @@ class Cluster:
         for register, history in self.workload.finished_history(self.checker.first).items():
             if not linearizable(history, 1 if register[0] == "weight" else False):
                 raise Violation(f"the history of {register} is not linearizable")
+
+    def _require_todays_rules(self) -> None:
+        """Make sure that the run has not tested the rules for clusters with an older version.
+
+        This raises no Violation, which would count as having noticed a mutant.
+        """
+        for machine in self.participants:
+            assert has_todays_rules(machine.consensus.state), f"{machine.address} follows the rules of an older version"
 
     def _until(
         self, holds: Callable[[], bool], within_s: float, failure: str, how: Callable[[], str] = lambda: ""

@@ -122,7 +122,6 @@ class Machine:
         self.founds = False  # It may start such a log.
         self.shared = SharedConfig()
         self.enforces = False
-        self.configures = False  # If not, the leader's file stays in force, as it does beside older versions.
         self.loaded = LoadedFiles()  # It survives a restart, but not a wiped disk.
         self.clock = SimClock(world)
         self.entries_before_snapshot: int | None = None
@@ -229,9 +228,8 @@ class Machine:
             controller.features += [floating, LeaderPlacement(lb)]
             if self.key:
                 controller.features.append(RosterKeeper(lb, scheduler, controller.programmed, self.key, self._founded))
-            if self.configures:
-                process.configurator = controller.configurator(loaded=self.loaded)
-                controller.features.append(process.configurator)
+            process.configurator = controller.configurator(loaded=self.loaded)
+            controller.features.append(process.configurator)
             if self.servers:
                 checks = controller.node_checks(partial(self.servers.sources, self), partial(self.servers.answer, self))
                 controller.features.append(checks)

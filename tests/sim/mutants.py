@@ -28,7 +28,7 @@ from gale.core.cluster.lost_majority import LogStatus
 from gale.core.cluster.membership import agreed
 from gale.core.cluster.patience import LONGEST_WAIT
 from gale.core.floating.address_state import AddressState
-from gale.core.floating.lease import HeldLeases, LeaseGrant, LeaseGranter
+from gale.core.floating.lease import LEASE_MS, HeldLeases, LeaseGrant, LeaseGranter
 from gale.core.forwarding.slots import SlotTable, rebalance
 from gale.core.health.checks.blocked_paths import BlockedPaths
 from gale.core.health.checks.closed_ports import ClosedPorts
@@ -288,7 +288,11 @@ def voting_without_a_log() -> Patches:
 @mutant(Setting({"isolate": 1, "isolate_one_way": 1}), runs=5)
 def leading_alone() -> Patches:
     """Let a leader that gets no replies go on leading."""
-    yield mock.patch.object(Replica, "_step_down_without_majority")
+
+    def keep_leading(replica: Replica) -> None:
+        """The library would take a Mock for a replicated method."""
+
+    yield mock.patch.object(Replica, "_step_down_without_majority", keep_leading)
 
 
 @mutant(SERVICES, runs=10)
@@ -361,15 +365,20 @@ def lease_without_index() -> Patches:
     yield mock.patch.object(HeldLeases, "until_ms", lambda leases, assignment: leases._until_ms.get(0, 0))
 
 
-@mutant(replace(lent(isolate=1), seconds=8.0, faults_a_second=0.7), runs=20)
+@mutant(replace(lent(isolate_leader=1), faults_a_second=0.7, latency_max_s=0.001, floating=3), runs=20)
 def lease_of_any_age() -> Patches:
     """Let a leader that has lost its majority go on granting full leases."""
     original = LeaseGranter.grant
 
     def grant(
-        lender: LeaseGranter, state: ClusterState, holder: str, majority_confirmed_ms: int | None, now_ms: int
+        lender: LeaseGranter,
+        state: ClusterState,
+        holder: str,
+        majority_confirmed_ms: int | None,
+        now_ms: int,
+        *rest: int,
     ) -> LeaseGrant:
-        return original(lender, state, holder, now_ms if majority_confirmed_ms is not None else None, now_ms)
+        return original(lender, state, holder, now_ms if majority_confirmed_ms is not None else None, now_ms, *rest)
 
     yield mock.patch.object(LeaseGranter, "grant", grant)
 
@@ -423,7 +432,14 @@ def hasty_leader() -> Patches:
 @mutant(lent(leader_goes=1), runs=20)
 def late_assignment() -> Patches:
     """Let an assignment take effect in any term. A leader that is cut off proposes it, as those before 0.7.0 do."""
+    original = LeaseGranter.grant
+
+    def grant(lender: LeaseGranter, *arguments: Any) -> LeaseGrant:
+        """Keep the length of the leader's own lease, which comes from the patched constant too."""
+        return original(lender, *arguments[:-1], min(arguments[-1], LEASE_MS))
+
     yield mock.patch("gale.raft.leases.LEASE_MS", float("inf"))
+    yield mock.patch.object(LeaseGranter, "grant", grant)
 
     def assign(draft: StateBuilder, command: Assign, term: int) -> Outcome:
         return gale.core.floating.assignment.assign(draft, command, command.term)

@@ -409,6 +409,10 @@ class Nemesis:
         leader = self._leader()
         return next((machine for machine in self._machines if machine.address in names and machine is not leader), None)
 
+    async def _isolate_leader(self) -> None:
+        if leader := self._leader():
+            await self._block("isolate the leader", links_between(leader, self._others(leader)))
+
     async def _isolate_holder(self) -> None:
         if holder := self._following_holder():
             await self._block("isolate the holder", links_between(holder, self._others(holder)))

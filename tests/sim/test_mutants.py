@@ -1,5 +1,6 @@
 """Checks that the simulation notices each mutant within the stated number of runs, and raises no false alarm."""
 
+import re
 from contextlib import ExitStack
 
 import pytest
@@ -27,6 +28,7 @@ def test_a_mutant_is_caught(name: str) -> None:
     finally:
         runs.close()
     assert caught, f"nothing was noticed in {mutant.runs} runs of this mutant: {mutant.patches.__doc__}"
+    assert not re.search(r"(Type|Attribute|Name|Overflow)Error", caught.violation), "the patch no longer fits the code"
 
 
 @pytest.mark.release("it needs many runs")
