@@ -108,7 +108,7 @@ class HostResources:
         self._cleanup.callback(access.close_relays)
         self.node_servers = await access.listen(node_addresses, node_limits, self.refusals["checks"])
         self.api_servers = [
-            *await access.listen(api_addresses, api_limits, self.refusals["api"], for_peers=True),
+            *await access.listen(api_addresses, api_limits, self.refusals["api"], for_peers=bool(config.quorum)),
             *await listen_on_socket(config.api_socket, api_limits, self.refusals["api"]),
         ]
         self.join_port = None
@@ -128,10 +128,10 @@ class HostResources:
     def _load_known_peers(self) -> None:
         """Set `peer_credentials`, for calls between load balancers. They are self-made if there is no [tls]."""
         config, directory = self._config(), self._config().state_directory
-        needs_introductions = bool(config.quorum) and (config.tls is None or config.tls.optional)
-        known = open_peers(directory, set(config.load_balancers) - {self.ip} if needs_introductions else ())
+        needs_own_key = bool(config.quorum or config.serves_nodes) and (config.tls is None or config.tls.optional)
+        known = open_peers(directory, set(config.load_balancers) - {self.ip} if needs_own_key else ())
         self.known_peers = None
-        if needs_introductions:
+        if needs_own_key:
             from gale.net.known_peers import KnownPeers
 
             save = partial(save_peers, directory)

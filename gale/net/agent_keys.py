@@ -37,17 +37,22 @@ def load_secret(directory: Path) -> bytes:
         return b""
 
 
-async def make_proof(secret: bytes, name: str, source: str, load_balancer: str) -> bytes:
-    """Return the proof for a connection to "HOST:PORT". Without a `source`, the kernel's route gives the address."""
+async def source_towards(load_balancer: str, source: str) -> str:
+    """Return the own address of a connection to "HOST:PORT": `source`, or else that of the kernel's route, if any."""
     try:
         route, _ = await asyncio.get_running_loop().create_datagram_endpoint(
             asyncio.DatagramProtocol, (source or "0.0.0.0", 0), split_host_port(load_balancer), family=AF_INET
         )
     except OSError:
-        return b""
+        return ""
     with closing(route):  # Nothing is sent.
-        key = Ed25519PrivateKey.from_private_bytes(sha256(secret + name.encode()).digest())
-        return key.public_key().public_bytes_raw() + key.sign(_statement(name, route.get_extra_info("sockname")[0]))
+        return str(route.get_extra_info("sockname")[0])
+
+
+def make_proof(secret: bytes, name: str, address: str) -> bytes:
+    """Return the proof for connections from this address."""
+    key = Ed25519PrivateKey.from_private_bytes(sha256(secret + name.encode()).digest())
+    return key.public_key().public_bytes_raw() + key.sign(_statement(name, address))
 
 
 def proved_key(proof: bytes, name: str, address: str) -> str:

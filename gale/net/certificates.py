@@ -6,11 +6,13 @@ A certificate is valid from 1970, and a renewal never moves its end to an earlie
 shows, a renewed certificate is valid whenever the one that it replaces was.
 """
 
+import hashlib
 import ipaddress
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 from cryptography import x509
@@ -128,19 +130,28 @@ def make_self_signed(who: Identity) -> Pair:
     return Pair(builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM), pem)
 
 
-def sign(key: bytes, message: bytes) -> bytes:
-    """Sign a message with a private key in PEM form."""
-    return _private_key(key).sign(message, ec.ECDSA(hashes.SHA256()))
+def certificate_id(pem: str) -> str:
+    return hashlib.sha256(pem.encode()).hexdigest()
 
 
-def signer_of(certificates: bytes, signature: bytes) -> Identity:
-    """Return the holder of the first certificate, which is no authority and has signed them all. Raises ValueError."""
+def challenge(nonce: bytes, address: str) -> bytes:
+    """Return what a load balancer signs for the agent at this address. It cannot be mistaken for an introduction."""
+    return f"challenge of {address}: ".encode() + nonce
+
+
+def signer(key: bytes) -> Callable[[bytes], bytes]:
+    """Return a function that signs messages with a private key in PEM form."""
+    return partial(_private_key(key).sign, signature_algorithm=ec.ECDSA(hashes.SHA256()))
+
+
+def signer_of(certificates: bytes, signature: bytes, message: bytes) -> Identity:
+    """Return the holder of the first certificate, which is no authority and has signed a message. Raises ValueError."""
     try:
         first = x509.load_pem_x509_certificates(certificates)[0]
         key, constraints = first.public_key(), first.extensions.get_extension_for_class(x509.BasicConstraints).value
         if constraints.ca or not isinstance(key, ec.EllipticCurvePublicKey):
             raise ValueError("it is not a machine's")
-        key.verify(signature, certificates, ec.ECDSA(hashes.SHA256()))
+        key.verify(signature, message, ec.ECDSA(hashes.SHA256()))
     except (InvalidSignature, *CERTIFICATE_ERRORS) as error:
         raise ValueError(f"its certificate is unusable: {str(error) or 'the signature is wrong'}") from error
     return identity(first.public_bytes(Encoding.DER))

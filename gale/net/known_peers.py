@@ -25,7 +25,7 @@ from gale.core.conditions import Condition, Severity
 from gale.core.text.host_port import host_of, split_host_port
 from gale.errors import HostError
 from gale.net.certificate_files import read_pem
-from gale.net.certificates import make_self_signed, sign, signer_of
+from gale.net.certificates import certificate_id, challenge, make_self_signed, signer, signer_of
 from gale.net.identities import Identity, Role
 from gale.net.source_ports import HIGHEST, SourcePorts
 from gale.net.streams import write
@@ -80,19 +80,25 @@ class KnownPeers:
         ip = host_of(me)
         self._addresses = {host_of(member): member for member in members if member != me}
         self._known = dict(known)
+        self.changes = 0  # This counts the certificates that were accepted since the start.
         self._save = save
         self._saving = asyncio.Lock()
         self._ports = SourcePorts(ip)
         own = _own_certificate(own_file, Identity(Role.LOAD_BALANCER, ip))
         self.credentials = configured or Credentials(own_file, own_file, own_file)
         self._has_authority = configured is not None
-        certificates = _first(own.decode()) + (configured.pem()[0].decode() if configured else "")
-        self._own = Introduction(certificates, sign(own, certificates.encode()))
+        self.certificate, self._sign = _first(own.decode()), signer(own)
+        certificates = self.certificate + (configured.pem()[0].decode() if configured else "")
+        self._own = Introduction(certificates, self._sign(certificates.encode()))
         self.unconfirmed = set(self._addresses if configured else ())
         """With these peers, TLS may fail although their certificates are known, so introductions are repeated."""
         self._refusals: dict[str, tuple[float, str, str]] = {}  # the time, the text and any waiting certificates
         self.credentials.peers_without_tls = {peer for peer in self._addresses if known.get(peer) == ""}
         self._trust()
+
+    def sign_challenge(self, nonce: bytes, agent: str) -> bytes:
+        """Prove this load balancer's certificate to the agent at an address (gale/node/known_load_balancers.py)."""
+        return self._sign(challenge(nonce, agent))
 
     async def prepare(self, address: str) -> None:
         """Exchange certificates with the peer at "IP:PORT", if either may lack the other's. Raises OSError."""
@@ -131,7 +137,8 @@ class KnownPeers:
             raise ValueError("its address is not in load_balancer_quorum.addresses")
         if port > HIGHEST:
             raise ValueError(f"it introduces itself from port {port}, which any user of that machine can use")
-        if signer_of(offer.certificates.encode(), offer.signature) != Identity(Role.LOAD_BALANCER, ip):
+        signed = offer.certificates.encode()
+        if signer_of(signed, offer.signature, signed) != Identity(Role.LOAD_BALANCER, ip):
             raise ValueError("it introduces itself with the certificate of another machine")
         known = self._known.get(ip)
         if known and _first(known) != _first(offer.certificates):
@@ -162,6 +169,7 @@ class KnownPeers:
             if self._known.get(ip) != certificates:
                 await on_disk(self._save, self._known | {ip: certificates})
                 self._known[ip] = certificates
+                self.changes += 1
                 self._trust()
                 log.info("load balancer's certificate remembered", load_balancer=ip)
         self.credentials.peers_without_tls.discard(ip)
@@ -172,6 +180,8 @@ class KnownPeers:
 
         A machine that has left the list still gets through the handshake, so that it can learn that it was removed.
         """
+        listed = filter(None, map(self._known.get, self._addresses))
+        self.peer_certificates = [certificate_id(_first(known)) for known in listed]
         trusted = (
             known if ip in self._addresses and not self._has_authority else _first(known)
             for ip, known in self._known.items()

@@ -25,6 +25,7 @@ from gale.net.prober import Prober
 from gale.net.renewal import NOT_RENEWED, keep_renewed
 from gale.net.tls import Credentials, credentials
 from gale.node.drain import wait_until_drained
+from gale.node.known_load_balancers import KnownLoadBalancers
 from gale.node.load_balancers import LoadBalancerList, state_directory
 from gale.node.prepare.preparer import PreparationLoop, Preparer
 from gale.node.prepare.undo_log import UndoFile
@@ -60,6 +61,7 @@ class NodeAgent:
         self._load_balancers = LoadBalancerList(config.load_balancers, state_directory())
         self._weight: int | None = None
         self._secret = cache(lambda: load_secret(state_directory()))
+        self._known = KnownLoadBalancers()
         self._sockets = SocketReporter(self._leaving)
         self._conditions = ConditionTracker()
 
@@ -163,6 +165,7 @@ class NodeAgent:
                     self._load_balancers,
                     self._sockets,
                     self._secret,
+                    self._known,
                 )
                 session.weight = self._weight
                 self._sessions.append(session)
@@ -246,6 +249,7 @@ class NodeAgent:
 
     def _reload_config(self) -> None:
         """Read the configuration file again, and pass what has changed on to the running parts."""
+        self._known.forget()
         running = self._config
         loaded = self._credentials
 

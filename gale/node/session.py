@@ -1,6 +1,7 @@
 """Connects gale-node to one load balancer: it fetches the configuration, and then streams health checks."""
 
 import asyncio
+import os
 import random
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AsyncExitStack, suppress
@@ -15,10 +16,11 @@ from gale.core.cluster.membership import MEMBERS_MAX
 from gale.core.state.cluster_state import Phase
 from gale.core.status.node_counters import CheckCounters
 from gale.errors import ErrorKind, NoAnswerError, RemoteError, UnknownCallError
-from gale.net.agent_keys import make_proof
+from gale.net.agent_keys import make_proof, source_towards
 from gale.net.prober import Prober
 from gale.net.tls import Credentials
 from gale.node.drain import POLL_S, first_of
+from gale.node.known_load_balancers import KnownLoadBalancers, proved_certificate
 from gale.node.load_balancers import LoadBalancerList
 from gale.node.prepare.preparer import PreparationLoop
 from gale.node.prepare.requirements import LoadBalancerConfig, OfferedService
@@ -34,6 +36,7 @@ GOODBYE_S = 3.0  # A load balancer gets this long to commit the goodbye.
 CHECKS_PER_ANSWER = 3  # A check that repeats the previous one only asks for a reply every third time.
 RETRY_MAX_S = 5.0
 LOGGED_FAILURES_MAX = 10
+NEW_KEY = "a load balancer has a new key, so its settings are ignored: if you have reinstalled it, reload gale-node"
 PORT_ADVICE = "The port in load_balancer.addresses must be the node_port of lb.toml, which is 7070 by default"
 
 
@@ -62,7 +65,10 @@ class LoadBalancerSession:
         load_balancers: LoadBalancerList | None = None,
         sockets: SocketReporter | None = None,
         secret: Callable[[], bytes] = bytes,
+        known: KnownLoadBalancers | None = None,
     ) -> None:
+        self._known = known or KnownLoadBalancers()
+        self._stranger: str | None = None  # An unknown program answers, with this certificate or an empty text.
         self._secret = secret
         self._sockets = sockets
         self._load_balancers = load_balancers
@@ -166,14 +172,15 @@ class LoadBalancerSession:
         """Run one connection from GetConfig to the end of the stream. Return what went wrong, or an empty string."""
         try:
             async with node_link(self._server) as link, AsyncExitStack() as cleanup:
-                config = await link.get_config(gale.__version__, CONNECT_S)
+                config = await self._introduce(link)
                 self._has_answered, self._revision = True, config.revision
-                if not self._server.credentials and (secret := self._secret()):
-                    link.proof = await make_proof(secret, self._config.name, self._server.source, self.server)
+                if self._stranger is not None:
+                    await self._send_checks(link, config.interval_ms / 1000, config.checks_timeout_ms / 1000)
+                    return ""
                 if self._sockets and config.wants_sockets:  # A load balancer that starts waits for this stream.
                     await cleanup.enter_async_context(self._sockets.reporting(link, self._config.name))
                 self.has_list = bool(config.load_balancers)
-                if self._load_balancers:
+                if self._load_balancers and self._server.credentials:
                     self._load_balancers.learn(
                         self.server, config.cluster, config.roster_version, config.load_balancers
                     )
@@ -189,6 +196,22 @@ class LoadBalancerSession:
         except TimeoutError:
             return "its answer is overdue"
         return ""
+
+    async def _introduce(self, link: NodeLink) -> pb.GetConfigResponse:
+        """Fetch the configuration. Without TLS, also check the load balancer's key, and prove the agent's own."""
+        nonce, self._stranger = b"" if self._server.credentials else os.urandom(16), None
+        config = await link.get_config(gale.__version__, CONNECT_S, nonce)
+        if nonce:
+            address = await source_towards(self.server, self._server.source)
+            if secret := self._secret():
+                link.proof = make_proof(secret, self._config.name, address)
+            certificate = proved_certificate(config, nonce, address)
+            if self._known.accepts(self.server, certificate):
+                self._known.remember(self.server, certificate, config)
+            else:
+                self._stranger = certificate
+                log.warning(NEW_KEY, load_balancer=self.server)
+        return config
 
     def _describe(self, error: RemoteError) -> str:
         """Return the reason for a failed connection, with the advice that applies to a node."""
@@ -225,7 +248,8 @@ class LoadBalancerSession:
         previous = pb.Check()
         repeats = 0
         while not self._stop.is_set():
-            if self._config_changed.is_set():
+            is_recognised = self._stranger is not None and self._known.accepts(self.server, self._stranger)
+            if self._config_changed.is_set() or is_recognised:
                 return
             changes = self._prober.changed, self._preparation.changed
             reason = self.reason
@@ -260,11 +284,11 @@ class LoadBalancerSession:
 
     def _take_reply(self, reply: pb.CheckReply) -> None:
         """Record the node's status, and log it if it has changed."""
-        if self._keys:
+        if self._keys and self._stranger is None:
             self._keys.on_check_reply(self.server, reply.accepted_key, reply.renew_key)
         # Only changes are passed on, so a load balancer that lags behind does not overrule the others with each reply.
         proxy_ports = dict.fromkeys(reply.proxy_ports, 2) | dict.fromkeys(reply.proxy_v1_ports, 1)
-        if proxy_ports != self._proxy_ports:
+        if proxy_ports != self._proxy_ports and self._stranger is None:
             self._proxy_ports = proxy_ports
             self._prober.set_proxy_ports(proxy_ports)
         self.flows = reply.flows if reply.HasField("flows") else None

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Seque
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import cache
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import grpc
 
@@ -28,6 +28,9 @@ from gale.rpc.socket_messages import query_message, report_of
 from gale.rpc.v1 import node_pb2 as pb
 from gale.rpc.v1 import node_pb2_grpc as services
 from gale.types import NodeStatus
+
+if TYPE_CHECKING:
+    from gale.net.known_peers import KnownPeers
 
 REASON_MAX = 200
 KEY_MAX = 64
@@ -94,7 +97,9 @@ class NodeApi(services.NodeServiceServicer):
         tunnels: TunnelPrefixes | None = None,
         sockets: SocketGate | None = None,
         agents: AgentGate | None = None,
+        known: "KnownPeers | None" = None,
     ) -> None:
+        self._known = known
         self._agents = agents
         self._tunnels = tunnels
         self._key = key
@@ -138,7 +143,7 @@ class NodeApi(services.NodeServiceServicer):
             self._revision_text = (
                 f"{self._gate.policy().checks_timeout_ms}.{self._setup_changes}.{state.roster.version}"
             )
-        return self._revision_text
+        return f"{self._revision_text}.{self._known.changes}" if self._known else self._revision_text
 
     async def GetConfig(self, request: pb.GetConfigRequest, context: grpc.aio.ServicerContext) -> pb.GetConfigResponse:
         policy, state = self._gate.policy(), self._state()
@@ -146,7 +151,7 @@ class NodeApi(services.NodeServiceServicer):
         # removed passes its last list on, because it may be the only load balancer that a returning node knows.
         is_current = state.roster.entry(self._load_balancer) or self._key in state.revoked
         listed = state.roster.addresses if state.birth and is_current else ()
-        return pb.GetConfigResponse(
+        config = pb.GetConfigResponse(
             load_balancers=[host_of(address) for address in listed],
             roster_version=state.roster.version,
             cluster=state.birth if listed else "",
@@ -162,6 +167,11 @@ class NodeApi(services.NodeServiceServicer):
             wants_sockets=bool(self._sockets)
             and any(s.mode != "l4" and "tcp" in s.protocols for s in self._services()),
         )
+        if self._known and request.nonce:
+            config.certificate = self._known.certificate
+            config.signature = self._known.sign_challenge(request.nonce, peer_address(context.peer()))
+            config.peer_certificates.extend(self._known.peer_certificates)
+        return config
 
     async def Checks(self, _: AsyncIterator[pb.Check], context: grpc.aio.ServicerContext) -> None:
         if (first := await context.read()) is grpc.aio.EOF:

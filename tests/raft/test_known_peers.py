@@ -19,7 +19,7 @@ from gale.core.cluster.handshake import Hello
 from gale.core.text.host_port import host_of, split_host_port
 from gale.errors import HostError
 from gale.lb.cluster.peer_file import FILE, OWN_KEY, open_peers, save_peers
-from gale.net.certificates import Pair, issue, make_self_signed, sign, write
+from gale.net.certificates import Pair, issue, make_self_signed, signer, write
 from gale.net.identities import Identity, Role
 from gale.net.known_peers import Introduction, KnownPeers
 from gale.net.source_ports import SourcePorts
@@ -90,7 +90,7 @@ async def answer(source: str, address: str, data: bytes, context=None, privilege
 
 
 def introduction(pair: Pair) -> bytes:
-    return msgspec.json.encode(Introduction(pair.certificate.decode(), sign(pair.key, pair.certificate))) + b"\n"
+    return msgspec.json.encode(Introduction(pair.certificate.decode(), signer(pair.key)(pair.certificate))) + b"\n"
 
 
 def hello_of(cluster: Trio, address: str) -> bytes:

@@ -11,7 +11,7 @@ import pytest
 from gale.core.admin.admissions import Channel
 from gale.core.state.cluster_state import Phase
 from gale.errors import RemoteError
-from gale.net.agent_keys import load_secret, make_proof, proved_key
+from gale.net.agent_keys import load_secret, make_proof, proved_key, source_towards
 from gale.net.identities import Role
 from gale.net.tls import Credentials
 from gale.rpc.client import Server, fetch_local_status, node_link, operator_link
@@ -39,7 +39,7 @@ async def guarded() -> AsyncIterator[Box]:
 async def test_a_proof_counts_only_for_its_name_and_address(tmp_path: Path) -> None:
     secret = load_secret(tmp_path / "state")
     assert (load_secret(tmp_path / "state"), load_secret(tmp_path / "state/identity/below")) == (secret, b"")
-    here, there = [await make_proof(secret, "web", source, "127.0.0.1:1") for source in ("", AWAY)]
+    here, there = [make_proof(secret, "web", await source_towards("127.0.0.1:1", source)) for source in ("", AWAY)]
     assert proved_key(here, "web", "127.0.0.1") == proved_key(there, "web", AWAY) != ""
     assert [proved_key(here, "web", AWAY), proved_key(here, "db", "127.0.0.1"), proved_key(b"?", "web", AWAY)] == [
         ""
@@ -48,7 +48,7 @@ async def test_a_proof_counts_only_for_its_name_and_address(tmp_path: Path) -> N
 
 async def test_the_stored_secret_of_each_release_gives_the_same_key(tmp_path: Path) -> None:
     shutil.copy(Path(__file__).parents[1] / "unit/samples/identity-format-1", tmp_path / "identity")
-    proof = await make_proof(load_secret(tmp_path), "web", HOME, "127.0.0.1:1")
+    proof = make_proof(load_secret(tmp_path), "web", HOME)
     assert proved_key(proof, "web", HOME) == "02fbd6fe6987b003e791350782ef8539de997eef0eec8fbd0f362fde419ef41b"
 
 

@@ -47,16 +47,20 @@ class GetConfigRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VERSION_FIELD_NUMBER: _builtins.int
+    NONCE_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """This is the node's version of gale."""
+    nonce: _builtins.bytes
+    """A node without a certificate sends some random bytes, which the load balancer signs."""
     def __init__(
         self,
         *,
         version: _builtins.str = ...,
+        nonce: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["nonce", b"nonce", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -79,6 +83,9 @@ class GetConfigResponse(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     WANTS_SOCKETS_FIELD_NUMBER: _builtins.int
     TUNNEL_SOURCES_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_FIELD_NUMBER: _builtins.int
+    SIGNATURE_FIELD_NUMBER: _builtins.int
+    PEER_CERTIFICATES_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     load_balancer: _builtins.str
     """This is the load balancer's quorum address, "IP:PORT"."""
@@ -95,6 +102,10 @@ class GetConfigResponse(_message.Message):
     """This changes whenever the node should fetch this response again. The node repeats it in its checks."""
     wants_sockets: _builtins.bool
     """The load balancer wants a call of Sockets. It does while it has TCP services in l2 or l3."""
+    certificate: _builtins.str
+    """Without [tls], this is the load balancer's self-signed certificate in PEM form."""
+    signature: _builtins.bytes
+    """The key of that certificate has signed the nonce together with the node's address."""
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResolvedService]:
         """The load balancer serves these services. Nodes use them to configure themselves."""
@@ -110,6 +121,10 @@ class GetConfigResponse(_message.Message):
     @_builtins.property
     def tunnel_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Tunnelled packets also come from these prefixes, once the node has confirmed them in a check."""
+
+    @_builtins.property
+    def peer_certificates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These are the SHA-256 hashes of the certificates that it has accepted from the other load balancers."""
 
     def __init__(
         self,
@@ -127,10 +142,13 @@ class GetConfigResponse(_message.Message):
         revision: _builtins.str = ...,
         wants_sockets: _builtins.bool = ...,
         tunnel_sources: _abc.Iterable[_builtins.str] | None = ...,
+        certificate: _builtins.str = ...,
+        signature: _builtins.bytes = ...,
+        peer_certificates: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "checks_before_routing", b"checks_before_routing", "checks_timeout_ms", b"checks_timeout_ms", "cluster", b"cluster", "interval_ms", b"interval_ms", "load_balancer", b"load_balancer", "load_balancers", b"load_balancers", "revision", b"revision", "roster_version", b"roster_version", "services", b"services", "tunnel_sources", b"tunnel_sources", "version", b"version", "wants_sockets", b"wants_sockets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "certificate", b"certificate", "checks_before_routing", b"checks_before_routing", "checks_timeout_ms", b"checks_timeout_ms", "cluster", b"cluster", "interval_ms", b"interval_ms", "load_balancer", b"load_balancer", "load_balancers", b"load_balancers", "peer_certificates", b"peer_certificates", "revision", b"revision", "roster_version", b"roster_version", "services", b"services", "signature", b"signature", "tunnel_sources", b"tunnel_sources", "version", b"version", "wants_sockets", b"wants_sockets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
