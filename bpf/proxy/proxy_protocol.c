@@ -13,7 +13,8 @@
  * 1. A SYN is stripped of its data, and reaches the node only while the flow is not established. Fragments never reach
  *    the node.
  * 2. Every other segment must start at or after the client's first byte, and must acknowledge exactly the SYN/ACK. With
- *    another acknowledgement number, a SYN cookie would be valid for another first byte.
+ *    another acknowledgement number, a SYN cookie would be valid for another first byte. A segment that goes without
+ *    the header may match a cookie by chance, so its own data must start with something other than a header.
  * 3. If this load balancer has missed the handshake, for example after a failover, it probes the node for the byte that
  *    it expects. Only a segment that starts there is forwarded, and only if it does not look like a header.
  *
@@ -21,6 +22,10 @@
  *
  * 4. No segment may open a second connection by replaying a SYN cookie (syn_cookies.c), unless its own data already
  *    starts that connection with something other than a header.
+ *
+ * Rule 4 knows only the cookies that have passed gale. A client can still guess another one, from the moment when the
+ * node drops an established connection until its first reset arrives here. gale cannot tell such a guess from an honest
+ * bare ACK that is followed by data, and has no buffer in which the data could wait.
  */
 
 #define CLIENT_FLIGHT (1 << 20) /* A client sends less than this before its first byte is acknowledged. */
@@ -163,19 +168,20 @@ long update_cookie_flag(struct return_path *path) {
 /*
  * Handle a client's segment between the SYN/ACK and the node's ACK of the header (rule 2), and decide whether it
  * carries the header. `fits` says whether the segment is within the MTU with the header added. If it is not, it goes
- * without, and the node's duplicate ACK fetches the header. If the node has reset such a segment, the header is sent in
- * place of the data.
+ * without, and the node's duplicate ACK fetches the header. If the node has reset such a segment, or if it `is_risky`
+ * as the first one of a connection, the header is sent in place of the data.
  */
 static __always_inline enum step guard_handshake(struct tcphdr *tcp, const struct packet_meta *meta,
                                                  __be32 handshake_ack, struct handshake *handshake, __u32 header_size,
-                                                 bool fits) {
+                                                 bool fits, bool is_risky) {
     __u32 offset = bpf_ntohl(tcp->seq) - handshake->first, start = handshake->first - header_size;
 
     if (tcp->ack_seq != handshake_ack || offset >= CLIENT_FLIGHT)
         return decided(PROXY_REFUSED);
 
-    bool carries = !offset && fits && (handshake->reset || !handshake->sent || !payload_size(meta, tcp));
-    bool replaces_data = !carries && handshake->reset;
+    bool needs_header = is_risky || handshake->reset;
+    bool carries = !offset && fits && (needs_header || !handshake->sent || !payload_size(meta, tcp));
+    bool replaces_data = !carries && needs_header;
 
     if (!DRY_RUN) {
         handshake->window = tcp->window;
@@ -186,7 +192,7 @@ static __always_inline enum step guard_handshake(struct tcphdr *tcp, const struc
             handshake->overtook = !carries && !replaces_data;
     }
     if (!carries && !replaces_data)
-        return AVOID_COOKIES;
+        return GO_ON;
     renumber(tcp, start, handshake_ack, (replaces_data ? TCP_ACK : meta->tcp_flags) | TCP_PSH);
     if (replaces_data)
         return REPLACE_PAYLOAD_BY_HEADER;
@@ -248,7 +254,8 @@ enum step proxy_guard(struct call call) {
         return turn_into_probe(tcp); /* The connection got further on the former holder, as the node will confirm. */
     if (handshake && !handshake->missed)
         return guard_handshake(tcp, meta, HANDSHAKE_ACK(&key), handshake, header_size,
-                               meta->length + header_size <= hop_to(node, meta->version)->mtu);
+                               meta->length + header_size <= hop_to(node, meta->version)->mtu,
+                               could_lead_to_header(tcp, payload_size(meta, tcp), FRAME_END(ctx)));
     if (!handshake || bpf_ntohl(tcp->seq) != handshake->first)
         return turn_into_probe(tcp);
     return begins_like_header(tcp, payload_size(meta, tcp), FRAME_END(ctx)) ? decided(PROXY_REFUSED) : AVOID_COOKIES;

@@ -145,6 +145,19 @@ def test_nothing_passes_before_the_first_byte(flow: Flow) -> None:
         assert flow.balancer.public(fragment).verdict == "proxy_refused"
 
 
+def test_a_client_cannot_guess_cookies_during_its_handshake(flow: Flow) -> None:
+    """Each sequence number would be another guess, so whatever could lead to a header is replaced by gale's own."""
+    flow.answered()
+    for seq in (FIRST + 1, FIRST + 5_000, FIRST + 1_000_000):
+        for data in (b"", b"P", b"PROXY TCP4", flow.header):
+            flow.carries(flow.client(seq=seq, payload=data))
+    flow.carries(flow.client(payload=flow.header.ljust(len(flow.full))))
+    flow.carries(flow.client(payload=b"\r\n"), b"\r\n")  # An honest client needs no retransmission for this.
+    flow.client(seq=FIRST + 2, payload=b"more").must_be(
+        "forwarded", flow.builder.to_node(seq=FIRST + 2, payload=b"more")
+    )
+
+
 def test_the_next_connection_of_a_port_is_guarded_from_its_syn(flow: Flow) -> None:
     """The client may guess the node's sequence number, and need not wait for the SYN-ACK."""
     flow.establish()

@@ -324,9 +324,11 @@ class Service:
 
     If a busy server drops the header, gale-lb resends it once a second. Only this part needs a running gale-lb.
 
-    While a server is using its own SYN cookies, a client could forge the header by guessing a cookie, with a chance of
-    about one in two million for each segment. For two minutes after a failover, it could also replay a cookie that the
-    dead load balancer had not yet replicated.
+    A server's own SYN cookies let a client forge the header. It can guess a cookie between the moment when the server
+    drops its connection and the moment when the server's reset reaches gale. Each guess has a chance of about one in
+    two million, and the chances add up over many connections. For two minutes after a failover, it could also replay a
+    cookie that was not replicated. If a server grants access by the header, set `net.ipv4.tcp_syncookies = 0` there,
+    and give the service `syn_cookies` instead.
     """
     log: bool = key(boolean, False, since=(0, 5))
     """With `true`, each connection in `l4` leaves a record in the [connection log](docs/MONITORING.md#connection-log).

@@ -11,7 +11,7 @@ from tests.packet.balancer import Balancer
 from tests.packet.fuzz import frames
 from tests.packet.oracle.checksum import checksum_of
 from tests.packet.oracle.parse import ACK, DESTINATION_OPTIONS, FIN, RST, SYN, TCP, Packet, parse
-from tests.packet.oracle.proxy import NUMBERS, URG, Node, Segment, header
+from tests.packet.oracle.proxy import NUMBERS, URG, Node, Segment, header, is_guess
 
 STEPS, LOSS = 24, 0.25
 XDP_REDIRECT, TC_REDIRECT = 4, 7
@@ -33,7 +33,7 @@ class Conversation:
         self._ends = self._back = (client, port), (service, packets.WEB)
         self._right = header(*self._ends, version)
         self._wrong = header((other, 1), (service, packets.WEB), self._rng.choice((1, 2)))
-        self._cookies = self._rng.random() < 0.3
+        self._cookies, self._has_connected = self._rng.random() < 0.3, False
         self._node, self._answers, self._log = Node(self._rng, self._cookies), deque[Segment](), list[object]()
         self._firsts, self._acks = [self._rng.choice((1, 9, self._rng.randrange(NUMBERS)))], [1]
 
@@ -64,6 +64,8 @@ class Conversation:
         shift = rng.choice((0, 0, 0, -size, -size, -size - 1, -1, 1, size))
         wrong = self._wrong
         data = rng.choice((b"", b"", wrong, wrong, b"x" + wrong, wrong[:1], wrong[1:], b"PROXY ", wrong.ljust(1420)))
+        if rng.random() < 0.2:
+            data = b"x" * 1420  # This is harmless and leaves no room, so it overtakes the header.
         if flags & SYN:
             self._firsts.append(first + shift)
         return Segment(flags, first + shift - bool(flags & SYN), ack + rng.choice((0, 0, 0, shift + size)), data)
@@ -89,8 +91,11 @@ class Conversation:
             return
         self._log.append(("to the node", *segment[:3], len(segment.data)))
         self._back = (packet.destination, packet.destination_port), (packet.source, packet.source_port)
+        if self._cookies and not self._has_connected:
+            assert not is_guess(segment, self._right), "\n".join(map(str, ("guessed", *self._log)))
         if answer := self._node.receive(segment):
             self._answers.append(answer)
+        self._has_connected |= bool(self._node.open)
         assert not self._node.is_misled(self._right), "\n".join(map(str, ("misled", self._cookies, *self._log)))
         self._seen["right header"] += bool(self._node.open and self._node.open.read.startswith(self._right))
 

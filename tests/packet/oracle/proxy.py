@@ -34,6 +34,19 @@ class Segment(NamedTuple):
     data: bytes = b""
 
 
+def is_guess(segment: Segment, right: bytes) -> bool:
+    """Return whether a client could supply the header if the segment's numbers happened to be a SYN cookie.
+
+    gale's probes do not count, because a client cannot vary their `ack - seq`.
+    """
+    flags, seq, ack, data = segment
+    if flags & (SYN | RST) or data.startswith(right) or (ack - seq) % (NUMBERS // 2) == NUMBERS // 4:
+        return False
+    if not data:
+        return not flags & FIN
+    return bool(flags & URG) or any(data[: len(start)] == start[: len(data)] for start in SIGNATURES)
+
+
 @dataclass
 class Connection:
     """A Connection is the node's end of a TCP connection, which reassembles the client's stream."""
