@@ -441,6 +441,7 @@ class MirrorToken:
 
     token: int = 0  # With 0, it sends none.
     serial: int = 0  # Serial numbers up to this one have been used with the token.
+    addresses: tuple[str, ...] = ()  # This load balancer masquerades its guests as these addresses.
 
 
 FlowCounts = Mapping[tuple[str, str, int | None, str], int]

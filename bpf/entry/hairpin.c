@@ -266,6 +266,8 @@ static __always_inline int from_client(struct __sk_buff *skb, struct packet_meta
     if (local && is_own_address(&meta->source, meta->version))
         entrance = PRIVATE_ENTRANCE;
 #if WITH_FLOATING
+    bool is_guest = entrance >= UNLISTED_ENTRANCE && skb->ifindex != LOOPBACK_IFINDEX;
+
     if (listener->floating && local && entrance == PRIVATE_ENTRANCE && CALL(collides_with_container, meta))
         return finish_tc(NO_PORT);
     if (listener->floating && entrance >= UNLISTED_ENTRANCE) {
@@ -287,7 +289,13 @@ static __always_inline int from_client(struct __sk_buff *skb, struct packet_meta
 
         if (meta->ttl <= 1)
             return finish_tc(TTL_EXPIRED); /* This prevents forwarding loops. */
+        /* Another load balancer's guest keeps its mark, unless the packet has to be passed on. */
+        bool is_checked = is_guest || (!holder && skb->ifindex != LOOPBACK_IFINDEX && is_from_checked_guest(meta));
+
         CALL_ON(rewrite_hairpin, skb, meta);
+        meta->ttl--;
+        if (is_checked)
+            CALL_ON(mark_as_checked, skb, meta);
         if (holder && entrance == PRIVATE_ENTRANCE)
             return redirect_to_holder(skb, holder, HAIRPIN->private, UPLINK->private);
 

@@ -9,6 +9,11 @@
  * clients that the kernel has masqueraded get a port here too, because it does not know which ones are taken. Their
  * interface is lo.
  *
+ * Bans and access lists are applied here, to the guest's own address. Its packets then get CHECKED_TTL, which exempts
+ * them at the holder (access.c). If the services behind a dispatcher have different lists, only the holder learns which
+ * one a new connection is for. It then checks this machine's address, and the guest's is checked once the flow is
+ * known.
+ *
  * A client's port is one of CONTAINER_PROBES candidates that follow from a hash, so one table serves both directions.
  * Ports that the kernel gives to the host's own connections are never used.
  */
@@ -210,6 +215,41 @@ long claim_container_port(struct call call) {
     return port;
 }
 
+/* Check a guest, whose port is `meta->nat_port`, against the bans and access lists. Return UNDECIDED if it is served.
+ */
+enum verdict check_guest(struct packet_meta *meta) {
+    enum verdict verdict = meta ? check_source(meta) : DENIED;
+
+    if (!meta || verdict != UNDECIDED || !SPLICING || !(listener_at(meta->listener)->splicing & OWN_LIST))
+        return verdict;
+
+    struct named_search search = {own_address(meta->version), meta->nat_port, meta->listener};
+    __u16 listener = CALL(find_named_listener, &search) ?: meta->listener;
+    struct flow_match match;
+
+    if (!find_flow(&search.client, meta->nat_port, listener, &match) || match.word & ENDED)
+        return UNDECIDED;
+    return allowed_by_list(&meta->source, listener_at(listener), meta->version) ? UNDECIDED : DENIED;
+}
+
+/* Give a packet CHECKED_TTL. */
+long mark_as_checked(struct call call) {
+    struct __sk_buff *skb = call.ctx;
+    struct packet_meta *meta = call.values;
+    struct iphdr *ip = FRAME(skb) + ETH_HLEN;
+    __u8 ttl = CHECKED_TTL;
+
+    if (!meta || (void *)(ip + 1) > FRAME_END(skb))
+        return 0;
+    meta->ttl = ttl;
+    if (meta->version == 6)
+        return bpf_skb_store_bytes(skb, ETH_HLEN + __builtin_offsetof(struct ipv6hdr, hop_limit), &ttl, sizeof(ttl),
+                                   BPF_F_RECOMPUTE_CSUM);
+    ip->check = csum_apply(ip->check, csum_change16(bpf_htons(ip->ttl << 8), bpf_htons(ttl << 8)));
+    ip->ttl = ttl;
+    return 0;
+}
+
 /*
  * Give the metadata of a container's packet this machine's address and the client's port. Return UNDECIDED if that has
  * worked. A packet that cannot open a flow is left to the kernel, which may have its connection, and otherwise resets
@@ -224,6 +264,12 @@ enum verdict masquerade(struct call call) {
 
     __u16 port = CALL_ON(find_container_port, skb, meta);
 
+    meta->nat_port = bpf_htons(port);
+
+    enum verdict refusal = skb->ifindex == LOOPBACK_IFINDEX ? UNDECIDED : CALL(check_guest, meta);
+
+    if (refusal != UNDECIDED) /* The kernel resets a connection that was open when its guest lost access. */
+        return port && (meta->tcp_flags & (TCP_SYN | TCP_RST | TCP_ACK)) == TCP_ACK ? NO_FLOW : refusal;
     if (!port && !can_open_flow(meta) && (skb->ifindex != LOOPBACK_IFINDEX || meta->protocol != IPPROTO_TCP))
         return NO_FLOW;
     if (!port && !(port = CALL_ON(claim_container_port, skb, meta)))

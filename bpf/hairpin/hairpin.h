@@ -38,7 +38,8 @@ struct entrance {
 
 /*
  * An endpoint is a server on this machine or in one of its containers. If the port and the protocol are 0, it is
- * another load balancer. With the protocol PARENT_ADDRESS, it is an address for macvlan.c.
+ * another load balancer. With the protocol PARENT_ADDRESS, it is an address for macvlan.c. With PEER_ADDRESS, it is
+ * the address under which another load balancer sends its guests' packets (gale/dataplane/flows/guests.py).
  */
 struct endpoint {
     union address address;
@@ -47,6 +48,10 @@ struct endpoint {
     __u32 zero;
 };
 #define PARENT_ADDRESS 255
+#define PEER_ADDRESS 254
+
+/* A masqueraded packet has this TTL if its real source is allowed. No router can deliver such a packet (RFC 5082). */
+#define CHECKED_TTL 255
 
 /* These are flags in the values of `endpoints`. The packet path sets PUBLISHED (published_ports.c). */
 enum { PUBLISHED = 2, IN_CONTAINER = 4 };

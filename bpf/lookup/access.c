@@ -48,10 +48,16 @@ static __always_inline bool is_allowed_fast(const union address *client, const s
     return likely(!listener->access) || allowed_by_list(client, listener, version);
 }
 
+static __always_inline bool is_endpoint(const union address *address, __be16 port, __u8 protocol); /* host_traffic.c */
+
+/* Return true if a load balancer has masqueraded the packet, after checking its real source (container_clients.c). */
+static __always_inline bool is_from_checked_guest(const struct packet_meta *meta) {
+    return WITH_FLOATING && meta->ttl == CHECKED_TTL && listener_at(meta->listener)->floating &&
+           (is_own_address(&meta->source, meta->version) || is_endpoint(&meta->source, 0, PEER_ADDRESS));
+}
+
 /* Check the packet's source against the bans and the listener's access list. Return BANNED, DENIED or UNDECIDED. */
-enum verdict check_client(struct packet_meta *meta) {
-    if (!meta)
-        return DENIED;
+static __always_inline enum verdict check_source(const struct packet_meta *meta) {
     if (may_be_banned(&meta->source, meta->version) && lookup_access_rule(&meta->source, BAN_LIST, meta->version))
         return BANNED;
 
@@ -60,6 +66,11 @@ enum verdict check_client(struct packet_meta *meta) {
     if (listener->splicing & OWN_LIST) /* splice_client.c applies the right list once it knows the service. */
         return UNDECIDED;
     return allowed_by_list(&meta->source, listener, meta->version) ? UNDECIDED : DENIED;
+}
+
+/* Call check_source(), unless the source only stands for a guest. */
+enum verdict check_client(struct packet_meta *meta) {
+    return !meta ? DENIED : is_from_checked_guest(meta) ? UNDECIDED : check_source(meta);
 }
 
 /*

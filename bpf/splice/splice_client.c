@@ -78,7 +78,8 @@ long is_allowed_behind_dispatcher(struct packet_meta *meta) {
 
     const struct listener *listener = listener_at(meta->listener);
 
-    if (!(listener->splicing & NAMED) && !(listener_at(work->dispatcher)->splicing & OWN_LIST))
+    if (!(listener_at(work->dispatcher)->splicing & OWN_LIST) &&
+        (!(listener->splicing & NAMED) || is_from_checked_guest(meta)))
         return true; /* enforce_access() has applied the dispatcher's list. */
     return allowed_by_list(&meta->source, listener, meta->version);
 }

@@ -24,6 +24,7 @@ async def follow_flows(
         request = api_pb2.FollowFlowsRequest(load_balancer=me, form=FORM)
         if token:
             request.mirror_token, request.mirror_serial = token.token, token.serial
+            request.own_addresses.extend(token.addresses)
         try:
             async for batch in api_pb2_grpc.ManagementServiceStub(channel).FollowFlows(request):
                 has_worked = True

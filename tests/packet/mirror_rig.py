@@ -6,9 +6,10 @@ from dataclasses import dataclass
 
 from scapy.packet import Packet
 
+from gale.dataplane.flows.guests import Guests
 from gale.dataplane.flows.mirror import KernelMirror
 from gale.dataplane.next_hops.resolver import Resolver
-from tests.packet.floating import TCP4, SyncingBalancer, source_of
+from tests.packet.floating import FLOATING, TCP4, SyncingBalancer, source_of
 from tests.packet.network import namespace, namespaces, run, wait_for_carrier
 from tests.packet.packets import SPORT, FrameBuilder
 
@@ -67,7 +68,10 @@ def connected(holder: SyncingBalancer, standby: SyncingBalancer) -> Iterator[tup
         with namespace(name):
             wire = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.htons(3))
             wire.bind(("out", 0))
-            mirrors = [KernelMirror(balancer.table("mirror"), Resolver()) for balancer in (holder, standby)]
+            mirrors = [
+                KernelMirror(balancer.table("mirror"), Resolver(), Guests(balancer.program.maps, FLOATING))
+                for balancer in (holder, standby)
+            ]
         with wire:
             yield Rig(holder, standby, *mirrors, wire), name
         for mirror in mirrors:

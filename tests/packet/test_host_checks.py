@@ -190,3 +190,17 @@ def test_a_boot_waits_for_the_own_address(net: Network, tmp_path: Path) -> None:
     assert not output
     await_interfaces(config, Booting(), until_s=float("inf"))
     assert output == ["STATUS=starting: waiting for its interfaces: private has no IPv4 address: give it one"]
+
+
+def test_guests_that_allow_leaves_out(net: Network, tmp_path: Path) -> None:
+    def warnings(*allowed: str) -> str:
+        floating = f'[[floating_address]]\npublic = ["{FLOATING}"]\nsource = ["{SOURCE}"]\n'
+        service = f'[[service]]\nname = "web"\nport = 80\naddresses = ["{FLOATING}"]\nallow = {list(allowed)}\n'
+        return check(tmp_path, TWO_INTERFACES + floating + service)
+
+    assert "guests" not in warnings(PRIVATE)
+    run("ip", "-n", net.balancer, "link", "add", "inner", "up", "type", "bridge")
+    run("ip", "-n", net.balancer, "address", "add", "172.30.1.1/24", "dev", "inner")
+    assert "service web may refuse the guests on 172.30.1.0/24" in warnings(PRIVATE)
+    for allowed in ([PRIVATE, "172.30.0.0/16"], [CLIENT], ["0.0.0.0/0"]):
+        assert "guests" not in warnings(*allowed)

@@ -126,6 +126,9 @@ class MemorySharing:
     def activity(self) -> object:
         return len(self.own), len(self._unsent)
 
+    def has_unsent_kills(self) -> bool:
+        return False
+
     def changes(self) -> Iterator[SharedFlows]:
         while self._unsent:
             yield self._pack([self._unsent.pop() for _ in range(min(self.PART, len(self._unsent)))])

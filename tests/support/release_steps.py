@@ -184,7 +184,9 @@ STEPS = {
     ),
     "labs-busy": _tests("e2e/test_busy_servers.py", _CHECKS, apt=f"{_NGINX} apache2-bin haproxy postfix"),
     "labs-connections": _tests(
-        _files("e2e", "colocated_servers connection_log flow_resets proxy_protocol server_names spliced_flows"),
+        _files(
+            "e2e", "colocated_servers connection_log flow_resets guest_access proxy_protocol server_names spliced_flows"
+        ),
         f"bpf/ gale/dataplane/ gale/core/flows/ gale/lb/connection_log/ {_LAB}",
         apt=f"{_NGINX} haproxy postfix wireguard-go",
     ),

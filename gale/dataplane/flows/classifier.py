@@ -14,6 +14,7 @@ from gale.core.flows.flow_rules import EndCause, FlowRules, Reason
 from gale.core.forwarding.view import table_for
 from gale.dataplane.encoding.address import is_stand_in, unpacked, version
 from gale.dataplane.flows.entry_state import generation_of
+from gale.dataplane.flows.guests import Guests
 from gale.dataplane.flows.live_tables import FlowTables
 from gale.dataplane.flows.table import TableSlice, idle_seconds
 from gale.dataplane.listening.directory import NO_SERVICE, Directory, ListenerEntry
@@ -196,9 +197,10 @@ class FlowClassifier:
             maps = self._tables.maps
             access_digests = maps.directory.access_digests
             admits = cache(maps.access.admits)
+            guests = Guests(self._tables.program.maps, self._tables.settings)
             for index in part.used:
-                client = part.client(index).to_bytes(16)
-                if not admits(client, access_digests.get(listeners[index], 0)):
+                client = guests.real_client(part, index, maps.directory)
+                if client and not admits(client, access_digests.get(listeners[index], 0)):
                     causes[index] = _DENIED if admits(client, 0) else _BANNED
         return causes
 

@@ -317,7 +317,11 @@ class FlowEnder:
         node = classifier.node(entry.number, generation_of(entry.word))
         state = state_of(entry.word, entry.protocol, now, listener.idle_timeout_s)
         is_connected = _is_connected(entry, state)
-        if ending.reason is Reason.IDLE_TIMEOUT and tables.share_kill and listener.floating and node.address:
+        # The holder does not know which of this machine's guests a flow belongs to.
+        is_refused_here = not own and ending.reason in (Reason.CLIENT_BANNED, Reason.CLIENT_DENIED)
+        is_local = unpacked(bytes(entry.client)) in (tables.settings.source_address, tables.settings.source_address6)
+        is_unseen = ending.reason is Reason.IDLE_TIMEOUT or (is_refused_here and is_local)
+        if is_unseen and tables.share_kill and listener.floating and node.address:
             tables.share_kill(entry, node.address)
         if is_connected:
             of_client, of_node = numbers

@@ -15,6 +15,7 @@ from functools import lru_cache
 from typing import Any
 
 from gale.core.text.host_port import host_of, split_host_port
+from gale.dataplane.flows.guests import Guests
 from gale.dataplane.next_hops.resolver import NextHop, Resolver
 from gale.linux.bpf.bpf_map import BpfMap
 from gale.linux.netlink.events import Freshness
@@ -27,7 +28,8 @@ _SAMPLED = 8
 class KernelMirror:
     """KernelMirror implements gale.contracts.FlowMirror. Peers are given by their Raft address, "IP:PORT"."""
 
-    def __init__(self, table: BpfMap, resolver: Resolver) -> None:
+    def __init__(self, table: BpfMap, resolver: Resolver, guests: Guests) -> None:
+        self._guests = guests
         self._state = table.Leaf.from_buffer(table.mmap())
         self._resolver = resolver
         self._freshness = Freshness()
@@ -40,7 +42,7 @@ class KernelMirror:
 
     def invite(self, peer: str) -> MirrorToken:
         entry = self._entry(peer)
-        return MirrorToken(entry.own_token, max(_seen(entry))) if entry else MirrorToken()
+        return MirrorToken(entry.own_token, max(_seen(entry)), self._guests.own_addresses) if entry else MirrorToken()
 
     def update(self, me: str, tokens: Mapping[str, MirrorToken], members: Container[str]) -> None:
         """Send to the peers in `tokens`, forget those that are no longer members, and follow their next hops.
@@ -49,11 +51,14 @@ class KernelMirror:
         """
         for entry in self._state.peers:
             if entry.address and _peer_of(entry) not in members:
+                self._guests.set_peer(entry.own_token % len(self._state.peers), ())
                 ctypes.memset(ctypes.addressof(entry), 0, ctypes.sizeof(entry))
         source, port = _packed(me)
         for peer, token in tokens.items():
             if peer in members and (entry := self._entry(peer)):
                 entry.source, entry.source_port = source, socket.htons(socket.ntohs(port) ^ 1)
+                if token.token:
+                    self._guests.set_peer(entry.own_token % len(self._state.peers), token.addresses)
                 if entry.token != token.token:
                     entry.sent, entry.token = token.serial, token.token
         receivers = {host_of(_peer_of(entry)): entry for entry in self._state.peers if entry.token}

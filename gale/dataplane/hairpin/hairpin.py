@@ -43,6 +43,7 @@ _BY_NUMBER = 1 << 31
 _MACVLAN = 0x3FFE
 _UNLISTED = 0x4000  # Entrances that the configuration does not list are numbered from here, by their interface index.
 _PARENT_ADDRESS = 255
+PEER_SUFFIX = struct.pack("=HH4x", 0, 254)  # The keys of PEER_ADDRESS end with this. flows/guests.py writes them.
 _PRESENT, _PUBLISHED, _IN_CONTAINER = 1, 2, 4
 
 
@@ -192,7 +193,8 @@ class Hairpin:
             repairs = self._update_aliases()
             # The packet path has learned which ports are published.
             published = {key for key, flags in table.items() if flags[0] & _PUBLISHED}
-            _replace_entries(table, {key: bytes([wanted[key] | _PUBLISHED * (key in published)]) for key in wanted})
+            flags = {key: bytes([wanted[key] | _PUBLISHED * (key in published)]) for key in wanted}
+            _replace_entries(table, flags, keep=PEER_SUFFIX)
         return repairs
 
     def _update_aliases(self) -> list[str]:
@@ -225,8 +227,9 @@ def _server_key(server: Endpoint) -> bytes:
     return _ENDPOINT.pack(packed(address), socket.htons(port), PROTOCOLS[protocol])
 
 
-def _replace_entries(table: BpfMap, wanted: Mapping[bytes, bytes]) -> None:
-    present = dict(table.items())
+def _replace_entries(table: BpfMap, wanted: Mapping[bytes, bytes], keep: bytes = b"") -> None:
+    """Give a map these entries. With `keep`, the keys that end with it stay too."""
+    present = {key: value for key, value in table.items() if not (keep and key.endswith(keep))}
     for key, value in wanted.items() - present.items():
         table.update(key, value)
     for key in present.keys() - wanted.keys():

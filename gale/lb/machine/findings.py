@@ -36,6 +36,7 @@ from gale.dataplane.programs.program import HAIRPIN_PROGRAM, HANDOVER_PROGRAM, P
 from gale.dataplane.settings import DataplaneSettings
 from gale.errors import ConfigError, DataplaneError, GaleError
 from gale.lb.changes.loaded_files import LoadedFiles
+from gale.lb.machine.guest_access import unlisted_guests
 from gale.lb.machine.local_servers import is_within, loopback_only_warnings, nodes_at, servers_of
 from gale.lb.network.addresses import initial_settings, own_address, own_public_addresses
 from gale.linux.bpf.by_id import program_name
@@ -110,6 +111,7 @@ def survey(config: LbConfig) -> Iterator[tuple[bool, str]]:
     bonds = _unsuitable_bonds(settings)
     yield from ((line in bonds, line) for line in cautions(settings, servers))
     yield from ((False, f"{line}: {FILTER_REMEDY}") for line in describe_obstacles(_filter_obstacles(settings)))
+    yield from ((False, line) for line in unlisted_guests(settings))
     if not config.wireguard:
         yield from _node_findings(config, settings)
 

@@ -712,6 +712,7 @@ class FollowFlowsRequest(_message.Message):
     FORM_FIELD_NUMBER: _builtins.int
     MIRROR_TOKEN_FIELD_NUMBER: _builtins.int
     MIRROR_SERIAL_FIELD_NUMBER: _builtins.int
+    OWN_ADDRESSES_FIELD_NUMBER: _builtins.int
     load_balancer: _builtins.str
     """This is the quorum address of the load balancer that wants to receive the flows."""
     form: _builtins.int
@@ -721,6 +722,10 @@ class FollowFlowsRequest(_message.Message):
     carry the token, and serial numbers above `mirror_serial` (bpf/failover/replication.h).
     """
     mirror_serial: _builtins.int
+    @_builtins.property
+    def own_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The caller masquerades its containers as these addresses. Versions before 0.10.0 send none."""
+
     def __init__(
         self,
         *,
@@ -728,10 +733,11 @@ class FollowFlowsRequest(_message.Message):
         form: _builtins.int = ...,
         mirror_token: _builtins.int = ...,
         mirror_serial: _builtins.int = ...,
+        own_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["form", b"form", "load_balancer", b"load_balancer", "mirror_serial", b"mirror_serial", "mirror_token", b"mirror_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["form", b"form", "load_balancer", b"load_balancer", "mirror_serial", b"mirror_serial", "mirror_token", b"mirror_token", "own_addresses", b"own_addresses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
