@@ -20,7 +20,8 @@ from gale.runtime.files import make_directory, read_bounded, write_durably
 
 log = structlog.get_logger()
 
-FILE = "identity"  # It has one line with the format's version, which is 1, and a random secret.
+FILE = "identity"
+FORMAT = 1  # The file is one line with this number and a random secret.
 KEY_BYTES = 32
 
 
@@ -29,8 +30,9 @@ def load_secret(directory: Path) -> bytes:
     try:
         if not (directory / FILE).exists():
             make_directory(directory, 0o700)
+            line = f"{FORMAT} {os.urandom(KEY_BYTES).hex()}\n"
             with suppress(FileExistsError):  # Another agent shares the directory.
-                write_durably(directory / FILE, f"1 {os.urandom(KEY_BYTES).hex()}\n".encode(), replace=False)
+                write_durably(directory / FILE, line.encode(), replace=False)
         return read_bounded(directory / FILE).strip()
     except OSError as error:
         log.warning("without a key, this node must keep its address", file=str(directory / FILE), reason=error.strerror)

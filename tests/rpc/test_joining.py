@@ -9,7 +9,7 @@ from cryptography import x509
 
 from gale.config.node import NodeTls
 from gale.core.admin.join_tokens import TOKENS_MAX
-from gale.core.state.commands import AddJoinToken, RevokeJoinToken
+from gale.core.state.commands import AddJoinToken, RemoveNode, RevokeJoinToken
 from gale.core.state.outcome import Rejected
 from gale.errors import HostError, RefusedError, RemoteError
 from gale.lb.cluster import joining
@@ -119,6 +119,19 @@ async def test_a_node_renews_at_the_first_load_balancer_that_answers(cluster: Cl
         await renew_if_due(tls, own, ["127.0.0.2:7070"], ago(0))
     await renew_if_due(tls, own, ["127.0.0.2:7070", "127.0.0.1:7070"], ago(0))
     assert own.valid_until > ago(-360)
+
+
+async def test_a_removed_node_neither_renews_nor_joins_with_its_key(cluster: Cluster, tmp_path: Path) -> None:
+    key, token = make_key(), await cluster.token()
+    reply = await cluster.join(token, key=public_key_of(key))
+    own = Credentials(tmp_path / "ca.crt", *write(tmp_path, "web", Pair(reply.certificate.encode(), key)))
+    cluster.box.controller.admissions().guard(cluster.port._credentials, True, ())
+    assert (await ask(cluster.port.point().address, own.client_context(), RenewalRequest())).certificate
+    await cluster.box.operator.commit_command(RemoveNode(0, WEB.name))
+    with pytest.raises(RefusedError, match="certificate is revoked"):
+        await ask(cluster.port.point().address, own.client_context(), RenewalRequest())
+    with pytest.raises(RefusedError, match="gale-ctl node admit web-1"):
+        await cluster.join(token, key=public_key_of(key))
 
 
 async def test_only_nodes_renew_at_the_join_port(cluster: Cluster, tmp_path: Path) -> None:

@@ -35,6 +35,7 @@ from gale.lb.changes import openings
 from gale.lb.cluster import peer_file, removal
 from gale.linux.bpf.compiler import PARTS
 from gale.linux.bpf.headers import BPF_DIRECTORY, verdicts
+from gale.net import agent_keys
 from gale.net.rate_limit import NODE_LIMITS
 from gale.node import load_balancers
 from gale.raft.journal_format import JOURNAL_MAGIC, META_MAGIC
@@ -306,6 +307,7 @@ def test_data_formats_are_those_of_the_code() -> None:
     magic[load_balancers.FILE] = bytes([load_balancers.FORMAT])
     magic["verdicts"] = VERDICTS_MAGIC
     magic[openings.INTERFACES] = bytes([openings.FORMAT])
+    magic[agent_keys.FILE] = bytes([agent_keys.FORMAT])
     magic[removal.RECORD] = bytes([removal.FORMAT])
     assert documented == {f"`{name}`": str(first_bytes[-1]) for name, first_bytes in magic.items()}
 
