@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from gale.cli.lb import main as gale_lb
+from gale.codec.changes import encode_loaded
 from gale.config import load_lb
 from gale.core.config.service import Service
 from gale.core.health.checks.heartbeat_refusals import HeartbeatRefusals
@@ -18,7 +19,7 @@ from gale.core.machine.interface_checks import LayeredInterface
 from gale.core.state.cluster_state import ClusterState, NodeInfo, Reference
 from gale.dataplane.host.interface_lock import lock_interfaces
 from gale.errors import HostError
-from gale.lb.machine.findings import await_interfaces
+from gale.lb.machine.findings import await_interfaces, opening_cautions
 from gale.linux.netlink.firewall import read_firewall
 from gale.runtime.systemd import ServiceManager
 from tests.packet.network import CLIENT, NODE, PRIVATE, PUBLIC, Network, run
@@ -149,6 +150,21 @@ def test_a_firewall(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         patch.setenv("PATH", str(tmp_path))
         assert read_firewall() == UNREADABLE
     run("nft", "delete table inet t")
+
+
+def test_the_end_of_an_implicit_service_is_named_only_where_it_is_served(tmp_path: Path) -> None:
+    file = tmp_path / "lb.toml"
+    head = f'[state]\ndirectory = "{tmp_path}"\n[public_interface]\nnet_interface_public = "public"\n'
+
+    def cautions(keys: str) -> str:
+        file.write_text(f'{head}{keys}\n[private_interface]\n[[service]]\nname = "web"\nport = 80\n')
+        return "".join(opening_cautions(load_lb(file)))
+
+    assert not cautions("")
+    assert not cautions("clients_port = 8080")
+    (tmp_path / "loaded").write_bytes(encode_loaded([load_lb(file).version]))
+    assert "write clients_port = 8080" in cautions("")
+    assert not cautions("clients_port = 8080") + cautions("clients_port = false")
 
 
 def test_a_second_public_interface(tmp_path: Path) -> None:

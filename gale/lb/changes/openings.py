@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Container, Sequence
 from contextlib import suppress
 
 from gale.config import LbConfig
-from gale.core.changes.openings import NAME_CLIENTS, may_open, past_firewall, why_no_new_interface, why_not_opened
+from gale.core.changes.openings import may_open, past_firewall, why_no_new_interface, why_not_opened
 from gale.core.conditions import Condition
 from gale.core.config.shared_config import SharedConfig
 from gale.core.machine.firewall import FilteredPorts
@@ -97,7 +97,7 @@ class OpeningGuard(Feature):
         self._filtered = filtered = await asyncio.to_thread(read_firewall) if matters else {}
         ports = past_firewall(SharedConfig(), shared, filtered) if state.config_in_log else ""
         message = ports and f"its firewall may keep clients from {ports}, but gale serves them all"
-        self._conditions.report(FIREWALL.because(message, NAME_CLIENTS))
+        self._conditions.report(FIREWALL.because(message))
         reason = self._why_no_interface()
         self._conditions.report(NEW_INTERFACE.because(reason and "it does not forward yet", reason))
         if self._served != names and not reason:

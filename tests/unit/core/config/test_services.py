@@ -249,15 +249,16 @@ def test_an_exported_file_changes_nothing(
     assert (log.state.owners, file.digest) == (before.owners, before.shared.digest)
 
 
-def test_the_service_default_may_be_left_out() -> None:
-    texts = (SERVICE, f"{SERVICE}nodes = ['{ONE}']", f"{MINIMAL_LB}clients_port = false")
-    assert [list(loaded(text).shared.by_name) for text in texts] == [["default", "a"], ["a"], []]
+def test_a_file_with_services_has_the_service_default_only_if_it_asks_for_it() -> None:
+    node = f"{SERVICE}[[node]]\naddress = '{ONE}'\n"
+    texts = (SERVICE, node, f"{node}services = ['default']", f"{MINIMAL_LB}clients_port = false")
+    assert [list(loaded(text).shared.by_name) for text in texts] == [["a"], ["a"], ["default", "a"], []]
 
 
 @pytest.mark.parametrize(
     ("public", "rest", "warns"),
     [
-        ("", '[[service]]\nname = "a"\nport = 1', True),
+        ("", '[[service]]\nname = "a"\nport = 1', False),
         ("", f'[forwarding]\ntarget_port = 2\n[[service]]\nname = "a"\nport = 1\nnodes = ["{ONE}"]', True),
         ("", f'[[service]]\nname = "a"\nport = 1\nnodes = ["{ONE}"]', False),
         ("", '[[service]]\nname = "default"\nport = 1', False),
