@@ -28,7 +28,9 @@ def not_upgraded(cluster, machine, status_command: str) -> str | None:
 
 def upgrade(cluster, package: Path) -> None:
     with cluster.following("Upgrading gale", keeps_connections=False) as page:
-        install, agent = page.blocks
+        check, install, agent = page.blocks
+        cluster.deliver(package, first := cluster.load_balancers[0])
+        assert "a token admits only one load balancer" in cluster.type(first, check)
         with cluster.open_connections():
             leader = cluster.leader()
             for machine in sorted(cluster.load_balancers, key=lambda machine: machine is leader):
