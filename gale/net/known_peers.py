@@ -156,12 +156,13 @@ class KnownPeers:
                 await self._introduce(self._addresses[ip], call_back=False)
         write(writer, msgspec.json.encode(Reply()))
 
-    async def admit(self, ip: str) -> bool:
+    async def admit(self, ip: str, dry_run: bool = False) -> bool:
         """Accept the new certificate that a peer is offering, and return whether there was one. Raises HostError."""
         at_s, _, certificates = self._refusals.get(ip, (-math.inf, "", ""))
         if not certificates or time.monotonic() > at_s + REMEMBERED_S:
             return False
-        await self._remember(ip, certificates)
+        if not dry_run:
+            await self._remember(ip, certificates)
         return True
 
     async def _remember(self, ip: str, certificates: str) -> None:

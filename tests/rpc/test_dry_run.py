@@ -32,7 +32,7 @@ HARMLESS = {
 }
 # These need a lost quorum, root, a newer partner, or a backup.
 TESTED_APART = {"cluster recover", "cluster reset", "config adopt", "restore"}
-TESTED_APART |= {"node admit", "tls admit", "tls revoke"}
+TESTED_APART |= {"cluster admit", "node admit", "tls admit", "tls revoke"}
 DRY_RUNS = {
     "address move": (f"{PUBLIC} {OTHER}", f"to be {OTHER}"),
     "apply": ("/dev/null", "service api"),

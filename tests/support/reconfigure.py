@@ -124,4 +124,6 @@ def admit_reinstalled(lab: Lab, name: str) -> None:
     """Run the command that the status of lb-0 advises for a load balancer that has started without its key."""
     command = f"cluster admit {lab.topology.instance(name).private}"
     until_shown(lambda: Ctl.of(lab)("status", code=None).replace("\n", " "), "cluster admit", STARTS_WITHIN_S, 0.5)
+    for _ in range(2):
+        assert "would accept the new key" in Ctl.of(lab)(command, "--dry-run")
     assert "accepts the new key" in Ctl.of(lab)(command)

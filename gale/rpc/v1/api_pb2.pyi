@@ -425,19 +425,22 @@ class AdmitLoadBalancerRequest(_message.Message):
 
     LOAD_BALANCER_FIELD_NUMBER: _builtins.int
     HERE_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
     load_balancer: _builtins.str
     """This is its "IP" or "IP:PORT"."""
     here: _builtins.bool
     """Only the load balancer that is called accepts the key."""
+    dry_run: _builtins.bool
     def __init__(
         self,
         *,
         load_balancer: _builtins.str = ...,
         here: _builtins.bool = ...,
+        dry_run: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "load_balancer", b"load_balancer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "here", b"here", "load_balancer", b"load_balancer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -458,7 +461,7 @@ class AdmitLoadBalancerResponse(_message.Message):
         error: _builtins.str
         """This says why it did not answer."""
         admitted: _builtins.bool
-        """It has accepted a new key."""
+        """It has accepted a new key, or would have in a dry run."""
         def __init__(
             self,
             *,

@@ -62,6 +62,7 @@ def test_the_displayed_configuration_omits_the_key_file() -> None:
     tls = '[tls]\nca = "/ca.crt"\ncert = "/lb.crt"\nkey = "/lb.key"\n'
     lb = loaded(LB + tls)
     assert dict(lb.own) == {
+        "api.trust_local_users": "false",
         "connection_log.journal": "false",
         "connection_log.max_size": "256MB",
         "forwarding.flows": "262144",
