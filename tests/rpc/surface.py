@@ -76,8 +76,8 @@ COMMANDS = (
     "node drain web",
     "node drain web --wait",
     "node undrain web",
-    "node ban web --for 1h",
     "node remove web",
+    "node ban web --for 1h",
     "node unban web",
     "events",
 )
