@@ -18,7 +18,7 @@ COUNTERS = re.compile(r"^gale_(packets_total\S+|flows?_\w+_total\S*) (\S+)$", re
 
 
 class WatchedCluster(GaleCluster):
-    """A WatchedCluster has the default settings, unless `flows` sets the size of its table."""
+    """A WatchedCluster has the default settings, apart from the workloads' timeouts and a table of `flows`."""
 
     def __init__(self, testbed: Testbed, flows: int = 0, release: Path | None = None) -> None:
         super().__init__(testbed.lab, release)
@@ -104,5 +104,6 @@ port = {service.workload.port}
 protocols = ["{service.workload.protocol}"]
 nodes = ["{service.server.private}"]
 check.tcp = {NODE_HTTP_PORT}
+idle_timeout = "{service.workload.idle_timeout_s}s"
 """
         return text + certificates.toml(store.tls, lb.name)

@@ -19,6 +19,7 @@ class Workload:
     port: int
     rate: int
     clients: int = 1_000
+    idle_timeout_s: int = 0  # Outside DNS, a server that answers needs one for more than 1,900 new flows a second.
 
     @property
     def protocol(self) -> str:
@@ -29,7 +30,7 @@ WORKLOADS = {
     **{f"dns-{n}": Workload(f"DNS from {n:,} addresses", "single", 53, 5_000, n) for n in (2, 20, 1_000)},
     **{f"aaaa-{n}": Workload(f"A with AAAA from {n:,} addresses", "pair", 53, 5_000, n) for n in (2, 20, 1_000)},
     "glibc": Workload("glibc and dnsmasq, from one address", "glibc", 53, 1_000, 1),
-    "questions": Workload("single questions on another port", "single", 5000, 3_000),
+    "questions": Workload("single questions on another port", "single", 5000, 3_000, idle_timeout_s=SLOW_S + 1),
     "exchanges": Workload("exchanges of three round trips", "exchange", 1812, 1_000),
     "one-way": Workload("datagrams without an answer", "one-way", 8125, 5_000),
     "tcp": Workload("short TCP connections", "tcp", 6000, 2_000),
@@ -38,10 +39,10 @@ WORKLOADS = {
 GROUPS = "dns-2,aaaa-1000,exchanges,lasting", "dns-20,aaaa-2,one-way", "dns-1000,aaaa-20,questions", "tcp,glibc"
 """Each group needs about one core. The default flow table has as many entries as four servers have ports."""
 FASTER_GROUPS = (
-    "questions=15000,one-way=7500,exchanges=3000",
+    "questions=6000,one-way=7500,exchanges=1500",
     "dns-1000=15000,aaaa-2=10000",
     "one-way=10000,tcp=4000",
-    "exchanges=8000,questions=20000",
+    "exchanges=3000,questions=10000",
 )
 """A complete benchmark ends with these, which look for gale's limits and may therefore fail."""
 NGINX_GROUPS = (

@@ -45,6 +45,8 @@ static __always_inline bool describe_copy(struct import *import, const int versi
     import->copy.path.source_port = flow->source_port;
     ACK_OR_LIFETIME(&import->copy.path) = flow->ack_or_lifetime;
     import_return_route(&import->copy.path, flow);
+    if (listener->protocol == IPPROTO_UDP)
+        note_habits(&import->copy.path, flow->tags >> SHARED_HABITS_SHIFT & SHARED_HABITS);
     return true;
 }
 
@@ -85,12 +87,12 @@ static __always_inline __u32 timestamp_of_copy(const struct import *import) {
     return import->copy.now - (import->copy.path.protocol == IPPROTO_UDP ? age : 0);
 }
 
-/* Give the copy of a TCP flow the holder's numbers. */
+/* Give the copy of a TCP flow the holder's numbers, and clear the times that UDP keeps in their place. */
 static __always_inline void import_numbers(const struct import *import) {
     struct sequences *known = sequences_of(&import->copy.path);
 
     if (known)
-        *known = import->progress.numbers;
+        *known = import->copy.path.protocol == IPPROTO_TCP ? import->progress.numbers : (struct sequences){};
 }
 
 /* If a streamed flow is here already, establish it, refresh its timestamps and its return route, and return true. */

@@ -11,6 +11,7 @@
  *    other port, and its stream says so. If the address moves again that soon, the next holder uses only its own.
  *    After version 0.8.0, whose common reserve is larger, it uses just the small reserve, which is port 8 of each 64.
  *    A reserve is left earlier only if it is full of flows that are established or unanswered (port_search.c).
+ *    A server that sends later than ANSWER_WAIT needs no longer wait, because its flows are replicated (udp_life.h).
  * 3. An entry is a copy unless its address has been held here since its last datagram. A copy forwards nothing once it
  *    has been idle for its lifetime. An established flow gets that from the holder (udp_tracking.c), so a copy does not
  *    outlive its original, even if timeouts are changed. For a short flow it is ANSWER_WAIT, if others have borrowed.
@@ -74,14 +75,15 @@ static __always_inline __u32 lifetime_of(const struct return_path *path) {
 
 /*
  * Return the lifetime that a flow's next confirmation gives it. It is a short one for a flow without an answer, for a
- * newly established flow of a crowded node, and for all new flows of a node without free ports.
+ * newly established flow of a crowded node, and for all new flows of a node without free ports, unless that node sends
+ * late.
  */
 static __always_inline __u32 next_lifetime(const struct return_path *path, __u64 word, __u32 now) {
     __u32 timeout = listener_at(path->listener)->idle_timeout;
 
     if (timeout)
         return timeout;
-    if (lifetime_of(path) > TIMEOUT_UNANSWERED)
+    if (lifetime_of(path) > TIMEOUT_UNANSWERED || (word & ANSWERED && may_get_late_datagram(path)))
         return TIMEOUT_ANSWERED;
 
     const struct port_demand *demand = demand_at(path);

@@ -22,6 +22,7 @@
 #define KILLED_BY_HOLDER 2 /* gale-lb sets this in shared_flow.ended for a flow that only the holder could end. */
 
 #define SHARED_FINS_SHIFT (WORD_FLAGS - 1) /* This shifts BOTH_FINS into `tags`, where 0.8.0 ignores them. */
+#define SHARED_HABITS_SHIFT 3              /* This does so for SHARED_HABITS, which 0.9.0 ignores. */
 
 /* This is a flow as load balancers exchange it. */
 struct shared_flow {
@@ -38,7 +39,7 @@ struct shared_flow {
     /* This is the return route (client_routes.c), or all zeroes if it is unknown. Messages carry it separately. */
     __u8 mac[6];
     __be16 vlan[2];
-    __u8 tags;              /* The two highest bits say which ends of a TCP connection have sent a FIN. */
+    __u8 tags;              /* The higher bits have the FINs of a TCP connection, or a UDP server's habits. */
     __u8 is_report;         /* This is 1 if the sender is not the holder, and only reports a packet of the client. */
     __be32 ack_or_lifetime; /* This is ACK_OR_LIFETIME(), or 0 if it is unknown. It travels with the route. */
 

@@ -268,8 +268,8 @@ static __always_inline enum verdict check_recipient(struct __sk_buff *skb, struc
                                                                                                     : WRONG_CONNECTION;
 }
 #else
-/* Without floating addresses, this is a stub that the compiler removes. */
+/* Without floating addresses, only a datagram can be for another client. */
 static __always_inline enum verdict check_recipient(struct __sk_buff *skb, struct packet_meta *meta) {
-    return UNDECIDED;
+    return meta->flow_protocol == IPPROTO_UDP ? CALL(check_node_datagram, meta) : UNDECIDED;
 }
 #endif

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
  * This file enforces the expiry of the copies of UDP flows, and notices the ports of flows that this load balancer has
- * missed (port_shares.h).
+ * missed (port_shares.h). It also decides in every build whether a node's datagram may go to its flow's client.
  */
 #if WITH_FLOATING
 
@@ -59,9 +59,15 @@ long mark_port_in_use(struct packet_meta *meta) {
     if (!(is_unused || rank_of_path(path, &mark, word, now) >= RANK(REUSABLE)) || !lock_entry(&path->word, word))
         return 0;
     __builtin_memcpy(path, &mark, __builtin_offsetof(struct return_path, word));
-    unlock_entry(&path->word, make_word(now, 0, ENDED));
+    unlock_entry(&path->word, make_word(now, 0, ENDED | ANSWERED));
     return 0;
 }
+#else
+/* Without floating addresses, this is a stub that the compiler removes. */
+static __always_inline bool is_expired_copy(const struct return_path *path, __u64 word, __u32 now) {
+    return false;
+}
+#endif
 
 /* Decide about a node's datagram, or an ICMP error of a UDP flow. Return UNDECIDED if it may go on. */
 enum verdict check_node_datagram(struct packet_meta *meta) {
@@ -75,17 +81,17 @@ enum verdict check_node_datagram(struct packet_meta *meta) {
                                     IPPROTO_UDP, meta->version, &reply);
 
     if (!has_flow || is_expired_copy(reply.path, reply.word, bpf_jiffies64())) {
+#if WITH_FLOATING
         if (is_tracked)
             CALL(mark_port_in_use, meta);
+#endif
         return has_flow ? COPY_EXPIRED : UNDECIDED;
     }
-    if (is_tracked && reply.word & ANSWERED && listener_at(reply.listener)->floating)
-        confirm_if_due(&(struct client_packet){.word = reply.word, .index = reply.index, .is_indirect = true});
+    if (!is_error_packet(meta) && CALL(examine_datagram, reply.path))
+        return UNCERTAIN_CLIENT;
+    if (WITH_FLOATING && is_tracked && listener_at(reply.listener)->floating &&
+        (reply.word & ANSWERED || may_get_late_datagram(reply.path)))
+        confirm_if_due(
+            &(struct client_packet){.word = reply.word | ANSWERED, .index = reply.index, .is_indirect = true});
     return UNDECIDED;
 }
-#else
-/* Without floating addresses, this is a stub that the compiler removes. */
-static __always_inline bool is_expired_copy(const struct return_path *path, __u64 word, __u32 now) {
-    return false;
-}
-#endif

@@ -95,7 +95,7 @@ long kill_flow(struct kill_request *request) {
             kill_entry(path, killed);
             if (path->protocol == IPPROTO_UDP && !(word & ESTABLISHED)) /* It keeps its port no longer than before. */
                 killed = ENDED | (word & (QUESTIONS | WORD_TIMESTAMP));
-            unlock_entry(&path->word, killed | (word & ESTABLISHED)); /* renew_flow() needs the flag. */
+            unlock_entry(&path->word, killed | (word & (ESTABLISHED | ANSWERED))); /* These decide its port's hold. */
             return true;
         }
     }

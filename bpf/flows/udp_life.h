@@ -5,22 +5,47 @@
  *
  * A flow begins as a short one. It is not replicated, and it counts its open questions: each datagram of the client is
  * a question, and each of the node an answer. It stays until it expires, unless its node has no free port left. Its
- * port may then go to another client, soon if every question has its answer, and later otherwise (port_hold). But if
- * the node sends later than that in one flow of eight, the port is kept for such a datagram, and new flows are refused.
+ * port may then go to another client, but only after a silence that depends on the server's habits (port_hold in
+ * flows.c). Until then, new flows are refused. A server may change its habits: it gives its first answer after all, or
+ * sends late for the first time. Some of its ports have then changed hands too early, and examine_datagram() drops the
+ * datagrams that may be for their former clients.
  *
  * A flow that lasts becomes ESTABLISHED. It is then replicated, and keeps its port for its whole lifetime. A client
  * that happens to reuse its own port looks like a lasting flow with long pauses. That mistake is harmless while ports
  * are plentiful, so a flow needs more evidence at a crowded node, and most of all if its client uses many ports there.
+ * At a crowded server that sends late, every flow is established at once, so that the next holder knows its port.
  */
 #pragma once
 #include "flows/flow_timeout.h"
 #include "nat/snat_port.h"
 
 /* These count from a flow's timestamp, which may lag by a second. So the manual promises one second less. */
-#define ANSWER_WAIT TICKS(7)   /* A flow with an open question keeps its port this long. Resolvers wait five seconds. */
-#define FINISHED_WAIT TICKS(2) /* A flow without one keeps its port this long, because the exchange may go on. */
+#define PORT_HOLD TICKS(31)     /* A flow usually keeps its port this long, as it does with conntrack. */
+#define ANSWER_WAIT TICKS(7)    /* This is for DNS, whose resolvers wait five seconds. A later datagram is late. */
+#define FINISHED_WAIT TICKS(2)  /* This is for DNS without an open question, because the exchange may go on. */
 #define RESERVE_WAIT TICKS(0.1) /* This replaces FINISHED_WAIT in the few ports of a reserve (port_shares.h). */
-#define OFTEN_LATE 8192         /* A node whose `late` in struct port_demand is this high often sends late datagrams. */
+
+/*
+ * These bits say what a server has ever done. Each start takes them over from the previous one, and the first three
+ * travel to the other load balancers with the server's established flows.
+ */
+enum habit {
+    ANSWERS = 1,
+    FOLLOWS_UP = 2,      /* It has sent a datagram when no question was open, or a late one. */
+    SENDS_LATE = 4,      /* It has sent a datagram after a silence of ANSWER_WAIT. */
+    HAD_EARLY_REUSE = 8, /* A flow has lost its port before PORT_HOLD, because the server had never answered. */
+    HAD_REUSE = 16       /* A flow has lost its port before it expired. */
+};
+#define SHARED_HABITS (ANSWERS | FOLLOWS_UP | SENDS_LATE)
+
+/* Return the habits of a return path's server. Servers with different ports may share an entry, but rarely do. */
+static __always_inline __u8 *habits_of(const struct return_path *path);
+
+/* Add to them. All CPUs read the entry, so it is written only if it changes. */
+static __always_inline void note_habits(const struct return_path *path, __u8 habits) {
+    if (habits & ~*habits_of(path))
+        *habits_of(path) |= habits;
+}
 
 /* In `returns`, a short flow has this state in two bits that only TCP needs. */
 enum questions { ONE_OPEN, TWO_OPEN, UNCOUNTED, NONE_OPEN };
@@ -60,31 +85,26 @@ static __always_inline __u64 activity_after(const struct return_path *path, __u6
     return seconds < ACTIVE_SECONDS && age >= JIFFIES_PER_S ? seconds + ONE_ACTIVE_SECOND : seconds;
 }
 
-/* Return how long a short flow has to be silent before its port may go to another client. */
-static __always_inline __u32 port_hold(__u64 word, bool is_in_reserve) {
-    return !is_finished(word) ? ANSWER_WAIT : is_in_reserve ? RESERVE_WAIT : FINISHED_WAIT;
-}
-
 /* Return true if a listener is taken for DNS, whose flows are over once they are finished. */
 static __always_inline bool is_dns(const struct listener *listener) {
     return listener->port == bpf_htons(53) && !listener->idle_timeout;
 }
 
-/* Return true if any short flow of a listener may yet turn out to last, so that the reuse of its port is a risk. */
-static __always_inline bool may_have_lasting_flows(const struct listener *listener) {
-    return listener->protocol == IPPROTO_UDP && !is_dns(listener);
+/* Return true for a UDP listener outside DNS, whose servers may send at any time. */
+static __always_inline bool keeps_ports(const struct listener *listener) {
+    return listener->protocol == IPPROTO_UDP && listener->port != bpf_htons(53);
 }
 
-/* Note a node's datagram if it is so late that its short flow might have lost its port by now. */
-static __always_inline void note_late_datagram(const struct return_path *path, __u64 word, __u32 now) {
-    if (word & ESTABLISHED || word_age(word, now) < ANSWER_WAIT || !is_recent(demand_at(path)->crowded, now))
-        return;
+/* Return a period, or the listener's idle_timeout if that is shorter. */
+static __always_inline __u32 at_most_timeout(__u32 period, const struct listener *listener) {
+    return listener->idle_timeout - 1 < period ? listener->idle_timeout : period; /* 0 wraps around. */
+}
 
-    struct port_demand *demand = demand_at(path);
-    __u32 hold = word_age(word, now) + JIFFIES_PER_S, earlier = demand->hold - demand->hold / 1024, late = demand->late;
+/* Return true if a flow's server sends late, and the flow lives long enough for that to matter. */
+static __always_inline bool may_get_late_datagram(const struct return_path *path) {
+    const struct listener *listener = listener_at(path->listener);
 
-    demand->late = late < 60000 ? late + 8 : late; /* The limit bridges a pause of about one use of every port. */
-    demand->hold = hold > earlier ? hold : earlier;
+    return *habits_of(path) & SENDS_LATE && keeps_ports(listener) && listener->idle_timeout - 1 >= ANSWER_WAIT;
 }
 
 /*

@@ -195,6 +195,8 @@ static __always_inline enum step open_plain(struct xdp_md *ctx, struct plain_arg
         prefetch_tables(path, index, args->index, WITH_FLOATING && listener->floating);
         if (may_be_in_set(args->index, &packet.source, packet.source_port))
             return GO_ON;
+    } else if (WITH_FLOATING && *habits_of(&new_flow->path) & SENDS_LATE) {
+        return GO_ON; /* The flow may have to be established at once. */
     }
     if (is_port_of_socket(ctx, new_flow) || !insert_fast(new_flow, path, args->index))
         return OPEN_AFTER_COLLISION;
@@ -381,11 +383,12 @@ long search_other_ways(struct flow_search *search) {
         if (node) {
             union address address = node_address(node, version);
             __u64 fingerprint = path_fingerprint(&address, &listener->source, version);
-            __be16 port =
-                listener->floating ? search->client_port : first_port(search->client_port, UPLINK->machine_ports);
+            __be16 port = uses_port_share(listener)
+                              ? port_in_own_share(port_hash(&search->client, search->client_port, 0))
+                              : shifted_port(&search->client, search->client_port);
 
-            if (uses_port_share(listener))
-                port = port_in_own_share(port_hash(&search->client, search->client_port, 0));
+            if (!listener->floating)
+                port = first_port(port, UPLINK->machine_ports);
 
             __u32 index = return_index(return_base(fingerprint, target_port_of(node, listener), IPPROTO_UDP), port);
             const volatile struct return_path *path = returns.lookup(&index);

@@ -80,9 +80,6 @@ long rank_of_port(struct new_flow *new_flow) {
         new_flow->ports_of_client += address_equal(&path->client, &new_flow->path.client);
         if (new_flow->reserve && (word & (ANSWERED | ESTABLISHED)) == ANSWERED)
             set_demand(&demand_at(path)->answering, now);
-        if (rank >> 32 == HALF_OPEN && demand_at(path)->late >= OFTEN_LATE &&
-            word_age(word, now) < demand_at(path)->hold && may_have_lasting_flows(listener_at(new_flow->path.listener)))
-            return 0;
     } else if (rank >> 32 == HALF_OPEN && is_spare(path, word, now) &&
                !is_recent(demand_at(&new_flow->path)->exhausted, now)) {
         return rank + RANK(RECENTLY_EXPIRED - HALF_OPEN); /* Otherwise, such flows would block other nodes' ports. */
@@ -154,8 +151,9 @@ static __always_inline bool may_hurry(const struct new_flow *new_flow, const str
         return false;
     if (demand->is_table_full && new_flow->other_rank >= RANK(HALF_OPEN))
         return true;
-    if (new_flow->rank) /* For UDP, a port that has been silent for longer is worth some more probes. */
-        return !is_udp || word_age(new_flow->word, now) >= ANSWER_WAIT || probes >= PORT_PROBES_USUAL;
+    if (new_flow->rank) /* For UDP, a longer silence is worth more probes, except at rates that PORT_HOLD rules out. */
+        return !is_udp || word_age(new_flow->word, now) - ANSWER_WAIT < PORT_HOLD - ANSWER_WAIT ||
+               probes >= PORT_PROBES_USUAL;
     return demand->refusals >= HURRIED_AFTER && probes >= PORT_PROBES_HOPELESS;
 }
 
@@ -253,8 +251,6 @@ enum step finish_search(struct new_flow *new_flow) {
         set_demand(&GLOBALS->borrowed, new_flow->now);
     if (new_flow->rank)
         set_demand(&demand->refusals, demand->refusals / 2);
-    if (!DRY_RUN && new_flow->rank && demand->late)
-        demand->late--;
     if (new_flow->rank >= RANK(REUSABLE)) {
         set_demand(&demand->failures, demand->failures / 2);
         return GO_ON;

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (Apache-2.0 OR GPL-2.0-only)
 /*
- * This file has the parameters of SNAT port allocation, which port_search.c carries out. A flow keeps the
- * client's own port if that is free, and otherwise gets a pseudo-random one.
+ * This file has the parameters of SNAT port allocation, which port_search.c carries out. A TCP flow keeps the
+ * client's own port if that is free, and otherwise gets a pseudo-random one. A UDP flow never keeps it on purpose.
  *
  * Unless its SNAT address floats, a flow shares that address with this machine's own connections. It then skips ports
  * that have a socket (host_traffic.c), and avoids the range from which the kernel picks ports
@@ -55,6 +55,16 @@ static __always_inline __be16 first_port(__be16 client_port, struct port_range a
     __u16 n = bpf_ntohs(client_port) - avoided.first;
 
     return n < avoided.count ? nth_port(n, avoided) : client_port;
+}
+
+/*
+ * Return the port that a UDP flow passes to first_port(). Many devices send from one fixed port, and would each get the
+ * datagrams for the one before. So every address has its own offset.
+ */
+static __always_inline __be16 shifted_port(const union address *client, __be16 client_port) {
+    __u16 port = bpf_ntohs(client_port) + ((high_half(client) * HASH_SEED + low_half(client)) * PORT_KEY >> 48);
+
+    return bpf_htons(port + is_less(port, PORT_LOW) * PORT_LOW);
 }
 
 /* Scale a random number to a port. */

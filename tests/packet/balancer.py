@@ -97,6 +97,9 @@ int verified_private(struct __sk_buff *skb) {
 
 PORT_TIMES = "busy_clients", "borrowed", "others_borrowed", "used_reserve", "others_used_reserve", "older_used_reserve"
 """These fields of `globals` hold times."""
+UNSHIFTED = {"PORT_KEY": 0}
+"""With these load-time constants, a UDP flow tries its client's port first, as in TCP (shifted_port)."""
+HAD_REUSE = 16  # This is the highest bit of enum habit. `sequences` then has times of UDP flows.
 STAMP = 0xFFFFFFFF
 SYN, SYN_ACK = 0x02, 0x12
 WORD = 8
@@ -210,14 +213,23 @@ class Balancer:
     """
 
     def __init__(
-        self, settings: DataplaneSettings = SETTINGS, secrets: Secrets | None = None, *, with_dsr: bool = True
+        self,
+        settings: DataplaneSettings = SETTINGS,
+        secrets: Secrets | None = None,
+        *,
+        with_dsr: bool = True,
+        shifts_ports: bool = False,
     ) -> None:
-        """Load the programs. With `with_dsr`, the table of pinned connections has its full size."""
+        """Load the programs. With `with_dsr`, the table of pinned connections has its full size.
+
+        Without `shifts_ports`, they are UNSHIFTED, so that a test knows its flows' ports.
+        """
         modes = ("l2", "l3") if with_dsr else ()
-        self.program = load(settings, secrets=secrets or seeded_secrets(settings), modes=modes)
+        unshifted = {} if shifts_ports else UNSHIFTED
+        self.program = load(settings, secrets=secrets or seeded_secrets(settings), modes=modes, sizes=unshifted)
         self.flows, self.returns = (Table(self.program.maps[name]) for name in ("flows", "returns"))
         self.settings = self._first = settings
-        self.renewed = set[int]()  # These indexes of `sequences` may have a time instead of TCP's numbers.
+        self.renewed = set[int]()  # These indexes of `sequences` may have times instead of TCP's numbers.
         self.reset()
 
     def reset(self) -> None:
@@ -396,18 +408,20 @@ class Balancer:
                 times[index] = times[index] - ticks & STAMP
         if "leases" in self.program.maps:
             self._age_failover(ticks, round(seconds * 1e9))
+        for index in self.renewed:
+            times = struct.unpack("=2I", self.table("sequences").lookup(index) or b"")
+            self.table("sequences").update(
+                index, struct.pack("=2I", *(time and time - ticks & STAMP for time in times))
+            )
 
     def _age_failover(self, ticks: int, nanoseconds: int) -> None:
-        """Move back the arrivals of the floating addresses, and the reservations that gaps have renewed."""
+        """Move back the arrivals of the floating addresses."""
         for number in range(1, len(self.settings.floating) + 1):
             lease = self.table("leases")[number]
             if lease.since:
                 self.table("leases").update(
                     number, struct.pack("=2Q", lease.until, (lease.since - nanoseconds) % 2**64)
                 )
-        for index in self.renewed:
-            if renewed := self.table("sequences")[index].next:
-                self.table("sequences").update(index, struct.pack("=2I", 0, renewed - ticks & STAMP))
 
     def set_flag(self, flag: str) -> None:
         """Set a state flag on all flows, in both tables."""
@@ -415,9 +429,11 @@ class Balancer:
             table.set_flag(flag)
 
     def forget_flows(self) -> None:
+        if max(bytes(self.table("globals").field("udp_habits")).strip(b"\0"), default=0) >= HAD_REUSE:
+            self.table("sequences").clear()
         for table in (self.flows, self.returns):
             table.clear()
-        clear_globals(self.program.maps, "port_demands", *PORT_TIMES)
+        clear_globals(self.program.maps, "port_demands", "udp_habits", *PORT_TIMES)
         for index in self.renewed:
             self.table("sequences").update(index, bytes(8))
         self.renewed.clear()

@@ -31,7 +31,7 @@ from gale.dataplane.listening.listeners import assign_numbers
 from gale.dataplane.programs.program import Program, load
 from gale.dataplane.settings import IPV6_TABLES, PROTOCOLS, DataplaneSettings, Listener
 from gale.linux.bpf.test_run import run_program
-from tests.packet.balancer import ACTIONS, NAMES, XDP_ACTIONS, Outcome, mac, seeded_secrets, wipe
+from tests.packet.balancer import ACTIONS, NAMES, UNSHIFTED, XDP_ACTIONS, Outcome, mac, seeded_secrets, wipe
 from tests.packet.oracle import slot
 from tests.packet.oracle.build import flow_label
 from tests.packet.oracle.parse import parse, quoted
@@ -141,7 +141,7 @@ class DsrBalancer:
 
     def __init__(self, settings: DataplaneSettings = SETTINGS) -> None:
         self.settings = settings
-        self.program = load(settings, secrets=seeded_secrets(settings))
+        self.program = load(settings, secrets=seeded_secrets(settings), sizes=UNSHIFTED)
         self.maps = self.program.maps
         directory, own = self.maps["directory"].Leaf(), {4: SOURCE, 6: SOURCE6}
         directory_map.write(assign_numbers(settings.listeners, settings.services), directory, own)

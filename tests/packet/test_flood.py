@@ -23,7 +23,7 @@ FULL = range(1 << 20, (1 << 20) + 8 * FLOWS)
 """These are so many clients that nearly every entry of the table is taken."""
 ACTIVE_S = 60
 """An established flow that has had a packet within this time is never evicted."""
-EVICT_AFTER_S = {True: 0.5, False: 7}
+EVICT_AFTER_S = {True: 0.5, False: 31}
 """A flow that is still opening keeps its port for at least this long. The key is True for TCP, and False for UDP."""
 FOURFOLD = TENFOLD[: 4 << 16]
 """These are four times as many clients as a node has ports."""
@@ -81,7 +81,7 @@ def test_a_flood_leaves_established_flows_alone(lb: Balancer, flood: Flood, buil
     """Random clients send ten times as many first packets as the table has entries."""
     establish_flows(flood, builder)
     verdicts = flood.send(builder, "S", TENFOLD)
-    assert verdicts["opened"] > FLOW_ENTRIES
+    assert verdicts["opened"] > FLOW_ENTRIES * (1 if builder.tcp else 0.9), "UDP flows keep their entries for a while"
     again = flood.send(builder, "A", ESTABLISHED_CLIENTS, ack=1)
     assert again == {"forwarded": len(ESTABLISHED_CLIENTS)}
     if builder == BUILDERS[0]:

@@ -11,11 +11,12 @@ from gale.dataplane.host.records import PinnedUndoLog
 from gale.dataplane.host.setup import detach
 from gale.dataplane.listening import own_ports
 from gale.dataplane.listening.own_ports import RESERVED, conflicts
+from gale.dataplane.programs import program
 from gale.dataplane.programs.pins import Pins
 from gale.dataplane.settings import DataplaneSettings, Listener, Splicing
 from gale.linux.host.reconcile import HostState, reconcile
 from gale.linux.netlink import attach
-from tests.packet.balancer import Table, with_listeners
+from tests.packet.balancer import UNSHIFTED, Table, with_listeners
 from tests.packet.live import (
     DNS,
     DNS_ON_NODES,
@@ -165,6 +166,13 @@ def test_the_machine_reaches_a_node_from_the_port_of_an_ended_flow(net: Network)
             pass
 
 
+@pytest.fixture
+def unshifted(monkeypatch: pytest.MonkeyPatch) -> None:
+    constants = program.load_time_constants
+    monkeypatch.setattr(program, "load_time_constants", lambda *arguments: constants(*arguments) | UNSHIFTED)
+
+
+@pytest.mark.usefixtures("unshifted")
 def test_on_one_interface_a_reply_may_arrive_at_the_port_of_a_service() -> None:
     listeners = (*SETTINGS.listeners, Listener("dns", PRIVATE, 25_000, "udp", 25_000))
     settings = replace(SETTINGS, public_interface="arm", private_interface="arm", listeners=listeners)
@@ -217,14 +225,15 @@ def test_the_machine_reaches_a_node_while_clients_use_all_its_port_numbers(
                         assert asker.recv(9) == b"!"
 
 
+@pytest.mark.usefixtures("unshifted")
 def test_a_flow_skips_a_port_that_a_program_has_chosen(net: Network) -> None:
     with closing(started(net)):
         for (service, (address, own)), client_address in zip(SIDES.items(), (CLIENT, CLIENT6), strict=True):
             with (
                 net.listen(WEB_ON_NODES, address=address) as server,
                 socket.create_connection((address, WEB_ON_NODES), WAIT_S, (own, 5_000)),
-                net.datagrams(net.balancer, own, 123),
-                net.datagrams(net.client, client_address, 123) as client,
+                net.datagrams(net.balancer, own, 5_060),
+                net.datagrams(net.client, client_address, 5_060) as client,
                 net.datagrams(net.node, address, DNS_ON_NODES) as node,
                 net.connect(WEB, address=service, source=(client_address, 5_000)),
                 server.accept()[0] as first,
@@ -232,7 +241,7 @@ def test_a_flow_skips_a_port_that_a_program_has_chosen(net: Network) -> None:
             ):
                 assert first.getpeername()[1] == 5_000 != second.getpeername()[1]
                 client.sendto(b"?", (service, DNS))
-                assert node.recvfrom(9)[1][1] != 123
+                assert node.recvfrom(9)[1][1] != 5_060
 
 
 @pytest.mark.parametrize("port", [700, 5_000])

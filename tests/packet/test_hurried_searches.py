@@ -55,7 +55,7 @@ def fill_return_table(balancer: Balancer, builder: FrameBuilder) -> None:
 def send_in_shortage(balancer: Balancer, frames: Iterable[bytes], is_table_full: bool) -> list[tuple[str, int]]:
     """Send each frame as if the latest searches had found no free port. Return the verdicts and the SNAT ports."""
     demands, soon = balancer.table("globals").field("port_demands"), balancer.jiffies(30)
-    demand = struct.pack("=6I2HI", 0, soon, 0, soon, HURRIED_AFTER, 0, is_table_full, 0, 0)
+    demand = struct.pack("=8I", 0, soon, 0, soon, HURRIED_AFTER, 0, is_table_full, 0)
     results = []
     for frame in frames:
         demands[:] = demand * (len(demands) // len(demand))

@@ -8,7 +8,7 @@ from scapy.packet import Packet
 from gale.dataplane.flows import entry_state
 from gale.dataplane.listening.own_ports import write_machine_ports
 from tests.packet.balancer import NUMBERS, Balancer, Outcome
-from tests.packet.cases import every_builder, every_tcp, every_udp
+from tests.packet.cases import UDP4, UDP6, every_builder, every_tcp, every_udp
 from tests.packet.packets import (
     BUILDERS,
     CLIENT,
@@ -218,6 +218,16 @@ def test_a_flow_that_is_not_established_loses_its_port_soon(
     for number, pause_s in enumerate(pauses_s, 1):
         balancer.idle(pause_s)
         assert port_is_reused(balancer, builder) == (number == len(pauses_s))
+
+
+def test_devices_with_one_source_port_do_not_get_each_others_datagrams() -> None:
+    balancer = Balancer(shifts_ports=True)
+    for builder in (UDP4, UDP6):
+        port = source_port(balancer.public(builder.from_client(sport=5060)))
+        balancer.private(builder.from_node(dport=port)).must_be("returned", builder.to_client(dport=5060))
+        balancer.idle(ANSWERED_S + 5)
+        assert source_port(balancer.public(builder.from_client(client=NEIGHBOUR, sport=5060))) != port
+        balancer.private(builder.from_node(dport=port)).must_be("returned", builder.to_client(dport=5060))
 
 
 @every_udp

@@ -15,8 +15,8 @@ from tests.packet.workloads import DNS, UDP4, Site, StoppedBalancer, Workload, c
 
 pytestmark = pytest.mark.thorough("hundreds of thousands of frames")
 
-QUESTIONS = Workload(3_000, slow=1 / 50, unanswered=1 / 100)
-LOOKUPS = replace(QUESTIONS, rate=5_000, port=DNS)
+QUESTIONS = Workload(3_000, slow=1 / 50, unanswered=1 / 100, timeout_s=5)
+LOOKUPS = replace(QUESTIONS, rate=5_000, port=DNS, timeout_s=0)
 ONE_WAY = Workload(5_000, unanswered=1)
 WORKLOADS = {
     "dns": LOOKUPS,
@@ -94,12 +94,29 @@ def test_the_next_holder_avoids_the_reserve_of_its_predecessor(
 
 
 @pytest.mark.release
-@pytest.mark.parametrize(("size", "pushed"), [(1, 1), (2, 1), (2, 1 / 20)])
-def test_new_flows_are_refused_only_if_their_server_often_sends_late(pair, size: int, pushed: float) -> None:
+@pytest.mark.parametrize("size", [1, 2])
+@pytest.mark.parametrize(
+    ("workload", "seconds"),
+    [
+        (Workload(3_000, pushed=1 / 20, push_s=20), 45),
+        (Workload(1_500, pushed=1 / 20, push_s=60), 100),
+        (Workload(5_000, slow=1, slow_s=20), 35),
+    ],
+    ids=["again after 20 s", "again after 60 s", "all answers after 20 s"],
+)
+def test_new_flows_are_refused_rather_than_given_late_datagrams(pair, size: int, workload, seconds: int) -> None:
     site = Site(pair, size)
-    site.run(Workload(3_000, addresses=100_000, pushed=pushed), 40)
-    assert bool(site.outcomes["refused"]) == (pushed == 1)
-    assert pushed < 1 or site.outcomes.keys() == {"delivered", "refused"}, site.outcomes
+    site.run(replace(workload, addresses=100_000), seconds)
+    assert (site.outcomes["misdelivered"], bool(site.outcomes["refused"])) == (0, True), site.outcomes
+
+
+@pytest.mark.release
+def test_late_datagrams_reach_their_clients_after_a_failover(pair) -> None:
+    site, workload = Site(pair, 2), Workload(250, addresses=100_000, pushed=1 / 5, push_s=60)
+    site.run(workload, 250)
+    site.fail_over()
+    site.run(workload, 70)
+    assert site.outcomes.keys() == {"delivered"}, site.outcomes
 
 
 def test_lasting_flows_keep_their_ports_when_there_are_too_many(pair) -> None:
@@ -117,7 +134,7 @@ def test_outside_dns_unexpired_ports_count_as_taken_and_each_reuse_is_counted(pa
     counters = HandshakeCounters(site.holder.program.maps, lambda: site.holder.maps.directory)
     counters.take("web")
     ports = site.converse(clients[:52_000], port)
-    site.wait(10)
+    site.wait(31)
     counters.take_members()
     ports += site.converse(clients[52_000:52_500], port)
     (member,) = counters.take_members()["web", "UDP over IPv4"].values()

@@ -68,10 +68,12 @@ def test_flows_outlive_gale_lb(net: Network, stack: ExitStack) -> None:
     """
     first = started(net, SETTINGS)
     connections = OpenConnections(net, stack, [PUBLIC, PUBLIC6])
+    start_of(first).program.maps["globals"].field("udp_habits")[7] = 7
     second = loaded(net, SETTINGS)
     connections.assert_alive()
     assert_new_connections_work(net)
     second.attach()
+    assert start_of(second).program.maps["globals"].field("udp_habits")[7] == 7, "a UDP server's habits stay known"
     assert attach.filters("private", PRIVATE_PROGRAM) == [
         program_info(start_of(second).program.fds[PRIVATE_PROGRAM]).id
     ]

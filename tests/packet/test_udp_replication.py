@@ -112,21 +112,82 @@ def test_a_flow_that_was_not_replicated_does_not_meet_one_of_the_next_holder(pai
     assert reply(second, port) == "flow_awaited"
 
 
+def exchange(balancer: SyncingBalancer, datagrams: str) -> None:
+    """Play a flow at the only port. Each letter is a question, an answer, or a pause of eight seconds."""
+    for datagram in datagrams:
+        if datagram == "_":
+            balancer.idle(8)
+        else:
+            assert send(balancer) == ONE_PORT[0] if datagram == "q" else reply(balancer, ONE_PORT[0]) == CLIENT
+    balancer.renewed.update(balancer.returns.indexes())
+
+
 @pytest.mark.parametrize(
-    ("datagrams", "is_finished"),
-    [("qa", True), ("qqaa", True), ("q", False), ("qqa", False), ("qaa", False), ("qqqaa", False)],
+    ("datagrams", "timeout_s", "hold_s"),
+    [("q", 0, 6), ("q", 3, 3), ("qa", 0, 30), ("qqa", 0, 30), ("qaa", 0, 30), ("qa", 5, 5), ("qa", 600, 30)],
 )
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_port_is_kept_longer_while_an_answer_may_come(narrow: Pair, datagrams, is_finished, is_killed) -> None:
+def test_a_port_is_kept_while_its_server_may_send(narrow: Pair, datagrams, timeout_s, hold_s, is_killed) -> None:
     first, _ = narrow
-    for datagram in datagrams:  # Each is a question or an answer.
-        assert send(first) == ONE_PORT[0] if datagram == "q" else reply(first, ONE_PORT[0]) == CLIENT
-    assert send(first, OTHER) == "no_port"
+    first.set_idle_timeout(timeout_s)
+    exchange(first, datagrams)
     assert not is_killed or kill_all(first) == 1
-    first.idle(3)
-    assert send(first, OTHER) == (ONE_PORT[0] if is_finished else "no_port")
-    first.idle(4)
+    first.idle(hold_s - 1)
+    assert send(first, OTHER) == "no_port"
+    first.idle(1 + STAMP_LAG_S)
     assert send(first, OTHER) == ONE_PORT[0]
+
+
+def test_an_unanswered_flow_keeps_its_port_if_its_server_answers_others(narrow: Pair) -> None:
+    first, _ = narrow
+    exchange(first, "qa")
+    first.idle(31)
+    assert send(first, OTHER) == ONE_PORT[0]
+    first.idle(29)
+    assert send(first) == "no_port"
+
+
+def test_a_slow_first_answer_does_not_reach_the_next_client_of_its_port(narrow: Pair) -> None:
+    first, _ = narrow
+    exchange(first, "q_")
+    assert send(first, OTHER) == ONE_PORT[0], "so far, the server has never answered"
+    assert reply(first, ONE_PORT[0]) == "uncertain_client"
+    first.idle(24)
+    assert (send(first), send(first, OTHER), reply(first, ONE_PORT[0])) == ("no_port", ONE_PORT[0], OTHER)
+
+
+@pytest.mark.parametrize("datagrams", ["q_a", "qa_a", "qaqa_a"])
+def test_after_one_late_datagram_every_flow_keeps_its_port_through_a_move(narrow: Pair, datagrams: str) -> None:
+    """The standby learns of it from the stream. A crowded server's flows are then replicated from their start."""
+    first, second = narrow
+    exchange(first, datagrams)
+    adopt(second, first.exported())
+    second.sharing.set_cluster(ONE_PORT, False)
+    wait(narrow, 400)
+    move(first, second)
+    assert send(second, OTHER) == ONE_PORT[0]
+    assert send(second) == "no_port"
+    assert reply(second, ONE_PORT[0]) == OTHER
+    assert adopt(first, second.exported()) == [0]
+    move(second, first)
+    wait(narrow, 175)
+    assert (send(first), reply(first, ONE_PORT[0])) == ("no_port", OTHER)
+
+
+@pytest.mark.parametrize("pause_s", [0, 8])
+def test_the_first_late_datagrams_do_not_reach_the_next_client_of_their_port(narrow: Pair, pause_s: int) -> None:
+    first, _ = narrow
+    first.sharing.set_cluster(range(2_000, 2_002), False)
+    ports = [send(first), send(first, port=SPORT + 1)]
+    assert [reply(first, port) for port in ports] == [CLIENT] * 2
+    first.renewed.update(first.returns.indexes())
+    first.idle(40)
+    assert reply(first, reused := send(first, OTHER)) == OTHER
+    first.idle(pause_s)
+    if not pause_s:  # Another flow shows that the server sends late.
+        assert reply(first, reused ^ 1) == CLIENT
+    assert reply(first, reused) == "uncertain_client"
+    assert (send(first, OTHER), reply(first, reused)) == (reused, OTHER), "its own questions are still answered"
 
 
 @pytest.mark.parametrize("has_borrowed", [False, True])
@@ -197,7 +258,7 @@ def test_a_port_to_which_a_node_still_sends_is_the_last_choice(pair: Pair) -> No
     assert reply(first, port) == "not_a_reply"
     assert send(first, OTHER) != port
     assert send(first) == "no_port"
-    first.idle(7)
+    first.idle(31)
     assert send(first, OTHER) != port
     assert send(first) == port
 

@@ -139,7 +139,7 @@ PUBLIC = [
     Row("RST", from_client("R"), "forwarded", to_node("R"), (syn,), TCP_ONLY),
     Row("the other address", from_client("S", to=SECOND_VIP), "opened", to_node("S")),
     opening("a service that keeps its port", dport=TLS),
-    opening("a port below 1024 is kept too", sport=1),
+    opening("a port below 1024 is kept too", TCP_ONLY, sport=1),
     Row("two hops left", from_client("S", ttl=2), "opened", to_node("S", ttl=1)),
     opening("options are forwarded", IPV4_ONLY, options=OPTIONS),
     opening("an extension header is forwarded", IPV6_ONLY, between=extended(1)),

@@ -25,7 +25,7 @@ NOW, GUARD = 0x7FFF_0000, 1 << 30
 """Both clocks of the programs stand at NOW. Every timestamp keeps the bit GUARD while it is moved back."""
 CLOCK_CALLS = {struct.pack("=B3xI", 0x85, helper) for helper in (5, 118)}  # bpf_ktime_get_ns, bpf_jiffies64
 CLIENT_PORTS = range(32_768, 61_000)
-SLOW_S, PUSH_S = 4, 12
+SLOW_S = 4
 Client = tuple[bytes, bytes]  # Its address and port are in network byte order.
 
 
@@ -94,7 +94,10 @@ class Workload:
     round_trips: int = 1
     slow: float = 0
     unanswered: float = 0
-    pushed: float = 0  # In this share of the flows, the server sends again after PUSH_S.
+    pushed: float = 0  # In this share of the flows, the server sends again after `push_s`.
+    push_s: int = 12
+    slow_s: int = SLOW_S
+    timeout_s: int = 0  # This is the service's idle_timeout.
 
 
 class Site:
@@ -119,6 +122,8 @@ class Site:
 
     def run(self, workload: Workload, seconds: int) -> None:
         end_ms = self._now_ms + 1_000 * seconds
+        for balancer in (self.holder, self.standby):
+            balancer.set_idle_timeout(workload.timeout_s)
         while self._now_ms < end_ms:
             # The reserve has a shorter timer, and late datagrams have to mix with the new flows.
             step_ms = 100 if self._now_ms - self._moved_ms < 8_000 or workload.pushed else 500
@@ -169,9 +174,9 @@ class Site:
                 if not port or chance >= workload.slow + workload.unanswered:
                     self._answer(client, port)
                 elif chance < workload.slow:
-                    self._slow[self._now_ms + 1_000 * SLOW_S].append((client, port))
+                    self._slow[self._now_ms + 1_000 * workload.slow_s].append((client, port))
                 if port and chance < workload.pushed:
-                    self._slow[self._now_ms + 1_000 * PUSH_S].append((client, port))
+                    self._slow[self._now_ms + 1_000 * workload.push_s].append((client, port))
 
     def _answer(self, client: Client, port: bytes | None) -> None:
         outcomes = {client: "delivered", None: "lost"}

@@ -2,7 +2,7 @@
 
 The evidence is the share of random probes that found a port or an entry unavailable (count_port_search in
 bpf/nat/handshake_counters.c). A count of flows would mislead, because many can give up their ports at once. Outside
-DNS, the port of every unexpired UDP flow counts as unavailable, because that flow may turn out to be a lasting one.
+DNS, the port of every unexpired UDP flow counts as unavailable, because one late datagram of the server makes it so.
 """
 
 from dataclasses import dataclass
@@ -12,6 +12,9 @@ PORTS_LIMIT = 0.75
 TABLE_LIMIT = 0.2  # The table has four entries for each flow, so this is 80 % of forwarding.flows.
 PROBES_MIN, PROBES_KEPT = 100, 400
 REMEMBERED_S = 300  # Only new flows bring evidence. Without any, an estimate lasts this long.
+
+PLANNED_PORTS = 30_000  # This is half of a member's ports, which leaves room for peaks and for replicated flows.
+TIMEOUTS_S = (120, 60, 30, 20, 10, 5, 2, 1)
 
 
 @dataclass(slots=True)
@@ -35,9 +38,12 @@ class Occupancy:
         self.is_high = self._probed >= PROBES_MIN and self._taken > least
 
 
-def describe_port_shortage(service: str, members: str, reused_ms: int | None, now_ms: int) -> str:
-    """Return a service's warning, or "". `members` have few ports, and `reused_ms` is the time of the last reuse."""
-    if reused_ms is not None and now_ms - reused_ms < 1_000 * REMEMBERED_S:
-        where = members and f" at {members}"
-        return f"{service} reuses source ports of unexpired UDP flows{where}, so datagrams can reach the wrong client"
-    return members and f"{service} has few source ports left for {members}"
+def helpful_timeout_s(flows_per_s: float, timeout_s: int) -> int:
+    """Return an idle_timeout that ends a UDP member's shortage of ports, or 0 if its new flows are not the cause.
+
+    `timeout_s` is the service's present idle_timeout, or 0.
+    """
+    if flows_per_s * (timeout_s or 180) < PLANNED_PORTS / 2:
+        return 0
+    shorter = [seconds for seconds in TIMEOUTS_S if not timeout_s or seconds < timeout_s]
+    return next((seconds for seconds in shorter if flows_per_s * seconds <= PLANNED_PORTS), min(shorter, default=0))

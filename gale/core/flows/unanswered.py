@@ -87,6 +87,13 @@ class HandshakeHistory:
     def is_idle(self) -> bool:
         return not any(self._seconds) and self.judge.is_idle
 
+    @property
+    def datagram_flows_per_s(self) -> float:
+        """Return the recent rate of new UDP flows, including those that found no port."""
+        return (
+            self._udp * sum(second["begun"] + second["no_port"] for second in self._seconds) / (len(self._seconds) or 1)
+        )
+
     def add(
         self, service: Service, second: HandshakeCounts, members: Mapping[int, HandshakeCounts], owners: Collection[int]
     ) -> None:

@@ -12,7 +12,7 @@ from gale.contracts import Clock
 from gale.core.conditions import Condition, Severity
 from gale.core.config.shared_config import Service
 from gale.core.flows.judgement import ANSWERING_PORTS
-from gale.core.flows.occupancy import PORTS_LIMIT, TABLE_LIMIT, Occupancy, describe_port_shortage
+from gale.core.flows.occupancy import PORTS_LIMIT, TABLE_LIMIT, Occupancy, helpful_timeout_s
 from gale.core.flows.outcomes import Connection
 from gale.core.flows.unanswered import (
     MORE_PORTS,
@@ -87,7 +87,6 @@ class UnansweredFlowsMonitor(Feature):
         self._member_faults: dict[tuple[str, str], str] = {}
         self._attempts: dict[str, dict[int, tuple[int, int]]] = {}
         self._evicted, self._reused = Counter[str](), Counter[str]()
-        self._reused_ms: dict[str, int] = {}  # Each of these services last reused an unexpired port at this time.
         self._table = Occupancy(TABLE_LIMIT)
         self._ports: dict[tuple[str, str, int], Occupancy] = {}  # by service, kind and node number
         self._scarce: tuple[tuple[str, str], ...] = ()
@@ -130,7 +129,6 @@ class UnansweredFlowsMonitor(Feature):
                     totals.update(second if service.mode == "l4" else {})
                     self._evicted[name] += second.get("evicted", 0)
                     self._reused[name] += second.get("reused", 0)
-                    self._reused_ms |= {name: self._clock.monotonic_ms()} if second.get("reused") else {}
             yield
         if members is not None:
             source.followed.keep(judged, further, sum(len(members[key]) for key in members if "TCP" in key[1]))
@@ -197,11 +195,18 @@ class UnansweredFlowsMonitor(Feature):
                 crowded.setdefault(name, set()).add(node)
         lines = {("table", ""): f"the flow table is nearly full: {MORE_ROOM}"} if self._table.is_high else {}
         for service in services:
-            name, names = service.name, self._names(service, crowded.get(service.name, ()))
-            if text := describe_port_shortage(name, names, self._reused_ms.get(name), self._clock.monotonic_ms()):
-                lines["ports", name] = f"{text}: {MORE_PORTS}"
+            if names := self._names(service, crowded.get(service.name, ())):
+                lines["ports", service.name] = (
+                    f"{service.name} has few source ports left for {names}: {self._more_ports(service)}"
+                )
         self._scarce = tuple(lines)
         self._report(SCARCE, list(lines.values()), "services")
+
+    def _more_ports(self, service: Service) -> str:
+        rate = max((history.datagram_flows_per_s for history in self._histories[service.name].values()), default=0)
+        seconds = helpful_timeout_s(rate / len(self._state.slot_owners(service.name)), service.idle_timeout_ms // 1_000)
+        advice = f'add servers, or set idle_timeout = "{seconds}s" if none sends after a longer silence'
+        return advice if seconds else MORE_PORTS
 
     def _names(self, service: Service, numbers: Collection[int]) -> str:
         members = self._state.members_of(service) if numbers else ()

@@ -360,7 +360,7 @@ class Harness:
             table[:] = bytes(len(table))
         for name in ("sequences", "fragments", "strays", "outliers", "attempts"):
             self.program.maps[name].clear()
-        clear_globals(self.program.maps, "suspects", "unproved_segments", "spent_cookies", "port_demands")
+        clear_globals(self.program.maps, "suspects", "unproved_segments", "spent_cookies", "port_demands", "udp_habits")
         if self.program.load_constants["SPLICING"]:
             self.hello_words[:] = memoryview(bytes(8 * len(self.hello_words))).cast("Q")
             self.program.maps["cached_splices"].clear()

@@ -11,6 +11,8 @@ ENDED_S = 0.5
 """A flow that has ended is kept for this long, for packets that are still in flight."""
 HALF_OPEN_S = 60
 """A TCP flow whose handshake has not been completed may be dropped after this time."""
+PORT_HOLD_S = 30
+"""Outside DNS, an answered UDP flow keeps its port for this long, even in a full table."""
 CLOCK_S = 0.02
 """This is the tolerance between the test's clock and the kernel's, which counts in jiffies."""
 
@@ -70,6 +72,7 @@ class Flow:
     ended_s: float | None = None
     answered: bool = False
     isn: int = 0  # The client has to acknowledge this number.
+    holds_port: bool = False  # PORT_HOLD_S applies.
     established: bool = False
     reset: bool = False  # A reset has been accepted since the last handshake.
     numbers: tuple[int, int] = (0, 0)  # These are the client's and the node's next byte, by the node's latest segment.
@@ -102,6 +105,7 @@ class Flow:
         timeout.
         """
         if segment is None:
+            self.holds_port |= not from_client and self.listener.protocol != TCP and self.listener.port != 53
             return
         self.sent.add(segment.seq if from_client else segment.ack)
         if from_client:
@@ -185,7 +189,7 @@ class Flows:
         self.avoided: dict[bytes, range] = {}  # the ports of the machine's own connections, at each of its addresses
         self.opened = 0
         self.moved = 0
-        """This counts the flows that did not get their client's port, although no flow had it."""
+        """This counts the TCP flows that did not get their client's port, although no flow had it."""
 
     def may_have_expired(self, flow: Flow, ran: Span) -> bool:
         """Return whether the program may have dropped a flow. In a crowded table, any flow may have been evicted."""
@@ -195,17 +199,20 @@ class Flows:
 
     def open(self, flow: Flow, ran: Span) -> str:
         """Add a flow and return "", or return why the program should not have given it its port."""
-        if flow.source_port != flow.client_port and flow.source_port < 1024:
-            return f"source port {flow.source_port} is neither the client's nor 1024 or higher"
+        may_keep_port = flow.listener.protocol == TCP
+        if flow.source_port < 1024 and not (may_keep_port and flow.source_port == flow.client_port):
+            return f"source port {flow.source_port} is neither a TCP client's nor 1024 or higher"
         avoided = self.avoided.get(flow.source, ())
         if flow.source_port in avoided and not self.crowded:
             return f"source port {flow.source_port} is for the machine's own connections"
         holder = self.by_node_tuple.get(flow.node_tuple)
         if holder and holder.key != flow.key and not self.may_have_expired(holder, ran):
             return f"source port {flow.source_port} belongs to another flow of that node"
+        if holder and holder.key != flow.key and holder.holds_port and ran.ended_s - holder.opened_s < PORT_HOLD_S:
+            return f"that node may still send to source port {flow.source_port}"
         self.opened += 1
         flow.opened_s = ran.began_s
-        if flow.source_port != flow.client_port and flow.client_port not in avoided:
+        if may_keep_port and flow.source_port != flow.client_port and flow.client_port not in avoided:
             wanted = self.by_node_tuple.get((*flow.node_tuple[:-1], flow.client_port))
             self.moved += wanted is None
         if holder and self.by_key.get(holder.key) is holder:

@@ -492,6 +492,8 @@ class Model:
         )
         if flow is None or (may_be_gone and got[0] == unexpected):
             return unexpected, frame
+        if got[0] == "uncertain_client" and self.flows.crowded and packet.protocol != TCP:
+            return got[0], frame  # Its port may have had another client.
         if got[0] == "wrong_connection" and packet.flags & (SYN | RST) and self._may_be_superseded(flow, may_be_gone):
             return got[0], frame
         return self._reply(frame, packet, flow, got, ran)

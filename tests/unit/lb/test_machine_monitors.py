@@ -1,6 +1,8 @@
 """Tests the features that report what is wrong on a load balancer's machine, with a fake data plane."""
 
 import asyncio
+from collections import Counter
+from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -11,7 +13,6 @@ from structlog.testing import capture_logs
 import gale
 from gale.core.conditions import not_ready_reasons, problems_by_code, warning_texts
 from gale.core.config.shared_config import Service, SharedConfig
-from gale.core.flows.occupancy import REMEMBERED_S
 from gale.core.flows.unanswered import KEPT_S
 from gale.core.state.cluster_state import ClusterState, Reference
 from gale.core.state.commands import Announce
@@ -22,6 +23,7 @@ from gale.lb.machine.unanswered_flows import UnansweredFlowsMonitor
 from gale.types import ConsensusStatus, LocalStatus
 from tests.support.control_loop import ControlLoop
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
+from tests.unit.states import SHARED, A, B, announce, applied, rise
 
 ME = "10.0.0.1:9090"
 NO_HAIRPIN = (
@@ -32,11 +34,12 @@ NO_HAIRPIN = (
 class Monitored:
     """Monitored runs an UnansweredFlowsMonitor for services with these names, which all get the same handshakes."""
 
-    def __init__(self, *names: str) -> None:
+    def __init__(self, *names: str, state: ClusterState | None = None) -> None:
         services = tuple(Service(name, 80 + number, 80) for number, name in enumerate(names))
-        self._state = ClusterState(reference=Reference(SharedConfig(services=services), enforced=False))
+        self._state = state or ClusterState(reference=Reference(SharedConfig(services=services), enforced=False))
         self._clock, self._counts = ManualClock(), dict[str, dict[str, int]]()
-        handshakes = SimpleNamespace(take=lambda service: self._counts, take_members=dict)
+        self.members: dict[tuple[str, str], dict[int, Counter[str]]] = {}
+        handshakes = SimpleNamespace(take=lambda service: self._counts, take_members=lambda: self.members)
         sources = SimpleNamespace(handshakes=handshakes, followed=SimpleNamespace(read=self._read, keep=Mock()))
         self.feature = UnansweredFlowsMonitor(lambda: sources, self._clock)
 
@@ -64,16 +67,28 @@ def test_a_service_without_replies_is_a_problem_until_a_flow_is_answered() -> No
     assert run_for(1, begun=1, answered=1) == {}
 
 
-def test_a_single_reused_port_is_a_warning_for_some_minutes() -> None:
-    monitored, warnings = Monitored("vpn"), []
-    feature = monitored.feature
-    for counts in [{"begun": 900, "answered": 900, "reused": 1}, *[{}] * (REMEMBERED_S + 4)]:
-        monitored.run_for(1, **counts)
-        warnings += warning_texts(feature.conditions())
-    assert len(warnings) == REMEMBERED_S
-    assert warnings[0].startswith("vpn reuses source ports of unexpired UDP flows, so datagrams can reach the wrong")
-    status = feature.status(LocalStatus(ME, "", "", 0, ConsensusStatus(ME, 1, True, 1, frozenset()), {}, {}))
-    assert status.reused == {"vpn": 1}
+@pytest.mark.parametrize(
+    ("rate", "timeout_s", "advice"),
+    [
+        (3_000, 0, 'add servers, or set idle_timeout = "10s" if'),
+        (3_000, 10, 'add servers, or set idle_timeout = "5s" if'),
+        (300, 0, 'add servers, or set idle_timeout = "60s" if'),
+        (20, 0, "add servers, add other addresses"),  # Its ports are full of lasting flows.
+    ],
+)
+def test_the_warning_about_udp_ports_names_a_timeout_that_helps(rate: int, timeout_s: int, advice: str) -> None:
+    shared = replace(SHARED, services=(Service("sip", 5060, 5060, idle_timeout_ms=1_000 * timeout_s),))
+    monitored = Monitored(
+        state=(state := rise(applied(ClusterState(), announce(A, shared, leads=True), announce(B, shared))))
+    )
+    monitored.members["sip", "UDP over IPv4"] = {
+        min(state.slot_owners("sip")): Counter(ports_probed=400, ports_taken=340)
+    }
+    assert not monitored.run_for(3, begun=rate, answered=rate, reused=1)
+    (warning,) = warning_texts(monitored.feature.conditions())
+    assert warning.startswith(f"sip has few source ports left for member web: {advice}")
+    status = monitored.feature.status(LocalStatus(ME, "", "", 0, ConsensusStatus(ME, 1, True, 1, frozenset()), {}, {}))
+    assert status.reused == {"sip": 3}
 
 
 def test_a_filling_table_is_a_warning_and_then_one_problem_that_is_logged_once() -> None:
