@@ -164,8 +164,7 @@
     VERDICT(CLIENT_FULL, DROP, "l4, new flow: the client has its client_max_connections")                              \
     /* The same applies as for `client_full`. */                                                                       \
     VERDICT(CLIENT_TOO_FAST, DROP, "new connection: the client has exceeded its client_max_rate")                      \
-    /* This ends within three minutes. The server has [changed its                                                     \
-     * habits](docs/PERFORMANCE.md#when-a-udp-port-is-reused). */                                                      \
+    /* If this lasts, give the service [a short `idle_timeout`](docs/PERFORMANCE.md#when-a-udp-port-is-reused). */     \
     VERDICT(UNCERTAIN_CLIENT, DROP, "l4: a node's datagram may be for the client that had its port before")
 
 enum verdict {

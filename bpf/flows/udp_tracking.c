@@ -171,7 +171,9 @@ long examine_datagram(struct return_path *path) {
         note_habits(path, is_late ? ANSWERS | FOLLOWS_UP | SENDS_LATE : ANSWERS);
     if (!former || !(*habits_of(path) & HAD_REUSE))
         return false;
-    if (*habits_of(path) & SENDS_LATE && (is_late || is_finished(word)))
+    /* A server's very first late datagram may meet a new flow, and then looks like its first follow-up. */
+    if ((is_late || is_finished(word)) &&
+        (*habits_of(path) & SENDS_LATE || (!(*habits_of(path) & FOLLOWS_UP) && age >= RESERVE_WAIT)))
         return was_within(former->awaited, now, own_or_default(listener->idle_timeout, TIMEOUT_ANSWERED));
     return !(word & ANSWERED) && was_within(former->awaited, now, at_most_timeout(PORT_HOLD, listener));
 }

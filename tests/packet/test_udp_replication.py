@@ -174,7 +174,7 @@ def test_after_one_late_datagram_every_flow_keeps_its_port_through_a_move(narrow
     assert (send(first), reply(first, ONE_PORT[0])) == ("no_port", OTHER)
 
 
-@pytest.mark.parametrize("pause_s", [0, 8])
+@pytest.mark.parametrize("pause_s", [0, 0.5, 8])
 def test_the_first_late_datagrams_do_not_reach_the_next_client_of_their_port(narrow: Pair, pause_s: int) -> None:
     first, _ = narrow
     first.sharing.set_cluster(range(2_000, 2_002), False)
