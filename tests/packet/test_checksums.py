@@ -21,7 +21,7 @@ from tests.packet.packets import CLIENT, NODE_A, SOURCE, FrameBuilder, from_clie
 
 pytestmark = pytest.mark.thorough("many packets")
 
-PORTS = st.integers(1, 65535)
+PORTS = st.integers(1_024, 65535)  # A UDP flow never keeps a lower one.
 ADDRESSES = {
     4: st.ip_addresses(v=4).map(str),
     6: st.ip_addresses(v=6).filter(lambda address: not address.ipv4_mapped).map(str),

@@ -111,8 +111,8 @@ def test_without_gale_lb_replies_follow_the_clients_frames(
     balancer.idle(2)
     balancer.public(builder.from_client())
     assert answered_to(balancer, builder) == ROUTER_MAC
-    balancer.public(builder.from_client("S", sport=1))
-    assert balancer.private(builder.from_node("SA", dport=1)).packet[:6] == mac(ROUTER_MAC)
+    balancer.public(builder.from_client("S", sport=2_000))
+    assert balancer.private(builder.from_node("SA", dport=2_000)).packet[:6] == mac(ROUTER_MAC)
 
 
 @every_builder

@@ -27,6 +27,7 @@ from tests.packet.balancer import Balancer, clear_globals, mac
 from tests.packet.cases import every_builder, every_tcp, every_udp
 from tests.packet.floating import FLOATING, SOURCE, SOURCE6, TCP4, TCP6, source_of
 from tests.packet.packets import (
+    BUILDERS,
     PRIVATE_MAC,
     PUBLIC_MAC,
     ROUTER,
@@ -475,8 +476,10 @@ def own_source(loaded_own_source: Floating) -> Floating:
     return loaded_own_source
 
 
-@pytest.mark.parametrize("port", [SPORT, WEB], ids=["usual port", "port of the service"])
-@every_builder
+@pytest.mark.parametrize(  # No UDP flow gets a port below 1024.
+    ("builder", "port"),
+    [(builder, port) for builder in BUILDERS for port in (SPORT, WEB) if builder.tcp or port != WEB],
+)
 def test_a_nodes_reply_is_not_taken_for_a_clients_packet(
     own_source: Floating, builder: FrameBuilder, port: int
 ) -> None:

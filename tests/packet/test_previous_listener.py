@@ -73,7 +73,7 @@ def test_a_change_that_is_reverted(balancer: Balancer, builder: FrameBuilder) ->
     must_continue(balancer, builder)
     other = builder.from_client(sport=SPORT + 1)
     balancer.public(other).must_be("forwarded", builder.to_node(sport=SPORT + 1, dport=OTHER_PORT))
-    balancer.public(builder.from_client("S", sport=7)).must_be("opened", builder.to_node("S", sport=7))
+    balancer.public(builder.from_client("S", sport=7_000)).must_be("opened", builder.to_node("S", sport=7_000))
 
 
 @every_builder

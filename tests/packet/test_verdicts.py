@@ -391,7 +391,7 @@ def test_while_tables_are_migrated_a_flow_may_only_seem_to_be_missing(
         balancer.public(other_client).must_be(verdict, other_client)
         balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
     balancer.table("globals").field("takeover").cast("Q")[0] = balancer.jiffies(1)
-    balancer.public(builder.from_client("S", sport=7)).must_be("opened", builder.to_node("S", sport=7))
+    balancer.public(builder.from_client("S", sport=7_000)).must_be("opened", builder.to_node("S", sport=7_000))
 
 
 @every_udp

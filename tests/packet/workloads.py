@@ -126,7 +126,7 @@ class Site:
             balancer.set_idle_timeout(workload.timeout_s)
         while self._now_ms < end_ms:
             # The reserve has a shorter timer, and late datagrams have to mix with the new flows.
-            step_ms = 100 if self._now_ms - self._moved_ms < 8_000 or workload.pushed else 500
+            step_ms = 100 if self._now_ms - self._moved_ms < 8_000 or workload.pushed * workload.rate > 100 else 500
             for _ in range(workload.rate * step_ms // 1_000):
                 self._request(workload)
             self.wait(step_ms / 1_000)
