@@ -3,6 +3,10 @@
 It needs no privileges and no KVM. The host compiles the BPF programs and draws the screen, and demo_guest.py does the
 rest. The guest's clock counts its instructions. It thus slows down while the guest or the host is busy, and gale's
 usual timers work on any machine.
+
+The guest gets less traffic, and its dead load balancer is not started again. To start sooner, it also has small flow
+tables, and programs without IPv6, splicing and limits. The release step `demo-container` tests this in Docker with its
+default restrictions.
 """
 
 import compileall

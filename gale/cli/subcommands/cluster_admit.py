@@ -20,9 +20,8 @@ ADMIT_S = 10.0
 async def admit(session: Session, load_balancer: str, dry_run: bool) -> CommandResult:
     """Accept the new key of a reinstalled load balancer.
 
-    The load balancers of a hand-written list without [tls] remember each other's keys, and refuse a machine that has
-    lost its own. Start gale-lb on that machine, and then run this command on another load balancer. It needs no quorum.
-    If a further load balancer is off meanwhile, its status asks you to repeat the command.
+    This is for a hand-written list without [tls]. Start gale-lb on that machine, and run the command on another one. A
+    load balancer that is off meanwhile asks you to repeat it later.
 
     \b
     Example:

@@ -71,7 +71,7 @@ def init(directory: Path, debug: bool) -> None:
     except OSError as error:
         raise HostError(f"{directory}: cannot be written: {error.strerror}") from error
     click.echo(f"{certificate}: give it to every load balancer, node and operator; valid for {CA_DAYS} days")
-    click.echo(f"{key}: keep it secret, and do not copy it to load balancers")
+    click.echo(f"{key}: keep it secret, because it can issue any certificate")
 
 
 @tls.command("issue")

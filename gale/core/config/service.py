@@ -376,10 +376,10 @@ class Service:
     backup. `"reset"` needs mode `l4`, and also moves UDP flows. It applies too if you add such a member or lower a
     member's number. A member that you drain or remove keeps its connections.
 
-    With `"stay"` (since 0.8), the backup keeps the new flows too, until you drain it or it has been out for
+    With `"stay"`, the backup keeps the new flows too, until you drain it or it has been out for
     `checks_timeout`. In `l4`, its open flows then end, and so do any that the former primary still has when it
     recovers, unless `on_failure = "keep"`. To rule out a return to an outdated database, drain the former primary.
-    Clients of both IP versions stay, so the backup needs both. A downgrade to 0.7 forgets the choice.
+    Clients of both IP versions stay, so the backup needs both.
     """
     idle_timeout_ms: int = key(duration, 0, since=(0, 5))
     """In `l4`, a flow may go this long without a packet, in whole seconds from `"1s"` to `"24d"`. gale then resets a

@@ -21,11 +21,18 @@ class Role(Enum):
     STANDBY = "standby"
     LEASED = "leased"  # The log assigns it the address, and it answers until its lease ends.
     RELEASING = "releasing"  # It sends its last flows, stops answering, and then proposes a Release.
-    SEARCHING = "searching"  # It has no quorum, and probes whether another machine answers.
-    STANDING_IN = "standing in"  # It has no quorum, and answers because nobody else does.
-    CLAIMING = "claiming"  # The quorum is back. It has the newest flows, so it asks the log for the address.
+    # It has no quorum, answers until its last lease ends, and probes whether another machine answers. After an election
+    # among three or more, the active machine goes on searching briefly, until its new lease arrives.
+    SEARCHING = "searching"
+    # It has no quorum, and answers because nobody else does. It keeps probing, and supports no leader's leases. While
+    # it is cut off, it sends nothing that draws clients.
+    STANDING_IN = "standing in"
+    # The quorum is back. It has the newest flows, so it asks the log for the address, and gives up after three seconds.
+    # Meanwhile it answers, unless it has yielded or the log takes over a second.
+    CLAIMING = "claiming"
     DEFERRING = "deferring"  # The quorum is back. It uses no lease yet, because another one may be about to claim.
-    LEFT_TO_KERNEL = "left to the kernel"  # The kernel answers by itself until another machine announces the address.
+    # A stand-in or a cluster's only load balancer has stopped. The kernel answers until another machine announces it.
+    LEFT_TO_KERNEL = "left to the kernel"
 
 
 class AddressState(NamedTuple):
