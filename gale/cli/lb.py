@@ -162,7 +162,6 @@ def _explain_missing_file() -> NoReturn:
 
 def _check(file: Path) -> None:
     """Print the result of --check. Raises ConfigError also for an edit that the running gale-lb would refuse."""
-    from gale.cli.admission_upgrade import admission_warnings
     from gale.cli.config_check import check_lb_config
     from gale.cli.first_start import single_load_balancer_advice
     from gale.cli.kernel_check import check_kernel
@@ -192,7 +191,6 @@ def _check(file: Path) -> None:
     for warning in settings.warnings:
         click.echo(f"{file}: warning: {warning}", err=True)
     print_warnings(obstacles, lb_cautions(settings))
-    print_warnings((), admission_warnings(settings) if preview else ())
     for line in (*describe_cards(settings), kernel.summary):
         click.echo(line, err=True)
     for line in preview_lines(preview) if preview else ():

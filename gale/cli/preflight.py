@@ -93,15 +93,13 @@ def _machine_obstacles(config: LbConfig, with_ports: bool) -> Iterator[str]:
 
 def lb_cautions(config: LbConfig) -> Iterator[str]:
     """Yield a line for everything that works on this machine, but differently from what an operator may expect."""
-    from gale.cli.udp_upgrade import udp_upgrade_steps
-    from gale.cli.upgrade_check import access_steps
+    from gale.cli.upgrade_steps import upgrade_steps
     from gale.lb.machine.findings import opening_cautions, survey
 
     yield from (line for fails, line in survey(config) if not fails)
-    yield from access_steps(config)
     yield from opening_cautions(config)
     yield from firewalld_warnings(config)
-    yield from udp_upgrade_steps(config)
+    yield from upgrade_steps(config)
 
 
 def node_obstacles(config: NodeConfig) -> Iterator[str]:

@@ -4,14 +4,10 @@ import asyncio
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-import gale
-from gale.cli.admission_upgrade import admission_warnings
-from gale.config.lb import parse_lb
 from gale.core.admin.admissions import Channel
 from gale.core.state.cluster_state import Phase
 from gale.errors import RemoteError
@@ -21,7 +17,7 @@ from gale.net.tls import Credentials
 from gale.rpc.client import Server, fetch_local_status, node_link, operator_link
 from gale.rpc.v1 import api_pb2 as pb
 from gale.rpc.v1 import node_pb2
-from tests.rpc.box import Box, load_balancer, node, with_node
+from tests.rpc.box import Box, load_balancer, node
 from tests.rpc.certificates import heartbeat
 from tests.rpc.ctl import ctl
 from tests.rpc.managed_cluster import Member, Site, retried
@@ -88,16 +84,6 @@ async def test_an_agent_waits_is_admitted_keeps_its_name_and_stays_out_after_its
         async with node(box.nodes, secret=b"own", source=HOME) as session:
             await eventually(lambda: "it was removed" in session.refusal)
         await eventually(lambda: not box.controller.local_status().warnings)
-
-
-@pytest.mark.parametrize(("running", "lines"), [("0.9.0", 2), (gale.__version__, 0)])
-async def test_check_names_the_changes_while_an_older_version_runs(running: str, lines: int, tmp_path: Path) -> None:
-    config = parse_lb(tmp_path, '[private_interface]\n[public_interface]\nnet_interface_public = "eth0"')
-    async with with_node(configures=True, directory=tmp_path) as box:
-        box.controller.local.me = replace(box.controller.me, version=running)
-        config = replace(config, api_socket=None, api_port=int(box.api.address.rpartition(":")[2]))
-        warnings = await asyncio.to_thread(list, admission_warnings(config))
-    assert ["gale-ctl node admit" in warning for warning in warnings] == [True] * lines
 
 
 @pytest.mark.thorough("several load balancers")

@@ -4,6 +4,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable, Container, Sequence
 from contextlib import suppress
+from pathlib import Path
 
 from gale.config import LbConfig
 from gale.core.changes.openings import may_open, past_firewall, why_no_new_interface, why_not_opened
@@ -28,6 +29,14 @@ FIREWALL = Condition("firewall")
 NEW_INTERFACE = Condition("configuration")
 
 
+def served_interfaces(file: Path) -> tuple[str, ...]:
+    """Return the public interfaces that were last served, or none if that is unknown."""
+    try:
+        return tuple(json.loads(read_bounded(file))["public"])
+    except (OSError, ValueError, KeyError, TypeError):
+        return ()
+
+
 class OpeningGuard(Feature):
     """The OpeningGuard applies core/changes/openings.py. `is_restoring` is true while a backup awaits its restore."""
 
@@ -47,9 +56,7 @@ class OpeningGuard(Feature):
         self._loop = asyncio.get_running_loop()
         self._filtered: FilteredPorts | None = None  # This is None until the firewall has been read.
         self._file = config().state_directory / INTERFACES
-        self._served: Sequence[str] = ()
-        with suppress(OSError, ValueError, KeyError, TypeError):
-            self._served = tuple(json.loads(read_bounded(self._file))["public"])
+        self._served = served_interfaces(self._file)
         self._revision = 0
         self._inspecting = self.add_job(self._inspect, lambda took_ms: max(PAUSE_MS, PAUSE_FACTOR * took_ms))
 

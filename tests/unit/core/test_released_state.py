@@ -19,6 +19,7 @@ from gale.core.state import commands as c
 from gale.core.state.cluster_state import NodeInfo, Phase
 from gale.core.steps import at_once
 from gale.lb.changes.loaded_files import LoadedFiles
+from gale.lb.changes.openings import served_interfaces
 from tests.support.released import COMMITS, unpack
 from tests.unit import replay
 from tests.unit.strategies import OTHER, PLAIN, proposed
@@ -109,3 +110,7 @@ def test_the_fingerprints_are_those_of_the_releases(sample: str, tmp_path: Path)
     command = [sys.executable, replay.__file__, SAMPLES / f"{sample}.tar.xz", tmp_path / "state"]
     printed = subprocess.check_output(command, env={**os.environ, "PYTHONPATH": str(tmp_path)})
     assert json.loads(printed) == FINGERPRINTS[sample]
+
+
+def test_the_stored_interfaces_open_whole() -> None:
+    assert served_interfaces(SAMPLES / "interfaces-format-1") == ("eth0", "eth1")
