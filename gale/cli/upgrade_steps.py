@@ -53,9 +53,9 @@ def _admission_steps(config: LbConfig) -> Iterator[str]:
     except (GaleError, ValueError):
         return
     if any(not node.info.agentless for node in state.nodes.values()) and not config.wireguard:
-        yield "after the upgrade, an agent needs gale-ctl node admit to use a removed name, or another machine's"
+        yield "after the upgrade, an agent needs gale-ctl node admit NODE to use a removed name, or another machine's"
     if config.serves_nodes and not config.tls and config.private_interface == config.public_interface:
-        yield "after the upgrade, new agents wait for gale-ctl node admit, because clients use the private interface"
+        yield "after the upgrade, new agents need gale-ctl node admit NODE, because clients use their interface"
     if config.managed:
         yield "after the upgrade, a token admits only one load balancer: create one for each"
     elif config.tls and len(config.quorum) > 1:

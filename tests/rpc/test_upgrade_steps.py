@@ -33,5 +33,5 @@ async def test_each_step_is_named_before_the_upgrade_and_none_afterwards(tmp_pat
             steps = await asyncio.to_thread(list, upgrade_steps(config))
             open_peers(tmp_path, ())
             assert not await asyncio.to_thread(list, upgrade_steps(config))
-    expected = "turning-tls-on", "cluster admit", "the group gale", "a removed name", "new agents wait", "service sip"
+    expected = "turning-tls-on", "cluster admit", "the group gale", "a removed name", "new agents need", "service sip"
     assert all(words in step for words, step in zip(expected, steps, strict=True)), steps

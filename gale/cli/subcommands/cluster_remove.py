@@ -66,6 +66,6 @@ async def _certificate_advice(session: Session) -> str:
             valid = [f"{person['role']} {person['name']}" for person in await people(session) if person["keys"]]
             return (
                 f"only recorded certificates are valid now, which for people are: {', '.join(valid) or 'none'};"
-                " gale-ctl tls revoke and gale-ctl tls admit change that"
+                " to change that, run gale-ctl tls revoke NAME or gale-ctl tls admit FILE"
             )
     return "its copy of the authority's key can issue valid certificates until all load balancers run gale 0.10"

@@ -87,7 +87,9 @@ class AdmissionMethods:
             records = [rules.admission_of(state, role, name) for role in rules.PEOPLE]
             is_machine = name in state.nodes or f"lb {name}" in state.admissions
             if is_machine and not any(record.version for record in records):
-                raise ValueError(f"{name} is a machine: use gale-ctl node remove or gale-ctl cluster remove")
+                raise ValueError(
+                    f"{name} is a machine: run gale-ctl node remove {name} or gale-ctl cluster remove {name}"
+                )
             return list(map(rules.handed_over, records))
 
         return await self._change(revoked, request.why, call)
