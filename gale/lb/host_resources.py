@@ -128,14 +128,15 @@ class HostResources:
     def _load_known_peers(self) -> None:
         """Set `peer_credentials`, for calls between load balancers. They are self-made if there is no [tls]."""
         config, directory = self._config(), self._config().state_directory
-        needs_own_key = bool(config.quorum or config.serves_nodes) and (config.tls is None or config.tls.optional)
-        known = open_peers(directory, set(config.load_balancers) - {self.ip} if needs_own_key else ())
         self.known_peers = None
-        if needs_own_key:
+        if (config.quorum or config.serves_nodes) and (config.tls is None or config.tls.optional):
             from gale.net.known_peers import KnownPeers
 
-            save = partial(save_peers, directory)
+            known, save = open_peers(directory, set(config.load_balancers) - {self.ip}), partial(save_peers, directory)
             self.known_peers = KnownPeers(self.address, self.quorum, directory / OWN_KEY, known, save, self.credentials)
+        else:
+            with suppress(HostError):  # This only records the upgrade, so a full disk must not prevent the start.
+                open_peers(directory, ())
         self.peer_credentials = self.known_peers.credentials if self.known_peers else self.credentials
 
     async def start_servers(self) -> None:

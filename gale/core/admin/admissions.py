@@ -7,7 +7,7 @@ instead, until that name is revoked, or a load balancer that had the authority's
 only if its key is recorded.
 """
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from enum import Enum, auto
 from itertools import islice
@@ -108,6 +108,23 @@ def why_refused(state: ClusterState, caller: Caller, has_authority: bool = False
     if is_at_home and not (owner_reports or key in record.revoked or channel is Channel.LOCAL_USER):
         return ""
     return _name_is_taken(state, record, name)
+
+
+def why_unlisted(state: ClusterState, caller: Caller, configured: Collection[str]) -> str:
+    """Refuse a load balancer that is missing from a hand-written list. It may have left before keys were recorded."""
+    if caller.role == "lb" and configured and caller.name not in map(host_of, (*state.members, *configured)):
+        return f"{caller.name} is not on the list of load balancers"
+    return ""
+
+
+def restored_records(saved: Mapping[str, Admission], running: ClusterState) -> dict[str, Admission]:
+    """Return the records after a restore.
+
+    A rebuilt cluster starts with a roster of one machine, and must not take the backup's others for removed.
+    """
+    if running.roster.version:
+        saved = {name: record for name, record in saved.items() if not (name.startswith("lb ") and record.address)}
+    return {**saved, **running.admissions}
 
 
 def why_not_certified(state: ClusterState, name: str, key: str, address: str) -> str:

@@ -63,8 +63,11 @@ class Admissions(Feature):
         tls.judge = lambda who, address: self._judge(Caller(who.role, who.name, who.key, address))
 
     def why_not_peer(self, ip: str, key: str) -> str:
-        """Return why a certificate must not be used in Raft. A learner's records may be from long ago."""
-        if not (self._tls and key) or self._lb.consensus.status().learner:
+        """Return why a certificate must not be used in Raft.
+
+        A load balancer that has just started may lack the record of the very peer from which it has to catch up.
+        """
+        if not (self._tls and key and self._lb.consensus.ready) or self._lb.consensus.status().learner:
             return ""
         return self._tls.why_revoked(Identity(Role.LOAD_BALANCER, ip, key), ip)
 
@@ -107,7 +110,7 @@ class Admissions(Feature):
             del self._owners[agent.name]
 
     def _judge(self, caller: Caller) -> str:
-        reason = self.refusal(caller)
+        reason = self.refusal(caller) or rules.why_unlisted(self._lb.state, caller, self._configured)
         if not reason and rules.after_use(self._lb.state, caller) and self._can_record():
             self._unrecorded.add(caller)
             self._committing.request()

@@ -188,3 +188,17 @@ def test_records_are_batched_and_bounded(cluster: Cluster, monkeypatch: pytest.M
     cluster.store(*records, Admission("node full", 0, (OWN,) * rules.KEYS_MAX, HOME, (OTHER,) * rules.KEYS_MAX))
     assert len(cluster.state.admissions) == 1_000
     assert {"node web-1", "operator anna", "node full"} <= cluster.state.admissions.keys()
+
+
+def test_a_load_balancer_without_a_record_has_no_rights_off_the_list(cluster: Cluster) -> None:
+    callers = Caller("lb", "10.0.0.2"), Caller("lb", "10.0.0.3"), Caller("operator", "anna")
+    assert [bool(rules.why_unlisted(cluster.state, caller, (LB,))) for caller in callers] == [False, True, False]
+
+
+def test_a_restore_removes_no_load_balancer(cluster: Cluster) -> None:
+    lost = rules.with_key(Admission("lb 10.0.0.3"), OTHER, "10.0.0.3:9090")
+    removed = rules.handed_over(rules.with_key(Admission("lb 10.0.0.4"), "c" * 64, "10.0.0.4:9090"))
+    state = replace(cluster.state, members=(LB,), roster=Roster(1, (RosterEntry(LB, OWN, VOTER),)))
+    state = replace(state, admissions=rules.restored_records({lost.name: lost, removed.name: removed}, state))
+    assert [record.name for record in rules.load_balancer_records(state, LB, OWN, (), True)] == ["lb 10.0.0.2"]
+    assert rules.why_refused(state, Caller("lb", "10.0.0.4", "c" * 64))
