@@ -135,21 +135,17 @@ async def test_only_recorded_certificates_count_after_a_removal(
 
 
 @pytest.mark.thorough("several load balancers")
-async def test_a_pair_restarts_before_its_snapshots_have_the_new_partner(
+async def test_a_load_balancer_follows_a_leader_that_has_joined_while_it_was_off(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Member, "has_authority", True)
     async with aclosing(Site(tmp_path)) as site:
         first = await site.found()
-        await site.remove(first, await site.join(first, 2))
-        replica = first.consensus._replica
-        replica.forceLogCompaction()
-        await eventually(lambda: replica.journal[0][1] > 1)
-        pair = first, await site.join(first, 3)
-        for member in pair:
-            member.consensus._ticking.cancel()  # As in a power cut, it writes no further snapshot.
-            member.consensus._ticking = None
-            await member.stop()
-        for member in pair:
-            await member.start()
-        await eventually(lambda: all(member.consensus.status().quorum for member in pair))
+        await site.join(first, 2)
+        await site.remove(first, await site.join(first, 3))
+        absent = await site.join(first, 4)
+        await absent.stop()
+        new = await site.join(first, 5)
+        await retried(lambda: first.consensus.hand_over(new.address))
+        await absent.start()
+        await eventually(lambda: new.address in absent.consensus.state.roster.voters)
