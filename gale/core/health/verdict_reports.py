@@ -38,6 +38,8 @@ def verdict_report(private: ClusterState, base: ClusterState, log: ClusterState,
         if _is_news(node, base.nodes.get(name), known, me) and (node.phase is not Phase.BANNED or is_banned_for_fails):
             nodes.append(_with_votes_of(node, me))
         yield
+    # A ban also blocks the verdicts on other nodes at its address, so those must be applied first.
+    nodes.sort(key=lambda node: node.phase is Phase.BANNED)
     tables = {}
     for name, table in private.tables.items():
         if table != log.tables.get(name):

@@ -14,7 +14,7 @@ from gale.core.health.verdict_reports import verdict_report
 from gale.core.private_state import apply_alone, private_copy
 from gale.core.replication.log_limits import too_long
 from gale.core.state.cluster_state import Answer, NodeInfo, Phase
-from gale.core.state.commands import Ban, Drain, Goodbye, Passed, Report, ReportVerdicts, Resolve
+from gale.core.state.commands import Ban, Drain, Goodbye, NotServing, Passed, Report, ReportVerdicts, Resolve
 from gale.core.state.listed_nodes import info_of
 from gale.core.state.outcome import Rejected
 from gale.core.steps import at_once
@@ -58,9 +58,25 @@ def moved_twice():
     return log, alone(log.state, second, admit, Report(0, A, (Goodbye(*log.state.nodes),)), third, admit)
 
 
+def as_configured(report):
+    """Give each listed node one description. It comes from the configuration, which needs a quorum to change."""
+
+    def listed(node):
+        return NodeInfo(node.id, f"10.1.1.{ord(node.id[0])}", reports_to=3, leaving=node.leaving, agentless=True)
+
+    observations = (
+        replace(each, node=listed(each.node)) if isinstance(each, Passed) and each.node.agentless else each
+        for each in report.observations
+    )
+    return replace(report, observations=tuple(observations))
+
+
+histories = st.lists(reports.map(as_configured), max_size=8)
+
+
 @pytest.mark.thorough("random logs")
 @settings(max_examples=60, suppress_health_check=[HealthCheck.too_slow])
-@given(st.lists(reports, max_size=8), st.lists(reports, max_size=8), st.lists(commands, max_size=6))
+@given(histories, histories, st.lists(commands, max_size=6))
 def test_the_log_forwards_like_the_survivor_and_stays_valid_whatever_came_between(before, own, between):
     base, me = started(), LOAD_BALANCERS[0]
     for command in before:
@@ -73,6 +89,14 @@ def test_the_log_forwards_like_the_survivor_and_stays_valid_whatever_came_betwee
     numbers = [number for node in log.nodes.values() for number in node.numbers]
     assert len(set(numbers)) == len(numbers)
     assert all(table.numbers == log.weights(name).keys() for name, table in log.tables.items())
+
+
+def test_a_banned_node_does_not_hide_that_the_former_node_at_its_address_has_left():
+    base, me = started(), LOAD_BALANCERS[0]
+    moved = Passed(replace(base.nodes["a"].info, address=base.nodes["b"].info.address), 2)
+    steps = Goodbye("b"), NotServing("a"), moved, NotServing("a")
+    private = alone(base, *(Report(0, me, (step,)) for step in steps), me=me)
+    assert [node.phase for node in reported(private, base, base, me).nodes.values()] == [Phase.BANNED, Phase.LEFT]
 
 
 def test_the_new_addresses_of_a_host_name_keep_their_numbers_and_the_old_one_stays_gone():
