@@ -19,6 +19,8 @@ The command line prints the text on standard error and exits with the code.
 
 from enum import StrEnum
 
+REVOKED = "its certificate is revoked"  # Callers recognise a removal by these words (gale/net/released_texts.py).
+
 
 class ErrorKind(StrEnum):
     """An ErrorKind tells code what has gone wrong, so that it never searches an error's text.

@@ -4,8 +4,8 @@ Since 0.6, a refusal carries its `ErrorKind` beside its text. Versions 0.2 to 0.
 below in what they receive. So these words must stay in the messages, and no other module may search for them.
 """
 
-from gale.core.admin.admissions import REVOKED as REVOKED
 from gale.core.status.problems import LOADING
+from gale.errors import REVOKED as REVOKED
 from gale.errors import ErrorKind
 
 TRY_AGAIN = "try again"

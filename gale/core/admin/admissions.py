@@ -18,12 +18,12 @@ from gale.core.state.commands import REPORT_BYTES_MAX, SetAdmissions
 from gale.core.state.state_builder import StateBuilder
 from gale.core.text.host_port import host_of
 from gale.core.versions import ADMISSIONS_SINCE
+from gale.errors import REVOKED
 
 ANYWHERE = "*"
 KEYS_MAX = 16  # for one name
 RECORDS_MAX = 2 * MAX_NODES  # Beyond this, the oldest records of forgotten nodes and of tokens are dropped.
 PEOPLE = ("operator", "reader")
-REVOKED = "its certificate is revoked"
 
 
 class Channel(Enum):
