@@ -9,6 +9,7 @@ import pytest
 from gale.core.floating.without_quorum import SILENT_MS
 from gale_lab import certificates
 from gale_lab.cluster import Lab
+from gale_lab.processes import namespace_command
 from tests.support.clients import assert_no_failures
 from tests.support.commands import assert_one_line_error
 from tests.support.ctl import PROGRAM, Ctl
@@ -60,7 +61,7 @@ def restart(lab: Lab, name: str) -> None:
 @pytest.mark.leaves_healthy
 def test_without_a_certificate_only_root_on_the_called_machine_gives_commands(lab: Lab) -> None:
     own, other = (str(lab.topology.instance(name).private) for name in ("lb-0", "lb-1"))
-    elsewhere = Ctl(f"{own}:5555", lab.command("node-0", PROGRAM))
+    elsewhere = Ctl(f"{own}:5555", namespace_command(lab.topology.switch_namespace, PROGRAM))
     for ctl, reason in (
         (nobody(lab), "the local user nobody"),
         (nobody(lab, own), "the local user nobody"),
