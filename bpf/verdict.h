@@ -165,7 +165,9 @@
     /* The same applies as for `client_full`. */                                                                       \
     VERDICT(CLIENT_TOO_FAST, DROP, "new connection: the client has exceeded its client_max_rate")                      \
     /* If this lasts, give the service [a short `idle_timeout`](docs/PERFORMANCE.md#when-a-udp-port-is-reused). */     \
-    VERDICT(UNCERTAIN_CLIENT, DROP, "l4: a node's datagram may be for the client that had its port before")
+    VERDICT(UNCERTAIN_CLIENT, DROP, "l4: a node's datagram may be for the client that had its port before")            \
+    /* gale-lb moves the interface to TC by itself. Set `hook = "tc"` to start there. */                               \
+    VERDICT(NO_HEADROOM, DROP, "the network card's driver refused to change the frame's length in XDP")
 
 enum verdict {
 #define NAME(name, action, meaning) name,

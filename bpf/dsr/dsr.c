@@ -31,7 +31,7 @@ static __always_inline enum verdict forward_l2(struct xdp_md *ctx, struct packet
     if (unlikely(packet->length > hop->mtu) &&
         !may_fragment(packet, 2 * packet->node + (hop == &node->hop6), 0, version))
         return too_big(packet, hop->mtu);
-    return likely(set_next_hop(ctx, packet, hop->macs, hop->vlan)) ? BRIDGED : MALFORMED;
+    return likely(set_next_hop(ctx, packet, hop->macs, hop->vlan)) ? BRIDGED : NO_HEADROOM;
 }
 
 /* Send a packet to a node through a tunnel whose outer header has the IP version `outer`. */
@@ -51,7 +51,7 @@ static __always_inline enum verdict encapsulate(struct xdp_md *ctx, struct packe
 
     decrement_inner_ttl(packet, version);
     if (unlikely(bpf_xdp_adjust_head(ctx, head_adjustment(packet, hop->vlan) - (int)header)))
-        return MALFORMED;
+        return NO_HEADROOM;
 
     void *end = FRAME_END(ctx);
     void *start = write_link_header(FRAME(ctx), end, hop->macs, hop->vlan, ether_type(outer));
