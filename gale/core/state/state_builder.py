@@ -22,6 +22,7 @@ from gale.core.state.cluster_state import (
     Transition,
 )
 from gale.core.state.commands import ProposalId
+from gale.core.state.floating_tables import kept_assignments
 
 CAUSE_MAX = 400
 
@@ -297,18 +298,13 @@ class StateBuilder:
         self.floating = {**self.floating, name: floating}
 
     def _follow_floating(self, before: tuple[FloatingAddress, ...], configured: tuple[FloatingAddress, ...]) -> None:
-        """Keep the assignments of unchanged floating addresses, and start the others without a holder.
-
-        A floating address whose IP addresses have changed counts as a new one. Otherwise two load balancers could
-        answer for one of those addresses.
-        """
-        known = {address.name: address for address in before}
-        kept = {address.name for address in configured if address.name in known and address.same(known[address.name])}
-        for name in sorted(self.floating.keys() - kept):
+        """Keep the assignments of the floating addresses that continue, and start the others without a holder."""
+        kept = kept_assignments(self.state, before, configured)
+        for name in sorted(self.floating.keys() - kept.values()):
             if holder := self.floating[name].holder:
                 self.record(f"address {name}", holder, "none", "the configuration has changed")
         self.floating = {
-            address.name: self.floating[address.name] if address.name in kept else Floating(index=self.index)
+            address.name: self.floating[kept[address.name]] if address.name in kept else Floating(index=self.index)
             for address in configured
         }
 
