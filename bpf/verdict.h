@@ -100,8 +100,8 @@
     /* Check the node with `gale-ctl node show NODE`. */                                                               \
     VERDICT(RETRY_AWAITED, DROP, "l4: an ICMP error refused a SYN; another node gets the client's next SYN")           \
     VERDICT(DERIVED, REDIRECT, "l4: versions before 0.6.0 rebuilt a flow after a failover; no longer occurs")          \
-    /* If there are many, the clients' router has an outdated MAC address. Check `ip neigh` there. */                  \
-    VERDICT(TO_HOLDER, REDIRECT, "l4: sent to the load balancer that holds the floating address")                      \
+    /* Without BGP, many mean that the clients' router has an outdated MAC address. Check `ip neigh` there. */         \
+    VERDICT(TO_HOLDER, REDIRECT, "l4: sent to the load balancer that holds the address, or may have the flow")         \
     VERDICT(ADDRESS_ANSWERED, REPLY, "ARP request or neighbour solicitation for a floating address held here")         \
     /* Nothing, because the active load balancer answers. If none counts `address_answered`, none is active.           \
      * ARP requests and neighbour solicitations for the address count here too. */                                     \

@@ -198,7 +198,7 @@ static __always_inline bool is_counted_here(const struct xdp_md *ctx, enum verdi
 static __always_inline int finish_xdp(struct xdp_md *ctx, enum verdict verdict, __u64 egress) {
     if (is_counted_here(ctx, verdict))
         count_only(verdict);
-    if (is_among(verdict, REPLIED) || verdict == TO_HOLDER)
+    if (is_among(verdict, REPLIED) || (!WITH_ROUTED && verdict == TO_HOLDER))
         return XDP_TX;
     if (likely(is_among(verdict, REDIRECTED)))
         return egress_action(ctx, egress);
