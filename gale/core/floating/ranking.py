@@ -23,6 +23,7 @@ FLOWS_LAG_MAX_MS = 1_000
 """A load balancer lacks flows if its copies lag further behind than this."""
 PROGRAM_FAILS = "its local check fails"
 ON_OTHER_INTERFACE = "another load balancer has the address on an interface, as keepalived's master does"
+FAILED_EARLIER = "the address failed there earlier; you can still move it there"
 LACKS_LINK = "an interface for this address is down or missing there"
 
 
@@ -32,17 +33,18 @@ class Impairment(IntEnum):
     NONE = 0
     FEWER_SERVERS = 1
     NO_CONTACT = 2
-    DRAINED = 3
-    ON_OTHER_INTERFACE = 4
-    FAILED_LONG_AGO = 5
+    FAILURE_LAPSED = 3
+    DRAINED = 4
+    ON_OTHER_INTERFACE = 5
+    FAILED_LONG_AGO = 6
     # From here on, some or all clients are not expected to be served.
-    FEWER_LINKS = 6
-    PROGRAM_FAILS = 7
-    ADDRESS_FAILS = 8
-    SOURCE_FAILS = 9
-    CUT_OFF = 10
-    INELIGIBLE = 11
-    EXCLUDED = 12  # Only this one rules a candidate out.
+    FEWER_LINKS = 7
+    PROGRAM_FAILS = 8
+    ADDRESS_FAILS = 9
+    SOURCE_FAILS = 10
+    CUT_OFF = 11
+    INELIGIBLE = 12
+    EXCLUDED = 13  # Only this one rules a candidate out.
 
 
 class Candidate(NamedTuple):
@@ -164,8 +166,9 @@ def judge(candidate: Candidate, reaches: Sequence[Reach]) -> Standing:
         (recent and recent.of_source, Impairment.SOURCE_FAILS, "no server answered the floating source there"),
         (recent, Impairment.ADDRESS_FAILS, "no neighbour answered the floating address there"),
         (lacks_link, Impairment.FEWER_LINKS, LACKS_LINK),
-        (failure, Impairment.FAILED_LONG_AGO, "the address failed there earlier; you can still move it there"),
+        (failure and not failure.has_lapsed, Impairment.FAILED_LONG_AGO, FAILED_EARLIER),
         (candidate.is_drained, Impairment.DRAINED, "it is drained"),
+        (failure, Impairment.FAILURE_LAPSED, FAILED_EARLIER),
         # A holder without contact may be the only one that clients reach, so this never takes an address away.
         (
             lacks.peers and not candidate.is_holder,

@@ -59,6 +59,7 @@ class Failure:
     assignment: int  # the log index of the assignment during which it failed last
     age_s: int  # how long ago it failed first
     is_old: bool = False  # It failed last so long ago that another attempt is worthwhile.
+    has_lapsed: bool = False  # It is so old that an attempt may even interrupt a holder that works.
 
 
 @dataclass(frozen=True, slots=True, order=True)

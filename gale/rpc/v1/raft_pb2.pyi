@@ -666,11 +666,13 @@ class Reach(_message.Message):
         ASSIGNMENT_FIELD_NUMBER: _builtins.int
         AGE_S_FIELD_NUMBER: _builtins.int
         IS_OLD_FIELD_NUMBER: _builtins.int
+        HAS_LAPSED_FIELD_NUMBER: _builtins.int
         number: _builtins.int
         of_source: _builtins.bool
         assignment: _builtins.int
         age_s: _builtins.int
         is_old: _builtins.bool
+        has_lapsed: _builtins.bool
         def __init__(
             self,
             *,
@@ -679,10 +681,11 @@ class Reach(_message.Message):
             assignment: _builtins.int = ...,
             age_s: _builtins.int = ...,
             is_old: _builtins.bool = ...,
+            has_lapsed: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "assignment", b"assignment", "is_old", b"is_old", "number", b"number", "of_source", b"of_source"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "assignment", b"assignment", "has_lapsed", b"has_lapsed", "is_old", b"is_old", "number", b"number", "of_source", b"of_source"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

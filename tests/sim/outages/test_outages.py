@@ -8,7 +8,7 @@ import pytest
 from gale.core.floating.assignment import SETTLED_MS
 from gale.core.floating.evidence.address_check import RETRY_MS
 from gale.core.floating.ranking import Shortfalls
-from gale.core.state.commands import MoveAddress
+from gale.core.state.commands import DrainLoadBalancer, MoveAddress
 from gale.core.status.verdict import Impact
 from tests.sim.outages.excused import check
 from tests.sim.outages.faults import HOLDER, SERVERS, STANDBY, Fault, Kind, Paths, all_cases
@@ -126,6 +126,35 @@ def test_an_address_does_not_return_to_a_preferred_load_balancer_on_which_it_has
     with broken_site("2-agents-rare:holder.address_filtered") as site:
         site.wait((RETRY_MS + 2 * SETTLED_MS) / 1_000)
         assert site.holders == [HOLDER, STANDBY]
+
+
+@contextmanager
+def site_with_a_lapsed_failure():
+    """Run a pair whose preferred machine has a filter, and lost the address long ago. Minutes are shortened."""
+    with (
+        mock.patch.multiple("gale.core.floating.evidence.address_check", RETRY_MS=30_000, LAPSE_MS=90_000, create=True),
+        mock.patch("gale.core.floating.assignment.SETTLED_MS", 5_000),
+        broken_site("2-agents-rare:holder.address_filtered") as site,
+    ):
+        site.wait(RECOVERY_S + 100)
+        assert (site.holders, bool(site.warnings())) == ([HOLDER, STANDBY], True)
+        yield site
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("is_repaired", [True, False])
+@pytest.mark.parametrize("need", ["drain", "dead program"])
+def test_a_load_balancer_on_which_the_address_failed_long_ago_gets_one_attempt_when_it_is_needed(need, is_repaired):
+    with site_with_a_lapsed_failure() as site:
+        if is_repaired:
+            site.repair()
+        if need == "drain":
+            site.command(DrainLoadBalancer(0, site.lbs[STANDBY].address, True))
+        else:
+            site.inject(Fault(Kind.PROGRAM_DEAD, STANDBY))
+        site.wait(80)
+        assert site.holders[2:] == ([HOLDER] if is_repaired else [HOLDER, STANDBY])
+        assert site.usable_servers() == set(SERVERS)
 
 
 @pytest.mark.release

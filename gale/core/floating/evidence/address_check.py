@@ -26,6 +26,7 @@ from gale.core.text.host_port import host_of
 
 RETRY_MS = 300_000
 """If an address works nowhere, a load balancer gets another attempt this long after its last failure."""
+LAPSE_MS = 3_600_000  # After this long, it also gets one if the holder is drained or its local check fails.
 CLIENT_EVIDENCE_MS = 15_000
 LOST_PINGS = 8  # So many in a row are reported, which is more than the usual burst of a rate limit.
 CHECKS_PER_ROUND = 8  # With more addresses than that, those that work take turns.
@@ -214,8 +215,9 @@ class AddressChecks:
     def failures(self, state: ClusterState, now_ms: int) -> Iterator[Failure]:
         for number, address in enumerate(state.shared.floating):
             if known := self._failed.get(address.name):
-                age_s, is_old = (now_ms - known.first_ms) // 1_000, now_ms - known.last_ms >= RETRY_MS
-                yield Failure(number, known.side.is_source, known.assignment, 0 if is_old else age_s, is_old)
+                is_old, has_lapsed = now_ms - known.last_ms >= RETRY_MS, now_ms - known.last_ms >= LAPSE_MS
+                age_s = 0 if is_old else (now_ms - known.first_ms) // 1_000
+                yield Failure(number, known.side.is_source, known.assignment, age_s, is_old, has_lapsed)
 
     @property
     def source_works(self) -> bool:

@@ -63,3 +63,11 @@ def test_an_unheld_address_goes_to_the_most_reliable_program() -> None:
     candidates = [machine(name, program) for name, program in zip("abcd", reversed(Program), strict=False)]
     assert [standing.candidate.name for standing in rank(candidates)] == ["d", "c", "b", "a"]
     assert rank([machine("a", FAILS), machine("b", UNKNOWN)])[0].candidate.name == "b"
+
+
+def test_a_lapsed_failure_gives_way_to_a_drain_or_a_dead_program_but_to_nothing_less() -> None:
+    other = machine("other", PASSES, failure=Failure(0, False, 1, 0, is_old=True, has_lapsed=True))
+    assert successor(machine("holder", FAILS), other) == "other"
+    assert successor(machine("holder", PASSES, is_drained=True), other) == "other"
+    assert successor(machine("holder", PASSES, is_drained=True), other._replace(is_drained=True)) == "holder"
+    assert successor(machine("holder", PASSES), other._replace(is_preferred=True)) == "holder"
