@@ -12,6 +12,7 @@ proves little, and is weighed against the server's past, the service's other ser
 
 A server is at fault only while the same port is open at its own address, so an overloaded one keeps its connections.
 Earlier answers do not convict it, because a new firewall rule or route may stop only the probes.
+A server that is out gets no clients. If no probe may ever show its recovery, it returns for a trial at growing pauses.
 """
 
 from collections.abc import Container, Mapping
@@ -26,6 +27,7 @@ from gale.core.state.cluster_state import DOWN, ClusterState
 
 REVIEW_MS = 1_000  # A review visits all paths, so there is at most one in this time.
 UNCONFIRMED_MS = 300_000
+RETRY_MS, RETRY_MAX_MS = 300_000, 3_600_000  # the first and the longest pause before a trial
 
 
 @dataclass(slots=True)
@@ -40,6 +42,7 @@ class _Suspect:
     repeated: int = 0
     later: int | None = None  # The node had got so many packets other than SYNs before these clients came.
     has_waited: bool = False  # The first of these clients have had the time to repeat their SYNs.
+    trial_ms: float = inf  # While the path is at fault, this is when its server gets clients again.
 
 
 class DirectPaths:
@@ -52,6 +55,7 @@ class DirectPaths:
         self.suspects: dict[CheckTarget, _Suspect] = {}
         self.has_failures = False  # The caller sets it when a probe fails.
         self._reviewed_ms = -inf
+        self._pauses_ms: dict[CheckTarget, int] = {}  # for the silent paths that have served clients, or had a trial
 
     def note_syns(self, members: Mapping[tuple[str, str], Mapping[int, HandshakeCounts]]) -> None:
         """Take one second's handshake counters, by service, kind and node number."""
@@ -82,8 +86,16 @@ class DirectPaths:
         answers = self._follow(state, plan, tallies, failing, now_ms)
         was_at_fault, self.at_fault, self.named, self.controls = self.at_fault, set(), set(), set()
         unheard = {(path.service, path.service_address) for path, suspect in self.suspects.items() if suspect.serves}
+        self._pauses_ms = {path: ms for path, ms in self._pauses_ms.items() if path in tallies and tallies[path].failed}
         for path, suspect in self.suspects.items():
             tally, others = tallies[path], answers[path.service, path.service_address]
+            if suspect.serves or not (tally.has_passed or path in self._pauses_ms):
+                self._pauses_ms[path] = RETRY_MS
+            if path not in was_at_fault:
+                suspect.trial_ms = now_ms + self._pauses_ms.get(path, inf)
+            elif now_ms >= suspect.trial_ms and path in self._pauses_ms:
+                self._pauses_ms[path] = min(2 * self._pauses_ms[path], RETRY_MAX_MS)
+                self.suspects[path] = suspect = _Suspect(suspect.number, now_ms)
             suspect.is_lasting = tally.verdict == DOWN and tally.last_ms - suspect.since_ms >= DATA_PATH_GRACE_MS
             info = plan.nodes[plan.subjects[path][0][0]].info
             # Earlier answers do not count, because the fault may be this load balancer's.

@@ -2,13 +2,14 @@
 
 import asyncio
 from dataclasses import replace
+from itertools import groupby
 
 import pytest
 
 from gale.core.conditions import problems_by_code
 from gale.core.state.cluster_state import NodeInfo
 from gale.types import Traffic
-from tests.unit.check_rig import PASSING, SILENT, A, B, Rig, web
+from tests.unit.check_rig import LONG, PASSING, SILENT, A, B, Rig, web
 from tests.unit.check_rig import rig_fixture as rig_fixture
 
 C = "10.1.0.3"
@@ -145,6 +146,41 @@ def test_stuck_clients_convict_a_server_that_has_never_answered(rig: Rig, monkey
     assert (rig.serving(), site.named) == (ALL, f"node {A}" if silent == {A} else "")
     site.wait(18, **clients)
     assert (rig.serving(), site.named) == (left, f"node {A}")
+
+
+@pytest.fixture
+def short_pauses(monkeypatch) -> None:
+    monkeypatch.setattr("gale.core.health.checks.direct_paths.RETRY_MS", 30_000, raising=False)
+    monkeypatch.setattr("gale.core.health.checks.direct_paths.RETRY_MAX_MS", 60_000, raising=False)
+
+
+@LONG
+@KINDS
+@pytest.mark.usefixtures("short_pauses")
+@pytest.mark.parametrize("has_answered", [False, True])
+def test_a_server_whose_replies_do_not_come_back_returns_after_an_overload(rig, monkeypatch, kind, has_answered):
+    site = Site(rig, monkeypatch, kind, silent=() if has_answered else {A})
+    site.silent = {A}
+    site.wait(20, syns=2, later=8)
+    site.wait(18, syns=2, repeated=2)
+    assert rig.serving() == {B, C}
+    site.wait(50, syns=2, later=8)
+    assert (rig.serving(), site.named) == (ALL, "")
+
+
+@LONG
+@pytest.mark.usefixtures("short_pauses")
+@pytest.mark.parametrize(("has_answered", "pauses_s"), [(False, [30, 60, 60]), (True, [])])
+def test_a_broken_server_gets_rare_attempts_and_none_if_a_probe_would_show_its_repair(
+    rig: Rig, monkeypatch, has_answered: bool, pauses_s: list[int]
+) -> None:
+    site = Site(rig, monkeypatch, "agent", silent=() if has_answered else {A})
+    site.silent, is_out = {A}, []
+    for _ in range(260):
+        site.wait(1, syns=2, repeated=2)
+        is_out.append(A not in rig.serving())
+    *ended, _ = (len(list(seconds)) for out, seconds in groupby(is_out) if out)
+    assert ended == pytest.approx(pauses_s, abs=5)
 
 
 def test_the_clients_of_one_server_clear_all_if_none_answers(rig: Rig, monkeypatch) -> None:
