@@ -55,9 +55,10 @@ class RouteEvidence:
             if version not in sessions:
                 self._lost_ms[version], self._reached = now_ms, set()
 
-    def lost_sessions(self, now_ms: int) -> list[int]:
-        """Return the IP versions whose last session has been gone for longer than a restart takes."""
-        return sorted(version for version, lost_ms in self._lost_ms.items() if now_ms - lost_ms >= SESSION_GRACE_MS)
+    def lost_sessions(self, now_ms: int, routed_versions: Iterable[int] = (4, 6)) -> list[int]:
+        """Return the IP versions whose session is lost. While one is left, only those of routed addresses count."""
+        needed = set(routed_versions) if inf in self._lost_ms.values() else self._lost_ms
+        return sorted(version for version in needed if now_ms - self._lost_ms.get(version, inf) >= SESSION_GRACE_MS)
 
     def of(self, addresses: Iterable[str], now_ms: int) -> str:
         """Return what shows that clients reach these addresses, or nothing. A quiet one counts while others work."""

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from gale.contracts import Clock
 from gale.core.conditions import Condition
+from gale.core.config.service import ip_version
 from gale.core.status.routing import RouteEvidence, has_served
 from gale.dataplane.dataplane import BpfDataplane
 from gale.lb.loop.feature import Feature
@@ -52,8 +53,8 @@ class RoutedClientsMonitor(Feature):
         self._withdrawn = tuple(address for address in shared.routed if address not in present)
         clients = self._programs().handshakes.take_clients()
         self._evidence.add(not self._withdrawn, sessions, clients, served.intersection(shared.routed), now_ms)
-        lost = self._evidence.lost_sessions(now_ms) if self._withdrawn != shared.routed else []
-        versions = " and ".join(f"IPv{version}" for version in lost)
+        lost = self._evidence.lost_sessions(now_ms, map(ip_version, shared.routed))
+        versions = " and ".join(f"IPv{version}" for version in lost if self._withdrawn != shared.routed)
         self._conditions.report(
             SESSION_LOST.because(versions and f"the machine has lost its BGP session over {versions}")
         )

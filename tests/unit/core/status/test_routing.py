@@ -53,6 +53,17 @@ def test_a_session_over_one_ip_version_does_not_hide_the_loss_of_the_other() -> 
     assert evidence.lost_sessions(8_000) == [6]
 
 
+@pytest.mark.parametrize(
+    ("sessions", "routed", "lost"),
+    [({4}, [4], []), ({4}, [4, 6], [6]), (set(), [4], [4, 6]), ({6}, [4], [4])],
+)
+def test_a_session_is_not_missed_if_another_is_left_and_no_address_has_its_version(sessions, routed, lost) -> None:
+    evidence = RouteEvidence()
+    for now_ms, current in ((0, {4, 6}), (1_000, sessions)):
+        evidence.add(True, current, (), set(), now_ms)
+    assert evidence.lost_sessions(8_000, routed) == lost
+
+
 def test_no_clients_are_expected_right_after_an_announcement() -> None:
     evidence = RouteEvidence()
     for now_ms in range(3):
