@@ -80,10 +80,14 @@ def _translated() -> Iterator[tuple[bytes, bytes]]:
     with closing(NetlinkSocket(_NETLINK_NETFILTER)) as kernel:
         for datagram, message in kernel.dumped(request):
             entry = attributes(datagram, message.begin + _NFGENMSG_SIZE, message.end)
-            state = attributes(attributes(entry.get(_PROTOCOL_INFO, b"")).get(1, b"")).get(1)  # Only TCP has one.
-            is_open = state not in (None, _TRACKED_TIME_WAIT, _TRACKED_CLOSE)
+            state = attributes(attributes(entry.get(_PROTOCOL_INFO, b"")).get(1, b"")).get(1)
+            is_open = state not in (
+                _TRACKED_TIME_WAIT,
+                _TRACKED_CLOSE,
+            )  # An entry in a flowtable is listed without one.
             if is_open and int.from_bytes(entry[_STATUS]) & _DESTINATION_NAT:  # Old kernels ignore the filter.
                 original = attributes(entry[_ORIGINAL])
                 client, address = ((IPV4_MAPPED + value)[-16:] for value in attributes(original[1]).values())
-                _, client_port, port = attributes(original[2]).values()
-                yield address + port, client + address + client_port + port
+                protocol, *ports = attributes(original[2]).values()
+                if protocol[0] == socket.IPPROTO_TCP:
+                    yield address + ports[1], client + address + b"".join(ports)
