@@ -35,6 +35,7 @@
 #include "lib/address.h"
 #include "lib/csum.h"
 #include "lib/functions.h"
+#include "lib/verifier.h"
 
 /*
  * This list has the same form as the one in verdict.h, and gale/linux/bpf/headers.py reads it too. Packets that are
@@ -54,7 +55,9 @@
     /* Look for a routing loop. */                                                                                     \
     VERDICT(TTL_EXPIRED, DROP, "the inner or outer TTL of the tunnelled packet has run out")                           \
     /* Nothing. TCP slows down. */                                                                                     \
-    VERDICT(CONGESTED, DROP, "the outer header has a congestion mark, but the inner packet does not support ECN")
+    VERDICT(CONGESTED, DROP, "the outer header has a congestion mark, but the inner packet does not support ECN")      \
+    /* Nothing. */                                                                                                     \
+    VERDICT(NO_HEADROOM, PASS, "the packet was unwrapped by copying, because the driver leaves no headroom")
 
 enum verdict {
 #define NAME(name, action, meaning) name,
@@ -257,6 +260,32 @@ static __always_inline enum verdict check_tunnel(void *ip, void *end, __u64 leng
     return DECAPSULATED;
 }
 
+/* These are bpf_xdp_load_bytes() and bpf_xdp_store_bytes(), which BCC 0.26 may not know. */
+static long (*frame_load)(void *ctx, __u32 offset, void *to, __u64 size) = (void *)189;
+static long (*frame_store)(void *ctx, __u32 offset, void *from, __u64 size) = (void *)190;
+
+#define FRAME_MAX 16384 /* This is more than a jumbo frame. */
+
+/*
+ * Drop the first bytes of a frame by copying the rest over them. The kernel refuses to move the start of a frame that
+ * has no headroom, even forwards.
+ */
+enum verdict copy_to_front(struct call call) {
+    const __u32 *dropped = call.values;
+    __u8 piece[256] = {};
+
+    for (__u64 at = 0; dropped && at < FRAME_MAX; at += sizeof(piece)) {
+        long left = bpf_xdp_get_buff_len(call.ctx) - *dropped - at;
+        __u64 size = bounded_size(left, sizeof(piece));
+
+        if (left <= 0)
+            return bpf_xdp_adjust_tail(call.ctx, -*dropped) ? MALFORMED : NO_HEADROOM;
+        if (frame_load(call.ctx, at + *dropped, piece, size) || frame_store(call.ctx, at, piece, size))
+            break;
+    }
+    return MALFORMED;
+}
+
 /* Remove the outer header from a frame in XDP, if it is a valid tunnel packet. */
 static __always_inline enum verdict decapsulate(struct xdp_md *ctx) {
     void *frame = (void *)(long)ctx->data, *end = (void *)(long)ctx->data_end;
@@ -285,7 +314,7 @@ static __always_inline enum verdict decapsulate(struct xdp_md *ctx) {
         move_link_header(frame, inside, sizeof(struct ethhdr) + sizeof(struct vlan_tag));
     else
         move_link_header(frame, inside, sizeof(struct ethhdr) + 2 * sizeof(struct vlan_tag));
-    return bpf_xdp_adjust_head(ctx, outer.length) ? MALFORMED : DECAPSULATED;
+    return bpf_xdp_adjust_head(ctx, outer.length) ? CALL_ON(copy_to_front, ctx, &outer.length) : DECAPSULATED;
 }
 
 /* This is the XDP program for Ethernet interfaces. */

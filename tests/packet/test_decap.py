@@ -161,7 +161,7 @@ def test_verdict_and_output(node: Node, row: Row) -> None:
 
 
 def test_every_verdict_is_reached() -> None:
-    assert {row.verdict for row in ROWS} | {"clamped"} == {"", *NAMES}
+    assert {row.verdict for row in ROWS} | {"clamped", "no_headroom"} == {"", *NAMES}
 
 
 SYN_ACK = {
@@ -353,7 +353,7 @@ def test_tunnels(node: Node, seed: int) -> None:
             same(run.packet, output)
     counted = {name: new - old for name, old, new in zip(NAMES, before, node.counters(), strict=True)}
     assert counted == {name: expected[name] for name in NAMES}
-    assert set(NAMES) - {"clamped"} <= set(expected)
+    assert set(NAMES) - {"clamped", "no_headroom"} <= set(expected)
 
 
 def clamped(frame: bytes) -> bytes:

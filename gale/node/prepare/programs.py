@@ -37,7 +37,7 @@ from gale.linux.netlink.cards import outgoing_card
 from gale.linux.netlink.interfaces import has_ethernet, interface_index, interfaces
 from gale.linux.netlink.tc_hook import TcHook
 
-_SOURCES = ("node/decap.c", "lib/address.h", "lib/csum.h")
+_SOURCES = ("node/decap.c", "lib/address.h", "lib/csum.h", "lib/verifier.h")
 _ANY = 1  # This value is used in maps where only the key matters.
 
 DECAP, CLAMP = "gale_decap", "gale_clamp"
