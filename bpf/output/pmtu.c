@@ -36,7 +36,7 @@ static __always_inline enum verdict too_big_to_client(struct xdp_md *ctx, const 
     if (!load_packet(&packet, meta, FRAME(ctx), FRAME_END(ctx), version) ||
         !may_send_too_big(&packet, version, DRY_RUN))
         return TOO_BIG_QUIET;
-    return write_too_big_xdp(ctx, &packet, mtu, version) ? TOO_BIG : TOO_BIG_QUIET;
+    return write_too_big_xdp(ctx, &packet, mtu, version);
 }
 
 /* This is too_big_to_client() as a global function. */

@@ -141,20 +141,19 @@ static __always_inline bool write_too_big_headers(void *frame, const void *end, 
     return true;
 }
 
-/*
- * Turn a client's packet into the error about it, by truncating it and putting new headers in front. Return false if
- * the packet is too short or there is no headroom.
- */
-static __always_inline bool write_too_big_xdp(struct xdp_md *ctx, const struct packet *packet, __u16 mtu,
-                                              const int version) {
+/* Turn a client's packet into the error about it, by truncating it and putting new headers in front. */
+static __always_inline enum verdict write_too_big_xdp(struct xdp_md *ctx, const struct packet *packet, __u16 mtu,
+                                                      const int version) {
     const __u32 length = version == 4 ? sizeof(struct too_big4) : sizeof(struct too_big6);
     const __u32 quoted = version == 4 ? QUOTED_4 : QUOTED_6, headers = length - quoted;
     __u64 start = sizeof(struct ethhdr) + (packet->tags & 3) * sizeof(struct vlan_tag);
     int excess = (int)(packet->end - packet->data) - (int)(start + quoted);
 
-    if (packet->length < quoted || bpf_xdp_adjust_tail(ctx, -excess) || bpf_xdp_adjust_head(ctx, -(int)headers))
-        return false;
-    return write_too_big_headers(FRAME(ctx), FRAME_END(ctx), start, packet, mtu, version);
+    if (packet->length < quoted || bpf_xdp_adjust_tail(ctx, -excess))
+        return TOO_BIG_QUIET;
+    if (bpf_xdp_adjust_head(ctx, -(int)headers))
+        return NO_HEADROOM;
+    return write_too_big_headers(FRAME(ctx), FRAME_END(ctx), start, packet, mtu, version) ? TOO_BIG : TOO_BIG_QUIET;
 }
 
 /*

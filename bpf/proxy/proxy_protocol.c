@@ -333,8 +333,8 @@ long realign_payload(struct call call) {
 }
 
 /*
- * Insert the PROXY header in front of the segment's data. The frame's headers move into the headroom, which every
- * driver leaves, so the data and any padding stay where they are.
+ * Insert the PROXY header in front of the segment's data. The frame's headers move into the headroom, so the data
+ * and any padding stay where they are.
  */
 enum verdict add_header(struct call call) {
     struct xdp_md *ctx = call.ctx;
@@ -354,9 +354,10 @@ enum verdict add_header(struct call call) {
     __u64 headers = segment_offset(meta) + 4 * tcp->doff;
 
     asm volatile("" : "+r"(headers));
-    if (headers > sizeof(bytes) || frame_load(ctx, 0, bytes, headers) || bpf_xdp_adjust_head(ctx, -(int)size) ||
-        frame_store(ctx, 0, bytes, headers))
+    if (headers > sizeof(bytes) || frame_load(ctx, 0, bytes, headers))
         return MALFORMED;
+    if (bpf_xdp_adjust_head(ctx, -(int)size) || frame_store(ctx, 0, bytes, headers))
+        return NO_HEADROOM;
     tcp = FRAME(ctx) + segment_offset(meta);
     if (frame_store(ctx, headers, header->pending.header, size_of_header(header)) || (void *)(tcp + 1) > FRAME_END(ctx))
         return MALFORMED;

@@ -6,7 +6,7 @@ processor. A redirect to another card needs more from that card's driver. TC is 
 
 from dataclasses import dataclass, replace
 
-from gale.core.machine.drivers import DRIVERS, Driver, Native, Redirects
+from gale.core.machine.drivers import DRIVERS, LITTLE_HEADROOM, NEED_SMALL_PAGES, Driver, Native, Redirects
 
 _XDP_BOND_MODES = ("balance-rr", "active-backup", "balance-xor", "802.3ad")
 
@@ -25,6 +25,9 @@ class Card:
     queues: int = 0  # This is the "combined" count of `ethtool -l`.
     processors: int = 1  # This is one more than the highest number of a processor that is online.
     has_gro: bool = False  # Generic receive offload is on. This is read only for a veth.
+    large_pages: bool = False  # The machine's memory pages are larger than 4 KiB.
+    lacks_headroom: bool = False  # It has been seen to refuse changes of a frame's length in XDP.
+    hides_vlan: bool = False  # It was looked up for a VLAN on top of it, and strips the tags before XDP sees them.
     speed: int = 0  # This is in Mbit/s, or 0 if it is unknown.
     mtu: int = 1500
     carrier_changes: int = 0
@@ -52,8 +55,10 @@ def has_native_xdp(card: Card) -> bool | None:
 
 def why_avoid_native(card: Card) -> str:
     """Return why native XDP would do harm on this card, although its driver has it, or an empty string."""
-    faulty = ((nic, driver) for nic, driver in card.drivers if driver.obstacle)
-    return next((f"{nic.driver}, the driver of {nic.name}, {driver.obstacle}" for nic, driver in faulty), "")
+    for nic, driver in card.drivers:
+        if driver.obstacle or (nic.large_pages and nic.driver in NEED_SMALL_PAGES):
+            return f"{nic.driver}, the driver of {nic.name}, {driver.obstacle or LITTLE_HEADROOM}"
+    return f"the driver of {card.name} {LITTLE_HEADROOM}" if card.lacks_headroom else ""
 
 
 def resets_link(card: Card) -> bool:

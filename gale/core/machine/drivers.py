@@ -43,20 +43,23 @@ class Driver:
 
 
 _RESETS = "resets the card for each new XDP program"
+LITTLE_HEADROOM = "leaves XDP too little room in front of a frame"  # gve does that too.
+NEED_SMALL_PAGES = "igb", "ixgbe", "i40e", "ice"  # These do so if memory pages are larger than 4 KiB.
 
 TABLE = (
     Driver(("virtio_net",), resets_link=False, lost_statistic=r"tx(_queue_)?\d+_xdp_tx_drops", was_run=True),
     Driver(("igb",), was_run=True),
     Driver(("ixgbe", "ice", "st_gmac")),
     Driver(("i40e", "mlx5_core"), redirects=Redirects.QUEUE_PER_PROCESSOR),
-    Driver(("ixgbevf", "mlx4_en", "nfp"), redirects=Redirects.NO),
+    Driver(("mlx4_en", "nfp"), redirects=Redirects.NO),
     Driver(("ena",), lost_statistic=r"queue_\d+_xdp_tx_prepare_ctx_err"),
     Driver(("hv_netvsc",), redirects=Redirects.WITH_PROGRAM),
     Driver(("vmxnet3",), Native.NOT_IN_6_1, was_run=True),
-    Driver(("gve",), Native.NOT_IN_6_1, lost_statistic=r"rx_xdp_tx_errors\[\d+]"),
+    Driver(("gve",), Native.NOT_IN_6_1, obstacle=_RESETS, lost_statistic=r"rx_xdp_tx_errors\[\d+]"),
     Driver(("idpf",), Native.NOT_IN_6_1),
     Driver(("igc", "bnxt_en", "mana"), obstacle=_RESETS),
     Driver(("qede",), redirects=Redirects.WITH_PROGRAM, obstacle=_RESETS),
+    Driver(("ixgbevf",), redirects=Redirects.NO, obstacle=LITTLE_HEADROOM),
     Driver(("atlantic",), obstacle="keeps running an XDP program that was replaced"),
     Driver(("sfc", "vif"), resets_link=False, obstacle="ignores that XDP has changed the length of a frame"),
     Driver(("e1000", "e1000e"), Native.NO, Redirects.NO, was_run=True),

@@ -24,6 +24,8 @@ def why_replies_in_tc(setting: str, public: Card, private: Card, qdiscs: Collect
     """
     if shaping := sorted(_SHAPING_QDISCS.intersection(qdiscs)):
         return f"XDP would bypass the qdisc {shaping[0]} of {public.name}"
+    if private.hides_vlan:
+        return f"{private.name} strips the private VLAN's tags before XDP sees them (ethtool -K CARD rxvlan off)"
     if private.name == public.name:
         return why_through_tc(public, "native", is_public=True)
     if 0 < public.speed < min(private.speed, _FAST_LINK):

@@ -9,12 +9,14 @@ moment when the XDP program is attached to it or detached from it.
 
 from collections.abc import Callable
 from contextlib import closing
+from dataclasses import replace
 from itertools import groupby
 
 import structlog
 
-from gale.core.machine.cards import resets_link
+from gale.core.machine.cards import Card, resets_link
 from gale.core.machine.hooks import PAIR_MTU, choose_hook
+from gale.dataplane.counters import verdicts
 from gale.dataplane.hairpin.pair import DetourPair, is_far_end
 from gale.dataplane.programs.program import HANDOVER_PROGRAM, PUBLIC_PROGRAM, PUBLIC_TC_PROGRAM, Program
 from gale.dataplane.settings import DataplaneSettings
@@ -54,16 +56,26 @@ class PublicHook:
         """This says how the previous programs are attached, or is None if there are none."""
         self._setting = settings.hook
         self._mode: str | None = None
+        self.lacks_headroom = self.previous == "tc" and verdicts(program.maps)["no_headroom"] > 0
+        """The card refuses to change a frame's length. The counter outlives gale-lb, so a restart stays in TC."""
         self._choose()
 
+    def _card(self) -> Card:
+        return replace(card_of(_link(self._public)), lacks_headroom=self.lacks_headroom)
+
+    @property
+    def must_leave_xdp(self) -> bool:
+        """Return whether new programs are needed, which will choose TC."""
+        return self.lacks_headroom and self._setting == "auto" and not self._choice.prefers_tc
+
     def _choose(self) -> None:
-        self._choice = choose_hook(self._setting, card_of(_link(self._public)), self.previous, may_reset=False)
+        self._choice = choose_hook(self._setting, self._card(), self.previous, may_reset=False)
         self.in_tc = self._choice.prefers_tc
         self._reason = self._choice.reason
 
     def prepare(self, attach_pass_program: Callable[[str], str]) -> bool:
         """Let the card reset its link for native XDP now. Return whether these programs are the first to run there."""
-        card = card_of(_link(self._public))
+        card = self._card()
         if self.previous in ("native", "generic") or choose_hook(self._setting, card).prefers_tc:
             return False
         refusal = attach_pass_program(card.name) if resets_link(card) and not card.program else ""
@@ -74,6 +86,9 @@ class PublicHook:
 
     def inherit(self, running: "PublicHook") -> None:
         """Keep the reason why the programs of the same process use TC, which may be a driver's refusal."""
+        if running.lacks_headroom:
+            self.lacks_headroom = True
+            self._choose()
         if self.in_tc and running.in_tc:
             self._reason = running._reason
 

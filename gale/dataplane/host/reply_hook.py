@@ -114,9 +114,8 @@ class ReplyHook:
         if not (public and private and private_link):
             return "", ""
         is_one_card = private.name == public.name
-        obstacle = self.refusing.get(public.name) or why_replies_in_tc(
-            settings.hook, public, private, qdiscs_of(public)
-        )
+        refusal = self.refusing.get(public.name) or self.refusing.get(private.name)
+        obstacle = refusal or why_replies_in_tc(settings.hook, public, private, qdiscs_of(public))
         if obstacle := obstacle or ("" if is_one_card else self._prepare(private)):
             return "", obstacle
         forward_replies(self._program, ReplyCard.PUBLIC if is_one_card else ReplyCard.OTHER, private_link.vlan)

@@ -3,11 +3,13 @@
 import os
 import re
 import struct
-from collections.abc import Collection
+from collections.abc import Mapping
 from contextlib import closing, suppress
+from dataclasses import replace
 from pathlib import Path
 
 from gale.core.machine.cards import Card
+from gale.core.machine.interface_checks import VLAN_STRIPPING_OFFLOAD
 from gale.linux.netlink import constants as nl
 from gale.linux.netlink import dumps, ethtool
 from gale.linux.netlink.client import NETLINK_GENERIC, NetlinkRequest, NetlinkSocket
@@ -73,6 +75,7 @@ def read_card(link: dumps.Interface, features: XdpFeatures, with_ports: bool = T
         queues=ethtool.combined_queues(link.name),
         processors=_processors(),
         has_gro=link.kind == "veth" and "rx-gro" in ethtool.features(link.name),
+        large_pages=os.sysconf("SC_PAGE_SIZE") > 4096,
         speed=ethtool.speed(link.name),
         mtu=link.mtu,
         carrier_changes=link.carrier_changes,
@@ -91,8 +94,12 @@ def outgoing_card(name: str) -> Card | None:
     """Return the card through which XDP sends to an interface, which for a VLAN is the one below, or None."""
     with closing(NetlinkSocket()) as kernel:
         link = dumps.interface(name, kernel)
-        link = dumps.interface(link.below, kernel) if link and link.vlan > 0 and link.below else link
-    return card_of(link) if link else None
+        below = dumps.interface(link.below, kernel) if link and link.vlan > 0 and link.below else None
+    if not below:
+        return card_of(link) if link else None
+    card = card_of(below)
+    nics = (nic for nic in (card, *card.ports) if not nic.kind)
+    return replace(card, hides_vlan=any(VLAN_STRIPPING_OFFLOAD in ethtool.features(nic.name) for nic in nics))
 
 
 def qdiscs_of(card: Card) -> set[str]:
@@ -109,13 +116,15 @@ def _processors() -> int:
     return os.cpu_count() or 1
 
 
-def transmit_drops(kernel: NetlinkSocket, indexes: Collection[int]) -> dict[int, int]:
-    """Return for each interface how many outgoing frames its driver and its root qdisc have dropped."""
-    replies = kernel.ask_all([NetlinkRequest(nl.RTM_GETLINK, IFINFOMSG.pack(0, 0, at, 0, 0), {}) for at in indexes])
+def transmit_drops(kernel: NetlinkSocket, links: Mapping[int, dumps.Interface]) -> dict[int, int]:
+    """Return by index how many outgoing frames the driver and the root qdisc have dropped, with a bond's ports."""
+    bonds = {index for index, link in links.items() if link.kind == "bond"}
+    bond_of = {port.index: port.master for port in dumps.interfaces().values() if port.master in bonds} if bonds else {}
+    replies = kernel.ask_all([NetlinkRequest(nl.RTM_GETLINK, IFINFOMSG.pack(0, 0, at, 0, 0), {}) for at in links])
     statistics = (reply.attributes.get(nl.IFLA_STATS64, b"") for reply in replies)
-    drops = {index: number(values[_TX_DROPPED]) for index, values in zip(indexes, statistics, strict=True)}
+    drops = {index: number(values[_TX_DROPPED]) for index, values in zip(links, statistics, strict=True)}
     for qdisc in dumps.dump(nl.RTM_GETQDISC, bytes(TCMSG.size)):
         _, index, _, parent, _ = TCMSG.unpack(qdisc.head)
-        if index in drops and parent == nl.TC_H_ROOT:
-            drops[index] += number(qdisc.attributes.get(nl.TCA_STATS, b"")[_QDISC_DROPS])
+        if (owner := bond_of.get(index, index)) in drops and parent == nl.TC_H_ROOT:
+            drops[owner] += number(qdisc.attributes.get(nl.TCA_STATS, b"")[_QDISC_DROPS])
     return drops

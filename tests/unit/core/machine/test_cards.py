@@ -80,14 +80,20 @@ def test_the_order_of_hooks(setting: str, kind: str, present: str | None, modes:
     assert choose_hook(setting, Card("eth0", kind, bond_mode="802.3ad"), present).modes == tuple(modes.split())
 
 
-@pytest.mark.parametrize("driver", ["igc", "bnxt_en", "qede", "mana", "atlantic"])
+@pytest.mark.parametrize("driver", ["igc", "bnxt_en", "qede", "mana", "atlantic", "gve", "ixgbevf"])
 @pytest.mark.parametrize("present", [None, "native", "tc"])
-def test_cards_that_cannot_replace_a_program_get_tc(driver: str, present: str | None) -> None:
+def test_cards_on_which_xdp_does_harm_get_tc(driver: str, present: str | None) -> None:
     for card in (nic(driver), bond("active-backup", nic("igb"), nic(driver, "eth1"))):
         assert choose_hook("auto", card, present).prefers_tc
         forced = choose_hook("xdp", card, present)
         assert forced.modes[0] == "native"
         assert f"although {driver}" in forced.reason
+
+
+@pytest.mark.parametrize("driver", ["igb", "ixgbe", "i40e", "ice", "mlx5_core"])
+def test_large_pages_take_the_headroom_of_intel_cards(driver: str) -> None:
+    assert not choose_hook("auto", nic(driver)).prefers_tc
+    assert choose_hook("auto", nic(driver, large_pages=True)).prefers_tc == (driver != "mlx5_core")
 
 
 def test_a_running_load_balancer_leaves_tc_only_without_a_reset() -> None:
@@ -143,7 +149,10 @@ def test_a_check_gives_the_reason(setting: str, card: Card, text: str) -> None:
         (nic("igb", speed=1_000), nic("ixgbe", "eth1", speed=10_000), "eth0 is slower than eth1"),
         (FEW_QUEUES, nic("igb", "eth1"), "mlx5_core needs a queue"),
         (nic("mlx4_en"), nic("igb", "eth1"), "eth0 takes no frames from XDP"),
-        (nic("igb"), nic("ixgbevf", "eth1"), "eth1 takes no frames from XDP"),
+        (nic("igb"), nic("nfp", "eth1"), "eth1 takes no frames from XDP"),
+        (nic("igb"), nic("ixgbevf", "eth1"), "too little room in front of a frame"),
+        (nic("igb"), nic("igb", "eth1", hides_vlan=True), "tags before XDP sees them (ethtool -K CARD rxvlan off)"),
+        (nic("igb"), nic("igb", hides_vlan=True), "eth0 strips the private VLAN's tags"),
         (nic("igb"), nic("igc", "eth1"), "resets the card for each new XDP program"),
         (nic("igb"), nic("e1000e", "eth1"), "eth1 has no native XDP"),
         (nic("igb"), Card("wg0", "wireguard", ethernet=False), "wg0 has no native XDP"),
