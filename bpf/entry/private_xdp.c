@@ -29,7 +29,7 @@ static __always_inline long return_frame(struct xdp_md *ctx, const int version) 
 
     enum verdict verdict = return_plain(ctx, &packet, packet.end - (void *)packet.ip, version);
 
-    if (unlikely(verdict != RETURNED && verdict != NO_ROOM))
+    if (unlikely(verdict != RETURNED && verdict != NO_HEADROOM))
         return XDP_PASS; /* The frame is unchanged, and TC counts it. */
     count_only(verdict);
     if (unlikely(verdict != RETURNED))
@@ -64,7 +64,7 @@ static __always_inline int return_tapped(struct xdp_md *ctx, const enum reply_ca
     int action = return_in_xdp(ctx, card);
 
     if (action != XDP_PASS)
-        note_verdict(action == XDP_DROP ? NO_ROOM : RETURNED);
+        note_verdict(action == XDP_DROP ? NO_HEADROOM : RETURNED);
     return action;
 }
 

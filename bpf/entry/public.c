@@ -189,9 +189,9 @@ enum verdict public_neighbour(struct call call) {
  */
 #define COUNTED_IN_TC (ONLY(NO_SERVICE) | ONLY(UNRELATED_ERROR) | ONLY(LATER_FRAGMENT))
 
-/* Return true unless the private side counts a packet with this verdict. */
+/* Return true unless the private side counts a packet with this verdict. On a bond, `ingress_ifindex` is a port's. */
 static __always_inline bool is_counted_here(const struct xdp_md *ctx, enum verdict verdict) {
-    return !(is_among(verdict, COUNTED_IN_TC) && UPLINK->shared && ctx->ingress_ifindex == PUBLIC_IFINDEX);
+    return !(is_among(verdict, COUNTED_IN_TC) && UPLINK->shared && ctx->ingress_ifindex != HAIRPIN->far);
 }
 
 /* Count the verdict, and return its XDP action. */
@@ -212,8 +212,8 @@ _Static_assert(STAYED < __builtin_ctzll(~REDIRECTED) && FORWARDED < STAYED && TU
 /* Return the XDP action for a verdict of the fast path or of its next step, or NO_ACTION. */
 static __always_inline long finish_fast(struct xdp_md *ctx, enum verdict verdict, __u64 egress) {
     if (unlikely(verdict > STAYED)) {
-        if (verdict >= MEMBERS_FULL && verdict <= CLIENT_TOO_FAST) {
-            count_only(verdict);
+        if ((verdict >= MEMBERS_FULL && verdict <= CLIENT_TOO_FAST) || verdict == NO_HEADROOM) {
+            count(verdict);
             return XDP_DROP;
         }
         return verdict == NO_SERVICE || verdict == NO_PORT || verdict == NO_ROOM ? finish_xdp(ctx, verdict, 0)

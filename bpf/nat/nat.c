@@ -14,7 +14,7 @@ static __always_inline enum verdict send_to_node(struct xdp_md *ctx, struct pack
                                                  enum verdict verdict) {
     if (!prepare_egress(packet, hop))
         return NO_NEIGHBOUR;
-    return set_next_hop(ctx, packet, hop->macs, hop->vlan) ? verdict : MALFORMED;
+    return set_next_hop(ctx, packet, hop->macs, hop->vlan) ? verdict : NO_HEADROOM;
 }
 
 /* Return UNDECIDED if the packet can take this hop, either whole or in fragments. Otherwise return its verdict. */

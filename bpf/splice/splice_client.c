@@ -444,7 +444,7 @@ static __always_inline enum verdict reply_to_client(struct xdp_md *ctx, struct p
         CALL(forget_client_flow, meta);
     CALL_ON(note_client_macs, ctx, meta);
     CALL_ON(turn_to_client, ctx, meta);
-    return CALL_ON(replace_frame, ctx, meta) ? verdict : MALFORMED;
+    return CALL_ON(replace_frame, ctx, meta) ? verdict : NO_HEADROOM;
 }
 
 /* Replace the packet by the SYN that has been planned for the node. Return UNDECIDED on success. */
@@ -453,7 +453,7 @@ static __always_inline enum verdict turn_into_syn(struct xdp_md *ctx, struct pac
     if (!acknowledges_flow_cookie(work))
         CALL(forget_client_flow, meta);
     CALL_ON(note_client_macs, ctx, meta);
-    return CALL_ON(replace_frame, ctx, meta) ? UNDECIDED : MALFORMED;
+    return CALL_ON(replace_frame, ctx, meta) ? UNDECIDED : NO_HEADROOM;
 }
 
 /*
