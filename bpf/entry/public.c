@@ -312,7 +312,7 @@ static __always_inline long run_fast_step(struct xdp_md *ctx, struct plain_args 
         verdict = is4 ? CALL_ON(track_plain4, ctx, args) : CALL_ON(track_plain6, ctx, args);
     else if (step == FORWARD_IN_MOVED_SLOT)
         verdict = is4 ? CALL_ON(dsr_moved4, ctx, args) : CALL_ON(dsr_moved6, ctx, args);
-    else if (LIMITING && step == FORWARD_ADMITTED)
+    else if (step == FORWARD_ADMITTED)
         verdict = is4 ? CALL_ON(dsr_admitted4, ctx, args) : CALL_ON(dsr_admitted6, ctx, args);
     else if (SPLICING && step == FORWARD_SPLICED)
         verdict = is4 ? CALL_ON(forward_spliced4, ctx, args) : CALL_ON(forward_spliced6, ctx, args);
