@@ -201,7 +201,11 @@ def _protocol(block: Block) -> str:
     """Return the protocol of a virtual server, which is the one value that keepalived reads in any letter case."""
     for line in block.all("protocol"):
         line.words = tuple(word.lower() for word in line.words)
-    return _choice(block, _PROTOCOLS, "udp" if block.all("ops") else "tcp", "protocol")
+    protocol = _choice(block, _PROTOCOLS, "", "protocol")
+    if not protocol and not block.all("ops") and "fwmark" not in block.words:
+        advice = "it names no protocol that keepalived knows, so it is UDP there and here: for TCP, write protocol TCP"
+        block.ledger.note(block.line, block.text, advice, Effect.DIFFERS)
+    return protocol or "udp"
 
 
 def _is_checked(server: Block) -> bool:

@@ -15,6 +15,7 @@ from gale.importers.model import Effect
 DEFAULTS = {"virtualhost": "", "connect_timeout": "5", "delay_loop": "", "retry": ""}
 # The most informative kind comes first.
 _KEPT = ("MISC_CHECK", "SSL_GET", "HTTP_GET", "DNS_CHECK", "SMTP_CHECK", "UDP_CHECK", "TCP_CHECK", "PING_CHECK")
+_RETRIES = {"MISC_CHECK": 0, "DNS_CHECK": 3}  # By default, keepalived retries the other kinds once.
 
 
 def inherit(block: Block, above: Mapping[str, str]) -> dict[str, str]:
@@ -130,7 +131,7 @@ def _timing(checker: Block, settings: Mapping[str, str], timeout_ms: int) -> Tim
     retry = checker.word("nb_get_retry") or settings["retry"]
     if not interval_ms and not retry:
         return Timing(timeout_ms)
-    return Timing(timeout_ms, interval_ms, rise=1, fall=1 + number(retry, int(checker.keyword != "MISC_CHECK")))
+    return Timing(timeout_ms, interval_ms, rise=1, fall=1 + number(retry, _RETRIES.get(checker.keyword, 1)))
 
 
 def _statuses(url: Block) -> str:

@@ -35,7 +35,8 @@ def haproxy(lines: str, defaults: str = "") -> ImportPlan:
 
 def keepalived(virtual: str = "", real: str = "", checker: str = "TCP_CHECK {\n}") -> ImportPlan:
     return planned(
-        "keepalived", f"virtual_server 10.1.0.1 80 {{\n{virtual}\nreal_server 10.0.0.1 80 {{\n{real}\n{checker}\n}}\n}}"
+        "keepalived",
+        f"virtual_server 10.1.0.1 80 {{ protocol TCP\n{virtual}\nreal_server 10.0.0.1 80 {{\n{real}\n{checker}\n}}\n}}",
     )
 
 
@@ -132,6 +133,8 @@ def test_ipvs_loses_connections_only_when_keepalived_removes_their_server(result
         ),
         (keepalived("delay_loop 5", checker="HTTP_GET {\nnb_get_retry 3\n}"), (5_000, 1, 4, 0)),
         (keepalived("delay_loop 5", checker="MISC_CHECK {\nmisc_path /bin/true\n}"), (5_000, 1, 1, 0)),
+        (keepalived("delay_loop 5", checker="DNS_CHECK {\n}"), (5_000, 1, 4, 0)),
+        (keepalived("delay_loop 5", checker="DNS_CHECK {\nretry 1\n}"), (5_000, 1, 2, 0)),
     ],
 )
 def test_keepalived_fails_a_server_after_its_retries(result: ImportPlan, timing: tuple[int, ...] | None) -> None:

@@ -134,11 +134,18 @@ virtual_server $VIP 80 {
 
 
 def test_included_files_are_read_and_lines_are_named_by_their_file() -> None:
-    inside = "virtual_server 203.0.113.1 80 {\n quorum 2\n lb_kind DR\n lb_algo sh\n"
+    inside = "virtual_server 203.0.113.1 80 { protocol TCP\n quorum 2\n lb_kind DR\n lb_algo sh\n"
     inside += " real_server 10.0.0.1 80 { TCP_CHECK }\n}\n"
     result = planned("keepalived", "include conf.d/*.conf\ninclude missing\n", conf_d_all_conf=inside)
     assert result.origins == {"203.0.113.1-80": "conf.d/*.conf:1: 203.0.113.1-80"}
     assert [(note.file, note.lines) for note in result.notes] == [("f", (2,)), ("conf.d/*.conf", (2,))]
+
+
+@pytest.mark.parametrize(("line", "is_noted"), [("", True), ("protocol HTTP", True), ("ops", False)])
+def test_a_virtual_server_without_a_known_protocol_is_udp(line: str, is_noted: bool) -> None:
+    result = planned("keepalived", WEB.replace("protocol TCP", line))
+    assert result.services[0].protocols == ("udp",)
+    assert any("so it is UDP" in note.advice for note in result.notes) == is_noted
 
 
 def test_udp_and_sctp() -> None:
@@ -155,7 +162,7 @@ def test_a_truncated_or_malformed_end_does_not_crash(end: str) -> None:
 
 def virtual(lines: str = "", inside: str = "", address: str = "192.0.2.1") -> str:
     real = f"real_server 10.0.0.1 80 {{ {inside} }}"
-    return f"virtual_server {address} 80 {{\n lb_kind DR\n {lines}\n {real}\n}}\n"
+    return f"virtual_server {address} 80 {{ protocol TCP\n lb_kind DR\n {lines}\n {real}\n}}\n"
 
 
 @pytest.mark.parametrize(

@@ -264,7 +264,7 @@ def test_the_thresholds_of_ipvs(keepalived: str, service: str, method: str, expe
     servers = "real_server 10.0.0.1 80 {\nuthreshold 9\nlthreshold 5\n}\nreal_server 10.0.0.2 80 {\nuthreshold 0\n}"
     add = f"-a -t 192.0.2.1:80 {method} -r"
     for result in (
-        planned("keepalived", f"virtual_server 192.0.2.1 80 {{\n{keepalived}\n{servers}\n}}"),
+        planned("keepalived", f"virtual_server 192.0.2.1 80 {{ protocol TCP\n{keepalived}\n{servers}\n}}"),
         planned("ipvsadm", f"-A -t 192.0.2.1:80 {service}\n{add} 10.0.0.1:80 -x 9 -y 5\n{add} 10.0.0.2:80"),
     ):
         assert maxima(result) == expected

@@ -25,7 +25,7 @@ def listen(lines: str, bind: str = ":80", before: str = "") -> ImportPlan:
 
 def virtual(lines: str, real: str = "", before: str = "") -> ImportPlan:
     servers = "".join(f"real_server 10.0.0.{last} 80 {{\nTCP_CHECK {{ }}\n{real.format(last)}\n}}\n" for last in (1, 2))
-    return planned("keepalived", f"{before}virtual_server 192.0.2.1 80 {{\n{lines}\n{servers}}}")
+    return planned("keepalived", f"{before}virtual_server 192.0.2.1 80 {{ protocol TCP\n{lines}\n{servers}}}")
 
 
 def only(result: ImportPlan) -> Service:
@@ -182,9 +182,8 @@ def test_access_rules_by_port_and_in_mode_http() -> None:
         ("lb_algo sh\npersistence_timeout 0", "affinity", "client", False),
         ("lb_algo RR", "balance", "least_connections", True),
         ("inhibit_on_failure ON", "on_failure", "reset", True),
-        ("protocol HTTP", "protocols", ("tcp",), True),
+        ("protocol HTTP", "protocols", ("tcp",), True),  # The earlier line stays in force.
         ("protocol Udp", "protocols", ("udp",), False),
-        ("ops", "protocols", ("udp",), False),
         ("lb_algo wrr", "balance", "round_robin", False),
         ("sorry_server 10.0.0.9 80", "on_recovery", "reset", False),
         ("sorry_server 10.0.0.9 80\nsorry_server_inhibit", "on_recovery", Service("").on_recovery, False),
@@ -210,7 +209,7 @@ def test_weights_count_as_in_the_scheduler(lines: str, real: str, kept: list[str
 
 
 def test_checks_that_only_gale_runs_are_reported() -> None:
-    text = "virtual_server 192.0.2.1 80 {\nlb_kind DR\nlb_algo sh\nreal_server 10.0.0.1 80 {\n}\n}"
+    text = "virtual_server 192.0.2.1 80 { protocol TCP\nlb_kind DR\nlb_algo sh\nreal_server 10.0.0.1 80 {\n}\n}"
     (note,) = planned("keepalived", text).notes
     assert (note.lines, "gale does, with a TCP connection" in note.advice) == ((4,), True)
 
