@@ -13,8 +13,10 @@ from msgspec import structs
 from gale.codec.changes import parts
 from gale.config import LbConfig, load_lb
 from gale.config.services import as_config_error
+from gale.core.changes.validation import unchecked_services
 from gale.core.config.config_change import FILE, Change
 from gale.core.floating.announcements import slow_failover_warning
+from gale.core.steps import at_once
 from gale.core.text.host_port import host_of
 from gale.errors import GaleError, HostError
 from gale.lb.cluster.identity import own_credentials, own_member
@@ -42,7 +44,9 @@ def check_lb_config(file: Path) -> LbConfig:
         settings.file.public_interface.hook,
     )
     slow = slow_failover_warning(settings.shared.ranged, settings.file.public_interface.arp_per_second)
-    return replace(settings, warnings=(*settings.warnings, *machine_warnings, *filter(None, [slow, renewal])))
+    unchecked = at_once(unchecked_services(settings.shared)).values()
+    others = slow, renewal, *(f"{error} (gale refuses that unless it is in force already)" for error in unchecked)
+    return replace(settings, warnings=(*settings.warnings, *machine_warnings, *filter(None, others)))
 
 
 def _check_certificates(config: LbConfig) -> str:

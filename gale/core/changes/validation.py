@@ -22,6 +22,7 @@ from gale.core.steps import Steps
 from gale.core.versions import ROUTED_DSR_SINCE
 
 FLOATING_MAX = 64  # The leases of this many addresses fit into one datagram.
+_UDP_CHECKS = "write e.g. { ping = true } or { tcp = 22 }"
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +44,31 @@ def require_known(state: ClusterState, change: Change) -> Steps[None]:
         if reason := state.why_unsupported(addition.since, addition.what):
             raise InvalidKeyError(addition.key, addition.value, reason).inside(f"{name}: ")
         yield
+
+
+def unchecked_services(shared: SharedConfig) -> Steps[dict[str, InvalidKeyError]]:
+    """Return an error for each UDP service that has a listed server for which only other services have a check."""
+    errors: dict[str, InvalidKeyError] = {}
+    shared = _with_stand_ins(shared.written)
+    is_possible = any("tcp" not in service.protocols and not service.check for service in shared.services)
+    for node in shared.listed.values() if is_possible else ():
+        for service, member in shared.members_on(node.name, node.address) if node.member_check else ():
+            if not service.check_of(member, node.member_check):
+                rule = f"it uses only UDP, which has no default check, and {node.name} has none: {_UDP_CHECKS}"
+                errors.setdefault(service.name, InvalidKeyError("check", None, rule).inside(f"{label(service)}: "))
+        yield
+    return errors
+
+
+def require_checks(state: ClusterState, after: SharedConfig) -> Steps[None]:
+    """Raise InvalidKeyError if a change leaves a UDP service without a check.
+
+    Only the proposer applies this rule. Versions before 0.10 lacked it, so their logs and their services stay valid.
+    """
+    if errors := (yield from unchecked_services(after)):
+        known = (yield from unchecked_services(state.shared)) if state.config_in_log else {}
+        if new := errors.keys() - known.keys():
+            raise errors[min(new)]
 
 
 def validate_config(
@@ -139,7 +165,7 @@ def _validate_node(shared: SharedConfig, node: ListedNode) -> int:
     requirements = shared.requirements(node.name, node.address)
     if not requirements.machine and not requirements.checks and any(shared.members_on(node.name, node.address)):
         subject = f"the services of {node.name}" if node.named_only else "its services"
-        rule = f"{subject} use only UDP, which has no default check: write e.g. {{ ping = true }} or {{ tcp = 22 }}"
+        rule = f"{subject} use only UDP, which has no default check: {_UDP_CHECKS}"
         raise InvalidKeyError("check", None, rule)
     return len(requirements.ports)
 

@@ -10,7 +10,7 @@ from gale.contracts import ChangeReview
 from gale.core.admin.admin_commands import WHO_MAX, WHY_MAX
 from gale.core.changes.file_edits import FileVersion
 from gale.core.changes.owners import Preview, effects, owner_of, preview_change, why_change_refused, with_file_defaults
-from gale.core.changes.validation import Reserved, require_known
+from gale.core.changes.validation import Reserved, require_checks, require_known
 from gale.core.config.config_change import Change, Changed
 from gale.core.config.keys import InvalidKeyError
 from gale.core.config.shared_config import SharedConfig
@@ -134,6 +134,7 @@ class Configurator(Feature):
             name = change.takes[0]
             raise InvalidKeyError(name, None, f"belongs to {owner_of(state, name)}, and {reason}")
         preview = yield from preview_change(state, change, self._reserved)
+        yield from require_checks(state, preview.shared)
         enters_log = state.config_in_log or not state.why_unsupported(CONFIGURATION_SINCE)
         if enters_log and state.why_unsupported(parse_version(self._lb.me.version)):
             yield from require_known(state, change)
