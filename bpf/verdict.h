@@ -73,7 +73,8 @@
     /* Lift the ban with `gale-ctl client unban` if it is wrong. */                                                    \
     VERDICT(BANNED, DROP, "the client is banned: gale-ctl client list ADDRESS shows why")                              \
     /* The service has no healthy node, in `l4` none of the client's IP version, or its state is changing at this      \
-     * moment. See [A node gets no traffic](docs/TROUBLESHOOTING.md#a-node-gets-no-traffic). */                        \
+     * moment. After five seconds, new clients also get a reset or "port unreachable". See [A node gets no             \
+     * traffic](docs/TROUBLESHOOTING.md#a-node-gets-no-traffic). */                                                    \
     VERDICT(NO_NODE, DROP, "no node owns the packet's slot")                                                           \
     /* This is normal in a node's first second. Otherwise see [A node has no next                                      \
      * hop](docs/TROUBLESHOOTING.md#a-node-has-no-next-hop). */                                                        \

@@ -1,15 +1,20 @@
 """Tests that gale-lb reports the cause and stays ready when clients get no response from healthy nodes."""
 
 import re
+import socket
+import time
+from collections.abc import Sequence
 from functools import partial
+from itertools import product
 
 import pytest
 
 from gale_lab.cluster import Lab
 from tests.support.commands import filtered
-from tests.support.connections import await_served_by, web_page
+from tests.support.connections import Endpoint, await_served_by, connect, service_endpoint, web_page
 from tests.support.ctl import Ctl
-from tests.support.labs import CLUSTER, SINGLE
+from tests.support.floating import wait_for_holder
+from tests.support.labs import CLUSTER, COLOCATED, SINGLE
 from tests.support.waiting import STARTS_WITHIN_S, until, until_shown
 
 OPTIONS = SINGLE
@@ -63,6 +68,57 @@ def test_unanswered_services_are_reported_with_their_cause(lab: Lab) -> None:
         await_causes(lab)
         lab.stop("node-0")
         await_causes(lab, l4="no_node", l2="no_node", l3="no_node")
+
+
+def is_refused(lab: Lab, client: str, endpoint: Endpoint, kind: int) -> bool:
+    try:
+        with connect(lab, client, endpoint, kind, timeout_s=0.9) as connection:  # This is before a SYN is repeated.
+            connection.send(b"?")
+            connection.recv(1)
+    except (ConnectionRefusedError, TimeoutError) as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
+
+
+def assert_refuses_while_dead(lab: Lab, clients: Sequence[str], endpoints: Sequence[Endpoint]) -> None:
+    """Take all servers out, and expect refusals after a wait, during and after a restart, and until they are back."""
+    ctl = Ctl.of(lab)
+    attempts = list(product(clients, endpoints, (socket.SOCK_STREAM, socket.SOCK_DGRAM)))
+
+    def hanging() -> str | None:
+        return next((str(attempt) for attempt in attempts if not is_refused(lab, *attempt)), None)
+
+    *others, last = sorted(node["id"] for node in ctl.json("node list"))
+    for name in others:
+        ctl("node ban --yes", name)
+    began_s = time.monotonic()
+    ctl("node ban --yes", last)
+    until(lambda: None if is_refused(lab, *attempts[0]) else "a refusal", 15, 0.1)
+    assert time.monotonic() - began_s >= 5
+    until(hanging, 5, 0.1)
+    if not lab.options.floating:
+        lab.stop("lb-0")
+        assert not hanging()
+        lab.start("lb-0")
+        until_shown(partial(web_page, lab, "lb-0", "/metrics"), "gale_ready 1", STARTS_WITHIN_S, 0.2)
+        assert not hanging()
+    ctl("node unban", last)
+    for client, endpoint in product(clients, endpoints):
+        await_served_by(lab, endpoint, last, client=client)
+
+
+@pytest.mark.discards
+def test_a_dead_service_refuses_its_clients_in_every_mode(lab: Lab) -> None:
+    endpoints = [service_endpoint(lab, OPTIONS.service(mode).port) for mode in OPTIONS.modes]
+    assert_refuses_while_dead(lab, ["client"], endpoints)
+
+
+@pytest.mark.discards
+@pytest.mark.lab(COLOCATED)
+def test_a_dead_service_refuses_clients_on_the_load_balancers(lab: Lab) -> None:
+    wait_for_holder(lab)
+    clients = [lab.topology.usual_client.name, *(lb.name for lb in lab.topology.lbs)]
+    assert_refuses_while_dead(lab, clients, [service_endpoint(lab, version=version) for version in (4, 6)])
 
 
 @pytest.mark.discards

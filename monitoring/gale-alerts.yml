@@ -103,7 +103,7 @@ groups:
           runbook: docs/TROUBLESHOOTING.md#a-node-gets-no-traffic
           summary: "The service {{ $labels.service }} has no healthy node"
           description: >-
-            New clients of this service get no answer from at least one load balancer. Run "gale-ctl node list" to see
+            At least one load balancer refuses the new clients of this service. Run "gale-ctl node list" to see
             why each node gets no traffic.
 
       - alert: GaleServiceUnanswered

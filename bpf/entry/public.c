@@ -352,6 +352,8 @@ static __always_inline int run_full_path(struct xdp_md *ctx) {
 
     int action = finish_xdp(ctx, verdict, meta->egress);
 
+    if (verdict == NO_NODE && CALL_ON(refuse_client, ctx, meta))
+        action = XDP_TX;
     if (action < XDP_TX)
         return action;
     if (unlikely(ctx->ingress_ifindex == HAIRPIN->far))

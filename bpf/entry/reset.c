@@ -6,7 +6,7 @@
  *
  * The program runs late among gale's TC filters on the public interface, so forwarded packets never reach it. It runs
  * in TC because TC can send out of every kind of interface, which XDP cannot. The segment has already been counted.
- * The same program sends the SYN/ACKs of cookie_mirror.c.
+ * The same program sends the SYN/ACKs of cookie_mirror.c. The file ends with the refusals that XDP sends.
  */
 
 #ifndef WITH_EXPLAIN
@@ -66,19 +66,7 @@ static __always_inline int turn_into_reset(struct __sk_buff *skb, struct packet_
     for (int half = 0; half < 3; half++)
         macs[half + 3] = macs[half];
     write_mac(macs, to);
-    if (version == 4) {
-        *packet.ip = (struct iphdr){.version = 4, .ihl = 5, .tot_len = bpf_htons(length), .ttl = REPLY_TTL};
-        packet.ip->protocol = IPPROTO_TCP;
-        packet.ip->saddr = meta->destination.words[3];
-        packet.ip->daddr = meta->source.words[3];
-        packet.ip->check = ~csum_fold((__u32)bpf_csum_diff(NULL, 0, (void *)packet.ip, header, 0));
-    } else {
-        *(__be32 *)packet.ip6 = bpf_htonl(0x60000000);
-        packet.ip6->payload_len = bpf_htons(sizeof(*tcp));
-        packet.ip6->hop_limit = REPLY_TTL;
-        *(union address *)&packet.ip6->saddr = meta->destination;
-        *(union address *)&packet.ip6->daddr = meta->source;
-    }
+    write_reflected_ip(packet.ip, meta, sizeof(*tcp), IPPROTO_TCP, version);
     *tcp = (struct tcphdr){.source = tcp->dest, .dest = tcp->source, .seq = tcp->ack_seq, .doff = 5, .rst = 1};
 
     __u32 check_at = ip_offset(meta) + header + TCP_CHECK, sum = bpf_csum_diff(NULL, 0, (void *)tcp, sizeof(*tcp), 0);
@@ -130,5 +118,71 @@ int gale_reset(struct __sk_buff *skb) {
     if (meta.listener == NO_LISTENER ? !is_range_address(&meta.destination) : !CALL_ON(is_orphan, skb, &meta))
         return TC_ACT_UNSPEC;
     return reset_connection(skb, &meta);
+}
+
+/* Turn a datagram into the error about it, which quotes only its headers. Return false if none may be sent. */
+static __always_inline bool turn_into_unreachable(struct xdp_md *ctx, struct packet_meta *meta, const int version) {
+    const __u32 header = ip_header_size(version), added = header + sizeof(struct icmp_header);
+    __u32 quoted = meta->transport_offset + QUOTED_BYTES, size = sizeof(struct icmp_header) + quoted;
+    struct scratch *scratch = this_scratch();
+
+    if (!scratch || quoted > sizeof(struct own_headers) || !rate_allows(&scratch->refusal_rate, bpf_jiffies64()))
+        return false;
+
+    void *copy = &scratch->splice_work.headers;
+
+    CALL_ON(note_client_macs, ctx, meta);
+    if (frame_load(ctx, ip_offset(meta), copy, bounded_size(quoted, sizeof(struct own_headers))) ||
+        bpf_xdp_adjust_tail(ctx, ip_offset(meta) + quoted - bpf_xdp_get_buff_len(ctx)) ||
+        bpf_xdp_adjust_head(ctx, -(int)added))
+        return false;
+
+    void *frame = FRAME(ctx), *ip = frame + ip_offset(meta);
+    __u64 sum = (__u32)bpf_csum_diff(NULL, 0, copy, bounded_size(quoted, sizeof(struct own_headers)), 0);
+
+    if (frame + added + LINK_HEADER_MAX > FRAME_END(ctx) || ip + added > FRAME_END(ctx))
+        return false;
+    move_and_swap_macs(frame, added);
+    write_mac(frame, mac_number(scratch->splice_work.macs + ETH_ALEN));
+    write_reflected_ip(ip, meta, size, version == 4 ? IPPROTO_ICMP : IPPROTO_ICMPV6, version);
+    if (version == 6)
+        sum += address_sum(&meta->source) + address_sum(&meta->destination) + bpf_htons(IPPROTO_ICMPV6 + size);
+    write_icmp_header(ip + header, version == 4 ? 3 : 1, version == 4 ? 3 : 4, 0, sum, sizeof(struct icmp_header));
+    return true;
+}
+
+/*
+ * Replace a packet that counts as NO_NODE by a refusal, and return true if XDP has to send that back. Only new clients
+ * of a service without members get one, and only after five seconds, because retransmissions bridge shorter gaps.
+ */
+long refuse_client(struct call call) {
+    struct xdp_md *ctx = call.ctx;
+    struct packet_meta *meta = call.values;
+    struct splice_work *work = current_work();
+
+    if (!meta || !work || !can_open_flow(meta) || !is_unicast(&meta->source, meta->version))
+        return false;
+
+    const struct listener *listener = listener_at(meta->listener);
+    __u32 since = *GLOBAL_ARRAY(__u32, empty_since, unknown_to_verifier(nat_table(listener, meta->version)));
+    const struct ethhdr *eth = FRAME(ctx);
+    const struct tcphdr *tcp = FRAME(ctx) + segment_offset(meta);
+
+    if (!since || ticks_since(since, bpf_jiffies64()) < TICKS(5) || (void *)(eth + 1) > FRAME_END(ctx) ||
+        eth->h_source[0] & 1)
+        return false;
+#if WITH_FLOATING
+    if (!is_served_here(meta->listener, meta->nat_source)) /* In l2 and l3, a standby gets here too. */
+        return false;
+#endif
+    if (meta->protocol == IPPROTO_UDP)
+        return BY_VERSION(turn_into_unreachable, call);
+    if (listener->mode == L4 && is_own_syn(meta)) /* gale has answered this client's handshake already. */
+        return reply_to_client(ctx, meta, work, SPLICE_FAILED) == SPLICE_FAILED;
+    if ((void *)tcp + QUOTED_BYTES > FRAME_END(ctx))
+        return false;
+    work->dispatcher = meta->listener;
+    work->own = (struct own_segment){.ack = bpf_ntohl(tcp->seq) + 1, .flags = TCP_RST | TCP_ACK};
+    return reply_to_client(ctx, meta, work, NO_NODE) == NO_NODE;
 }
 #endif

@@ -117,21 +117,22 @@ enum verdict proxy_track_reply(struct call call) {
     return PROXY_REPEATED;
 }
 
-/* Write the IP header for a segment of `size` bytes that goes back to the packet's sender. */
-static __always_inline void write_reflected_ip(void *header, const struct packet_meta *meta, __u16 size,
+/* Write the IP header for a reply of `size` bytes that goes back to the packet's sender. */
+static __always_inline void write_reflected_ip(void *header, const struct packet_meta *meta, __u16 size, __u8 protocol,
                                                const int version) {
     struct iphdr *ip = header;
     struct ipv6hdr *ip6 = header;
 
     if (version == 4) {
         *ip = (struct iphdr){.version = 4, .ihl = 5, .tot_len = bpf_htons(sizeof(*ip) + size), .ttl = REPLY_TTL};
-        ip->protocol = IPPROTO_TCP;
+        ip->protocol = protocol;
         ip->saddr = meta->destination.words[3];
         ip->daddr = meta->source.words[3];
         ip->check = ip_header_checksum(ip);
     } else {
         *(__be32 *)ip6 = bpf_htonl(0x60000000);
         ip6->payload_len = bpf_htons(size);
+        ip6->nexthdr = protocol;
         ip6->hop_limit = REPLY_TTL;
         *(union address *)&ip6->saddr = meta->destination;
         *(union address *)&ip6->daddr = meta->source;
@@ -171,7 +172,7 @@ static __always_inline enum verdict reflect_with_header(struct __sk_buff *skb, s
         macs[half] = macs[half + 3];
         macs[half + 3] = own;
     }
-    write_reflected_ip(ip, meta, size, version);
+    write_reflected_ip(ip, meta, size, IPPROTO_TCP, version);
 
     bool has_timestamps = segment->tcp.doff >= 8 && segment->options[0] == TIMESTAMPS;
     __be32 node_timestamp = segment->options[1];

@@ -7,11 +7,13 @@ map `active` then switches the service over to it. In modes l2 and l3, slots tha
 
 import ctypes
 from collections.abc import Container, Iterable, Mapping
+from itertools import compress
 
-from gale.core.forwarding.view import ipv6_table, service_of_table
+from gale.core.forwarding.view import NO_NODE, ipv6_table, service_of_table
 from gale.dataplane.balancing import slot_moves
 from gale.dataplane.balancing.slot_moves import FlaggedSlotTable
 from gale.dataplane.balancing.slot_pages import SlotPages
+from gale.dataplane.encoding.jiffies import age
 from gale.dataplane.encoding.mirrored_array import MirroredArray
 from gale.dataplane.listening.directory import Directory
 from gale.dataplane.settings import IPV6_TABLES, DataplaneSettings
@@ -37,7 +39,9 @@ class SlotTables:
     ) -> None:
         self._pages = SlotPages(maps)
         self._active = active
+        self._globals = maps["globals"]
         self._directory = directory
+        self._empty: dict[int, bool] = {}  # by location, whether no slot has an owner
         self._locations: dict[str, int] = {}  # service -> where its table is, as a value of `active`
         self._rounds: dict[str, bytes] = {}
         self._cleared = set[str]()  # services whose tables are freed as soon as their listeners are gone
@@ -92,11 +96,19 @@ class SlotTables:
         if former_name in self._directory.dsr_services and {former_name, service} <= self.tables.keys():
             self._write(service, self._successor(self.tables[former_name], self.tables[service].owners))
         location = self._locations.get(service, 0)
+        self._empty_since[number] = self._empty_since[IPV6_TABLES + number] = 0
         self._point(number, location)
         self._point(IPV6_TABLES + number, self._locations.get(ipv6_table(service), location))
 
+    @property
+    def _empty_since(self) -> memoryview:
+        """Return the times from which the packet path counts until it refuses clients (bpf/entry/reset.c)."""
+        return self._globals.field("empty_since").cast("I")
+
     def _point(self, index: int, location: int) -> None:
         self._active.write(index, ctypes.c_uint32(location))
+        times = self._empty_since
+        times[index] = (times[index] or jiffies.now() or 1) if self._empty.get(location) else 0
 
     def use_directory(self, directory: Directory) -> None:
         """Follow a directory that has just been written, and free the cleared tables that it no longer leads to."""
@@ -115,8 +127,13 @@ class SlotTables:
     def restart_learning(self) -> None:
         """Restart the learning time of the slots that have moved in these maps, before the maps get their first packet.
 
-        The programs of the previous gale-lb did not know of these moves, so they have pinned no connections.
+        The programs of the previous gale-lb did not know of these moves, so they have pinned no connections. The wait
+        before clients are refused restarts too, unless those programs had begun it.
         """
+        times, now = self._empty_since, jiffies.now()
+        for index in compress(range(len(times)), times):
+            if age(times[index], now) <= age(self._created_at, now):
+                times[index] = now or 1
         for service, table in self.tables.items():
             if table.has_moved:
                 self._write(service, slot_moves.with_learning_restarted(table, self._created_at, jiffies.now()))
@@ -166,6 +183,7 @@ class SlotTables:
         """Replace a service's table. Without `turns`, it keeps its round."""
         turns = self._rounds[service] if turns is None else turns
         location = self._pages.add(table, turns)
+        self._empty[location] = {NO_NODE, slot_moves.MOVED}.issuperset(memoryview(table.owners).cast("H"))
         if (number := self._directory.numbers.get(service_of_table(service))) is not None:
             if service in self._directory.numbers:
                 self._point(number, location)

@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_address
+from itertools import compress
 from pathlib import Path
 from zlib import crc32
 
@@ -119,6 +120,8 @@ class Side:
             if verdict.action in actions:
                 action = Action.REPLY if verdict.name == "to_holder" else verdict.action  # It leaves as it came.
                 self._by_action.setdefault(actions[action], []).append((index, verdict.name))
+                if verdict.name == "no_node" and actions is XDP_ACTIONS:  # The client may be refused.
+                    self._by_action.setdefault(actions[Action.REPLY], []).append((index, verdict.name))
 
     def run(self, frame: bytes) -> Result:
         """Run a frame, and return its verdict and the resulting frame.
@@ -228,6 +231,7 @@ class Harness:
         """Write a world's bans, nodes, slots and floating addresses into the maps."""
         constants = self.program.load_constants
         world.cookie_key = struct.pack("<2Q", constants["SPLICE_KEY_0"], constants["SPLICE_KEY_1"])
+        world.outages_are_long = not world.now_ns
         if world.now_ns:
             self.set_clocks(world.now_ns)
         self.maps.offers.set_options(
@@ -301,6 +305,10 @@ class Harness:
         if kind == "slots":
             owners = world.slots[str(subject)]
             self.maps.slots.assign(str(subject), struct.pack(f"={len(owners)}H", *owners))
+            since = (jiffies.now() - 60 * jiffies.per_second()) % (1 << 32) * world.outages_are_long
+            times = self.program.maps["globals"].field("empty_since").cast("I")
+            for index in compress(range(len(times)), times):
+                times[index] = since
             return
         if kind == "floating":
             self.set_floating(world.floating)

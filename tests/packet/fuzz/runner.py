@@ -125,6 +125,8 @@ class Fuzzer:
         complaint = check(frame, got, Span(stopped_s, stopped_s) if stopped_s else ran)
         if model.world.floating.claimed:
             self.harness.set_floating(model.world.floating)
+        if got[0] == "no_node":  # An explanation builds no refusal.
+            got = got[0], frame
         held_up = ran.ended_s - ran.began_s > CLOCK_S  # A flow may then have expired between the two runs.
         is_predictable = got[0] not in UNEXPLAINED and not held_up
         if not complaint and explained and explained != got and is_predictable and explained[0] not in UNFOLLOWED:

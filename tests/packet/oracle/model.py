@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from tests.packet.oracle import build, neighbours
+from tests.packet.oracle import build, neighbours, refusals
 from tests.packet.oracle.floating import HOLDER_MAC, LeaseState
 from tests.packet.oracle.flows import Flow, Flows, Segment, Span
 from tests.packet.oracle.parse import (
@@ -204,7 +204,7 @@ class Model:
             names = ("stayed", "stayed")
         node = self.world.nodes.get(number)
         if node is None:
-            return "no_node", frame
+            return self._no_node(frame, packet, listener, got)
         begins = packet.flags & (SYN | ACK) == SYN
         if listener.mode == "l2":
             hop = node.hop4 if node.hop4.macs else node.hop6
@@ -294,6 +294,19 @@ class Model:
 
     def _still_exists(self, pinned_to: tuple[int, int]) -> bool:
         return self.world.identity(pinned_to[0]) == pinned_to
+
+    def _no_node(self, frame: bytes, packet: Packet, listener: Listener, got: Result) -> Result:
+        """Return the expected result for a packet without a node. The rate limit may suppress an ICMP error."""
+        address = self.world.floating.of_service(listener.address)
+        is_standby = address and not address.held and not self.world.floating.routed
+        is_dead = self.world.outages_are_long and not any(self.world.owners(listener))
+        is_unicast = not frame[6] & 1 and 0 < packet.source[0] < (224 if packet.version == 4 else 255)
+        if not is_dead or is_standby or not is_unicast or packet.fragment == LATER:
+            return "no_node", frame
+        if packet.protocol == TCP and packet.flags & (SYN | ACK | FIN | RST) == SYN:
+            return "no_node", refusals.reset(packet, b"".join(return_route(frame, packet)))
+        is_answered = packet.protocol == UDP and got[1] != frame
+        return "no_node", refusals.port_unreachable(frame, packet) if is_answered else frame
 
     def _too_big(self, frame: bytes, packet: Packet, mtu: int, got: Result) -> Result | str:
         """Return the expected result for an oversized packet.
@@ -391,7 +404,7 @@ class Model:
         number = self.retries.member((packet.source, packet.source_port, listener))
         node = self.world.nodes.get(number)
         if node is None:
-            return "no_node", frame
+            return self._no_node(frame, packet, listener, got)
         hop, source, destination = self._next_hop(node, self.world.snat_address(listener.address))
         if not destination or not source:
             return "no_address6", frame

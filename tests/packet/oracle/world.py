@@ -116,6 +116,8 @@ class World:
     cookie_key: bytes = bytes(16)
     now_ns: int = 0
     """If this is not 0, the programs' clocks stand still at this time of day, and only events advance them."""
+    outages_are_long: bool = False
+    """If this is true, each slot table without an owner has been so for long enough that its clients are refused."""
     tunnel_sources: Sequence[str] = ()
     """Tunnels to the nodes that accept it come from these prefixes."""
     _last: dict[int, Node] = field(default_factory=dict)
