@@ -1,13 +1,17 @@
 """Test gale on veths that imitate the drivers of real cards. `scripts/kernel-e2e cards` runs the emulated ones."""
 
+import select
 import socket
 import subprocess
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
 import pytest
+from scapy.layers.inet import IP, TCP
+from scapy.layers.l2 import Ether
 
 from gale.core.config.service import Service
 from gale.core.config.shared_config import FloatingAddress
@@ -20,12 +24,15 @@ from gale.dataplane.inspection.lost_frames import LossCounters, load_tracer
 from gale.dataplane.next_hops import egress
 from gale.dataplane.programs.pins import Pins
 from gale.lb.machine import lost_frames
-from gale.linux.netlink import attach, cards
+from gale.linux.bpf.test_run import run_program
+from gale.linux.netlink import attach, cards, dumps
+from gale.linux.netlink.client import NetlinkSocket
 from gale.node.prepare import programs
 from gale.runtime.clock import SystemClock
-from tests.packet.live import DNS, SETTINGS4, WEB, WEB_ON_NODES, exchange, loaded, reachable, started
+from tests.packet.headroom import SOUND, limit_headroom
+from tests.packet.live import DNS, SETTINGS4, WEB, WEB_ON_NODES, exchange, loaded, reachable, started, with_private_card
 from tests.packet.machine import NAMES, SITE, Machine
-from tests.packet.network import PUBLIC, Network, eventually, namespace, one_arm, run
+from tests.packet.network import CLIENT, PUBLIC, Network, eventually, namespace, one_arm, run
 from tests.packet.restarts import assert_new_connections_work, continuous_traffic, restarted, until
 from tests.packet.two_balancers import FLOATING, FOR_EVER_MS, SOURCE
 
@@ -106,7 +113,7 @@ def test_a_card_that_resets_for_each_program_gets_none(net: Network, imitate, re
     assert resets == []
 
 
-@pytest.mark.parametrize(("driver", "mode"), [("igc", "generic"), ("igb", "native")])
+@pytest.mark.parametrize(("driver", "mode"), [("igc", "generic"), ("ixgbevf", "generic"), ("igb", "native")])
 def test_a_node_keeps_its_program_out_of_such_a_driver(net: Network, imitate, driver: str, mode: str) -> None:
     imitate("eth0", driver)
     with namespace(net.node):
@@ -237,6 +244,77 @@ async def test_an_unknown_driver_that_refuses_frames_gets_them_through_tc(net: N
     assert watched.codes == []
 
 
+GROWING = (
+    Service("shop", 443, 81, server_names=("shop.test",)),
+    Service("cookies", 82, 82, syn_cookies="always"),
+    Service("header", 83, 83, proxy_protocol=True),
+)
+
+
+def knock(net: Network, port: int) -> None:
+    """Begin a connection, and give it up at once."""
+    with namespace(net.client), socket.socket() as client:
+        client.setblocking(False)
+        client.connect_ex((PUBLIC, port))
+        select.select([], [client], [], 0.02)
+
+
+async def test_an_unknown_driver_without_headroom_is_left_for_tc(net: Network, machine, imitate, resets) -> None:
+    imitate("public", "new")
+    limit_headroom(net, net.client, "public", 0)
+    machine.file = replace(machine.file, hook="auto")
+    await machine.start(SITE, NAMES, *GROWING)
+    assert machine.plane.inspection.attachments["public"] == "native"
+    watched, assert_alive = Watched(machine), machine.connect(WEB, WEB_ON_NODES)
+    await watched.until(lambda: knock(net, 82) or watched.codes)
+    assert watched.codes == ["headroom"]
+    await watched.until(lambda: machine.plane.inspection.attachments["public"] == "tc" and not watched.codes)
+    assert machine.plane.inspection.hook_reason.startswith("the driver of public leaves XDP too little room")
+    assert machine.plane.inspection.verdicts()["malformed"] == 0
+    machine.connect(443, 81, "shop.test")
+    machine.connect(82, 82)
+    assert machine.plane.verify() == ()
+
+    machine.plane.close()
+    with closing(loaded(net, AUTO)) as restart:
+        restart.prepare_cards()
+        restart.attach()
+        assert restart.attachments["public"] == "tc"
+        assert_alive()
+    assert [change for name, change in resets if name == "public"] == ["first", "removed"]
+
+
+async def test_a_forced_hook_stays_although_the_card_has_no_headroom(net: Network, machine) -> None:
+    limit_headroom(net, net.client, "public", 0)
+    await machine.start(SITE, NAMES, *GROWING)
+    watched = Watched(machine)
+    await watched.until(lambda: knock(net, 82) or watched.codes)
+    machine.plane.check_attachment()
+    assert (watched.codes, machine.plane.settled, watched.path) == (["headroom"], True, REDIRECTED)
+
+
+async def test_a_private_card_without_headroom_moves_only_the_replies(net: Network, machine, imitate) -> None:
+    """Replies need their client's priority tag. Clients also make frames grow on the public card, which is sound."""
+    imitate("public", "new", **CLAIMS_REDIRECTS)
+    imitate("private", "new", program=True, **CLAIMS_REDIRECTS)
+    limit_headroom(net, net.client, "public", SOUND, is_tagged=True)
+    limit_headroom(with_private_card(net), net.node, "private", 0)
+    machine.file = replace(machine.file, hook="auto")
+    await machine.start(SITE, NAMES, *GROWING)
+    dataplane, watched = machine.plane.inspection, Watched(machine)
+    assert dataplane.replies.card == "private"
+    with net.listen(WEB_ON_NODES):
+        await watched.until(lambda: knock(net, WEB) or watched.codes)
+    assert "replies pass through TC: the driver of private leaves XDP too little room" in dataplane.hook_reason
+    refused, end_s = dataplane.verdicts()["no_headroom"], time.monotonic() + 3
+    with net.listen(82), net.listen(83):
+        await watched.until(lambda: [knock(net, port) for port in (WEB, 443, 82, 83)] and time.monotonic() > end_s)
+    assert dataplane.verdicts()["proxy_sent"] > 0
+    assert (dataplane.verdicts()["no_headroom"], watched.codes) == (refused, ["fallback"])
+    assert machine.plane.inspection.attachments["public"] == "native"
+    machine.connect(WEB, WEB_ON_NODES)
+
+
 async def test_a_full_queue_is_reported_and_changes_nothing(net: Network, machine) -> None:
     """A veth takes only a part of a batch if a frame is too long for its other end, just as if its ring were full."""
     net.ip(net.node, "link", "set", "eth0", "mtu", "1280")
@@ -274,6 +352,47 @@ def test_losses_in_another_namespace_are_not_counted(net: Network, stack: ExitSt
     lost = Counter()
     eventually(lambda: lost.update(counters[net.balancer].traced()) or lost == {("private", "refused"): 7})
     assert counters[net.node]._tracer.maps["lost_frames"].items() == []
+
+
+def test_the_qdiscs_of_its_ports_count_for_a_bond(net: Network) -> None:
+    """A bridge stands in for the bond, because not every kernel has those."""
+    net.bridge("bond0", "public", (PUBLIC,))
+    run("tc", "qdisc", "add", "dev", "public", "root", "pfifo", "limit", "0")
+    with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as sender, closing(NetlinkSocket()) as kernel:
+        for _ in range(100):
+            with suppress(OSError):
+                sender.sendto(bytes(60), ("public", 0))
+        link = dumps.interface("bond0", kernel)
+        bridge, bond = (cards.transmit_drops(kernel, {link.index: each}) for each in (link, replace(link, kind="bond")))
+    assert bridge[link.index] < 100 <= bond[link.index]
+
+
+def test_a_frame_from_a_port_of_a_shared_bond_is_left_to_tc_to_count(net: Network) -> None:
+    """A test run arrives on lo, which is as different from the public interface as a bond's port is."""
+    with closing(started(net, replace(SETTINGS4, private_interface="public"))) as dataplane:
+        reply = (
+            Ether(src=net.mac(net.client), dst=net.mac(net.balancer, "public"))
+            / IP(src=CLIENT, dst=PUBLIC)
+            / TCP(dport=20000, flags="A")
+        )
+        run_program(dataplane._program.public_fd, bytes(reply), repeat=1000)
+        assert dataplane.verdicts()["no_service"] < 1000
+
+
+@pytest.mark.parametrize("stripping", ["on", "off"])
+def test_a_card_that_strips_the_tags_of_a_vlan_is_noticed(net: Network, imitate, monkeypatch, stripping: str) -> None:
+    """The public veth stands in for a VLAN on the private card."""
+    imitate("private", "igb")
+    net.offload(net.balancer, "rxvlan", stripping, interface="private")
+    read, below = dumps.interface, socket.if_nametoindex("private")
+    monkeypatch.setattr(
+        dumps,
+        "interface",
+        lambda name, kernel: (
+            replace(read(name, kernel), vlan=7, below=below) if name == "public" else read(name, kernel)
+        ),
+    )
+    assert [cards.outgoing_card(name).hides_vlan for name in ("public", "private")] == [stripping == "on", False]
 
 
 def test_the_speed_of_a_link_is_read(net: Network) -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from gale.contracts import Clock
 from gale.core.conditions import Condition, Severity
-from gale.core.machine.lost_frames import Key, Streak, fallbacks, next_streaks, overloaded
+from gale.core.machine.lost_frames import NO_HEADROOM, REFUSED, Key, Streak, fallbacks, next_streaks, overloaded
 from gale.dataplane.inspection.lost_frames import LossCounters, load_tracer
 from gale.dataplane.manager import DataplaneManager
 from gale.errors import GaleError
@@ -17,6 +17,7 @@ POLL_MS = 1_000
 STATISTICS_MS = 5_000  # The kernel can only list the qdiscs of all interfaces at once.
 FALLBACK = Condition("fallback", severity=Severity.WARNING, event="frames leave through TC")
 OVERLOAD = Condition("overload", severity=Severity.WARNING, event="frames are lost", cleared_event="no frames are lost")
+HEADROOM = Condition("headroom", severity=Severity.WARNING, event="XDP drops frames whose length it has to change")
 UNTRACED = Condition("untraced", severity=Severity.WARNING, event="frames that a driver refuses are not counted")
 
 
@@ -32,6 +33,7 @@ class LostFrames(Feature):
         self._totals = Counter[Key]()
         self._streaks: dict[Key, Streak] = {}
         self._has_tried_tracing = False
+        self._last_refusals = "", 0
         self.add_job(self._read_tracepoints, POLL_MS)
         self.add_job(self._read_statistics, STATISTICS_MS)
 
@@ -43,18 +45,33 @@ class LostFrames(Feature):
                 self._counters.trace(await asyncio.to_thread(load_tracer))
             except (GaleError, OSError) as error:
                 self._conditions.report(UNTRACED.because("the kernel's XDP tracepoints cannot be used", str(error)))
-        self._follow(self._counters.traced())
+        self._follow(self._counters.traced(), *self._refused_lengths())
+
+    def _refused_lengths(self) -> tuple[str, int]:
+        """Return a card and its new NO_HEADROOM verdicts. They name none, so that of the replies is suspected first."""
+        dataplane = self._dataplane.inspection
+        if not dataplane.attachment or dataplane.attachment.public_mode != "native":
+            return "", 0
+        card, total = dataplane.replies.card or dataplane.attachment.public_interface, dataplane.verdicts()[NO_HEADROOM]
+        (last_card, last_total), self._last_refusals = self._last_refusals, (card, total)
+        return card, total - last_total if card == last_card else 0
 
     async def _read_statistics(self) -> None:
         settings = self._dataplane.settings
         others = {settings.private_interface, *self._dataplane.inspection.nodes.node_interfaces}
         self._follow(await asyncio.to_thread(self._counters.dropped, settings.public_interface, others))
 
-    def _follow(self, lost: Counter[Key]) -> None:
+    def _follow(self, lost: Counter[Key], suspect: str = "", refused_lengths: int = 0) -> None:
         self._totals += lost
+        lost += Counter({(suspect, NO_HEADROOM): refused_lengths})
         links = self._counters.links({name for name, _ in (*lost, *self._streaks)})
         self._streaks = next_streaks(self._streaks, lost, links, self._clock.monotonic_ms())
-        refusing = fallbacks(self._streaks)
+        hook = self._dataplane.inspection.hook
+        short = {} if hook.in_tc else fallbacks(self._streaks, NO_HEADROOM)
+        fault = short.pop(self._dataplane.settings.public_interface, "")
+        hook.lacks_headroom |= bool(fault)
+        self._conditions.report(HEADROOM.because(fault, 'gale moves to TC, unless public_interface.hook is "xdp"'))
+        refusing = short | fallbacks(self._streaks, REFUSED)
         self._dataplane.fall_back(refusing)
         retry = "gale tries XDP again when that link is reset, or gale-lb restarts"
         self._conditions.report_all(FALLBACK, (FALLBACK.because(refusing[at], retry, subject=at) for at in refusing))
