@@ -192,8 +192,8 @@ STEPS = {
     ),
     "labs-addresses": _tests(
         _files("e2e", "ecmp floating_neighbours hardening silent_link site source_checks transit"),
-        f"{_FLOATING} {_LAB} gale/dataplane/next_hops/ gale/dataplane/host/ gale/lb/api/access.py",
-        apt="bird2",
+        f"{_FLOATING} {_LAB} docs/BGP.md gale/dataplane/next_hops/ gale/dataplane/host/ gale/lb/api/access.py",
+        apt="bird2 frr",
     ),
     "labs-local": _tests(
         _files("e2e", "address_command foreign_programs local_check"), f"{_FLOATING} {_LAB}", apt="haproxy"
