@@ -30,7 +30,7 @@ class Case(NamedTuple):
 
 
 BOTH = ("node-0", "node-1")
-PROXY, UDP = "proxy_protocol = true", 'protocols = ["udp"]'
+PROXY, UDP = "proxy_protocol = true", 'protocols = ["udp"]\ncheck.tcp = 80'
 CLOSES, GIVE_UP = "closes new connections without sending a byte", "clients give up without an answer"
 CASES = {
     "untrusted": Case(7001, "greet", "listen", fault="close", keys=PROXY, is_new=True, seen=CLOSES),

@@ -305,10 +305,7 @@ class Harness:
         if kind == "slots":
             owners = world.slots[str(subject)]
             self.maps.slots.assign(str(subject), struct.pack(f"={len(owners)}H", *owners))
-            since = (jiffies.now() - 60 * jiffies.per_second()) % (1 << 32) * world.outages_are_long
-            times = self.program.maps["globals"].field("empty_since").cast("I")
-            for index in compress(range(len(times)), times):
-                times[index] = since
+            self._date_outages()
             return
         if kind == "floating":
             self.set_floating(world.floating)
@@ -318,6 +315,7 @@ class Harness:
             return
         if kind == "seconds":
             pass_time(self.maps, self.program.maps["strays"], int(subject))
+            self._date_outages()
             return
         number = int(subject)
         if node := world.nodes.get(number):
@@ -373,6 +371,14 @@ class Harness:
             self.hello_words[:] = memoryview(bytes(8 * len(self.hello_words))).cast("Q")
             self.program.maps["cached_splices"].clear()
         forget_moves(self.maps)
+        self._date_outages()
+
+    def _date_outages(self) -> None:
+        """Let the tables without owners refuse their clients at once, or never if the clocks stand still."""
+        since = 0 if self.now_ns else (jiffies.now() - 60 * jiffies.per_second()) % (1 << 32)
+        times = self.program.maps["globals"].field("empty_since").cast("I")
+        for index in compress(range(len(times)), times):
+            times[index] = since
 
 
 def kernel_hop(hop: Hop) -> kernel.Hop:

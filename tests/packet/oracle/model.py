@@ -304,7 +304,11 @@ class Model:
         if not is_dead or is_standby or not is_unicast or packet.fragment == LATER:
             return "no_node", frame
         if packet.protocol == TCP and packet.flags & (SYN | ACK | FIN | RST) == SYN:
-            return "no_node", refusals.reset(packet, b"".join(return_route(frame, packet)))
+            link = b"".join(return_route(frame, packet))
+            is_local = packet.source in (self.world.source, self.world.source6) or frame[6:12] in self.world.public_macs
+            if is_local and self.world.floating.addresses:  # Its replies are addressed to the hairpin.
+                link = got[1][:6] + frame[:6]
+            return "no_node", refusals.reset(packet, link)
         is_answered = packet.protocol == UDP and got[1] != frame
         return "no_node", refusals.port_unreachable(frame, packet) if is_answered else frame
 
