@@ -251,6 +251,14 @@ static __always_inline int from_client(struct __sk_buff *skb, struct packet_meta
     const struct listener *listener = listener_at(meta->listener);
 
 #if WITH_FLOATING
+    struct ethhdr *eth = FRAME(skb);
+
+    /* A datagram in the ring (nat_open.c) keeps its sender's MAC address, by which the public side recognises it. */
+    if (WITH_ROUTED && entrance == PRIVATE_ENTRANCE && meta->protocol == IPPROTO_UDP && meta->ttl <= RING_START_TTL &&
+        (void *)(eth + 1) <= FRAME_END(skb) && load_balancer_at(mac_number(eth->h_source))) {
+        write_hairpin_mac(eth->h_dest, FOR_PUBLIC_SIDE);
+        return redirect_to_xdp(skb, HAIRPIN->near);
+    }
     if (skb->ifindex == LOOPBACK_IFINDEX && CALL_ON(is_masqueraded_transit, skb, meta))
         entrance = UNLISTED_ENTRANCE;
 #endif

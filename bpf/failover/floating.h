@@ -76,7 +76,7 @@ struct trailer {
     __be16 mark;
 };
 #define TRAILER_MARK bpf_htons(0x6761)
-/* Only packets up to this size get a trailer, so that both together fit on any path to a node. */
+/* Only packets up to this size get a trailer, so that both fit any path. For others, the holder needs its own route. */
 #define TRAILER_PACKET_MAX (1280 - sizeof(struct trailer))
 
 /* Store a MAC address that is given as a number (mac_number() in packet.h). */

@@ -428,7 +428,8 @@ static __always_inline enum step examine_flow(struct xdp_md *ctx, struct packet 
 
         index = CALL(search_other_ways, &search);
         if (index == NO_INDEX)
-            return opens_flow(packet) ? open_or_track(packet, listener, first, false) : GO_ON;
+            return opens_flow(packet) && !has_ring_note(&packet->meta) ? open_or_track(packet, listener, first, false)
+                                                                       : GO_ON;
         if (!read_flow(index, client, packet->source_port, packet->listener, &match))
             return GO_ON;
     }

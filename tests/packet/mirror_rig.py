@@ -69,7 +69,7 @@ def connected(holder: SyncingBalancer, standby: SyncingBalancer) -> Iterator[tup
             wire = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.htons(3))
             wire.bind(("out", 0))
             mirrors = [
-                KernelMirror(balancer.table("mirror"), Resolver(), Guests(balancer.program.maps, FLOATING))
+                KernelMirror(balancer.program.maps, Resolver(), Guests(balancer.program.maps, FLOATING))
                 for balancer in (holder, standby)
             ]
         with wire:

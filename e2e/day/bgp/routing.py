@@ -14,6 +14,8 @@ DAEMONS = ("bird", "frr")
 FRR = "/usr/lib/frr"
 TIMERS = "error wait time 1, 5; connect delay time 1; connect retry time 2;"
 """The router opens sessions sooner than the manual's does, which only shortens the wait after an event."""
+OFFERED = {4: "192.0.2.0/24", 6: "2001:db8:2::/48"}
+"""Unlike the manual's router, this one offers networks of its own, which no load balancer may take."""
 ROUTER = """
 log "/var/log/routes.log" all;
 timeformat log "%s.%3f";
@@ -21,6 +23,8 @@ debug protocols {{ routes, states }};
 router id {router};
 protocol device {{ debug off; }}
 protocol bfd {{ }}
+protocol static {{ debug off; ipv4; route {offered[4]} unreachable; }}
+protocol static {{ debug off; ipv6; route {offered[6]} unreachable; }}
 protocol kernel {{ debug off; merge paths on; ipv4 {{ export all; }}; }}
 protocol kernel {{ debug off; merge paths on; ipv6 {{ export all; }}; }}
 """
@@ -43,12 +47,12 @@ class Routing:
         router = site.hosts["router"]
         self._log = router.root / "var/log/routes.log"
         self._log.touch()
-        config = ROUTER.format(router=self._address("router", 4))
+        config = ROUTER.format(router=self._address("router", 4), offered=OFFERED)
         for name in BALANCERS:
             for version in ADDRESSES:
                 config += f"""protocol bgp {name.replace("-", "_")}_v{version} {{
                     local {self._address("router", version)} as 65000; neighbor {self._address(name, version)} as 65001;
-                    bfd on; {TIMERS} ipv{version} {{ import all; export none; }};
+                    bfd on; {TIMERS} ipv{version} {{ import all; export where source = RTS_STATIC; }};
                 }}\n"""
         self._start_bird("router", config)
 

@@ -9,6 +9,7 @@ them.
 import ctypes
 import secrets
 import socket
+import struct
 import sys
 from collections.abc import Container, Mapping
 from functools import lru_cache
@@ -28,9 +29,10 @@ _SAMPLED = 8
 class KernelMirror:
     """KernelMirror implements gale.contracts.FlowMirror. Peers are given by their Raft address, "IP:PORT"."""
 
-    def __init__(self, table: BpfMap, resolver: Resolver, guests: Guests) -> None:
+    def __init__(self, maps: Mapping[str, BpfMap], resolver: Resolver, guests: Guests) -> None:
         self._guests = guests
-        self._state = table.Leaf.from_buffer(table.mmap())
+        self._globals = maps["globals"]
+        self._state = maps["mirror"].Leaf.from_buffer(maps["mirror"].mmap())
         self._resolver = resolver
         self._freshness = Freshness()
         self._next_hops: dict[str, NextHop] = {}
@@ -44,7 +46,9 @@ class KernelMirror:
         entry = self._entry(peer)
         return MirrorToken(entry.own_token, max(_seen(entry)), self._guests.own_addresses) if entry else MirrorToken()
 
-    def update(self, me: str, tokens: Mapping[str, MirrorToken], members: Container[str]) -> None:
+    def update(
+        self, me: str, tokens: Mapping[str, MirrorToken], members: Container[str], next_in_ring: str = ""
+    ) -> None:
         """Send to the peers in `tokens`, forget those that are no longer members, and follow their next hops.
 
         A member without a token keeps the one that it gave to the previous start. Raises DataplaneError.
@@ -70,6 +74,9 @@ class KernelMirror:
         for address, entry in receivers.items():
             _set_next_hop(entry, self._next_hops[address])
         self._state.active = bool(receivers)
+        hop = self._next_hops.get(next_in_ring and host_of(next_in_ring), NextHop())  # See bpf/nat/nat_open.c.
+        handover = (hop.mac + hop.interface_mac, hop.neighbour[0]) if hop.mac and hop.on_link else (b"", 0)
+        self._globals.field("next_in_ring")[:] = struct.pack("=12sI", *handover)
 
     def sent_to(self, peer: str) -> int | None:
         entry = self._find(peer)

@@ -220,7 +220,8 @@ class TcFilters:
         """Return the filters that are needed now. `exclusive` selects the kinds that replace previous filters."""
         node_interfaces = sorted(self._node_interfaces)
         wanted = [(PRIVATE_PROGRAM, self._private)]
-        if self._needs_handover or self._hook.in_tc:  # The hook's own filter relies on this one's qdisc.
+        # The hook's own filter relies on this one's qdisc. With routes, it also sends fragments to the ring.
+        if self._needs_handover or self._hook.in_tc or "sources" in self._program.maps:
             wanted.append((HANDOVER_PROGRAM, self._public))
         wanted.append((RESET_PROGRAM, self._public))
         wanted += [(_REPLIES, interface) for interface in node_interfaces]
