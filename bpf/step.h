@@ -18,7 +18,7 @@ enum step {
     EXAMINE_FLOW, /* The flow is missing from its first entry or does not exist, or it needs more than a translation. */
     TRACK_FLOW,
     CHECK_LIMITS,     /* The packet begins a connection of a service with limits. */
-    FORWARD_ADMITTED, /* It has passed them, in l2 or l3. */
+    FORWARD_ADMITTED, /* In l2 or l3, it has passed them, or its node IS_UNREPORTED. */
     OPEN_FLOW,
     OPEN_UNLESS_HOST_REPLY, /* First check that the datagram is not a reply to this machine. */
     OPEN_AFTER_COLLISION,   /* The new flow cannot simply take its first choices in the tables. */

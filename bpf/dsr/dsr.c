@@ -4,8 +4,8 @@
  * address as its destination, and the node replies to the client directly.
  *
  * These modes are stateless. Every packet's hash selects a slot, and the slot selects a node. The result is the same on
- * every load balancer, so any of them can handle any packet of a flow. The exception is a slot that has moved recently,
- * whose open connections stay pinned to their node (pinned_connections.h).
+ * every load balancer, so any of them can handle any packet of a flow. The exceptions are nodes without an agent and
+ * slots that have moved, whose open connections stay pinned to their node (pinned_connections.h).
  *
  * Mode l2 changes only the MAC addresses, like a bridge, so the node must be on the same link. Mode l3 encapsulates the
  * packet (encap.h), so the node can be anywhere, and the load balancer counts as one hop.
@@ -127,32 +127,39 @@ static __always_inline enum verdict dsr_forward(struct xdp_md *ctx, struct packe
 }
 
 /*
- * Forward a plain packet whose slot has moved, unless it is a SYN, FIN or RST. This runs in a global function. Inlined
- * into the fast path, it would take registers from all packets, and cost them a tenth of their time.
+ * Forward a plain packet whose node IS_UNREPORTED or whose slot has moved, except a SYN, and a FIN or RST in such a
+ * slot. Inlined into the fast path, this would take registers from all packets, and cost them a tenth of their time.
  */
 static __always_inline enum verdict dsr_moved(struct xdp_md *ctx, struct plain_args *args, const int version) {
     struct packet packet;
     struct slot slot;
-    __u32 number;
 
-    if (!load_plain_packet(&packet, ctx, args, version) || packet.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST))
+    if (!load_plain_packet(&packet, ctx, args, version) || packet.tcp_flags & TCP_SYN)
         return UNDECIDED;
-    packet.tcp_flags &= TCP_ACK; /* This lets the compiler leave out the code for the other flags. */
+    packet.tcp_flags &= TCP_ACK | TCP_FIN | TCP_RST; /* This lets the compiler leave out the code for SYNs. */
 
     const struct listener *listener = listener_at(packet.listener);
 
-    if (!find_slot(listener, &packet.source, packet.source_port, version, &slot, false) || !(slot.owner & MOVED))
+    if (!find_slot(listener, &packet.source, packet.source_port, version, &slot, false))
         return UNDECIDED;
 
-    if (!node_in_moved_slot(&packet, &packet.source, packet.source_port, listener, &slot, &number, false))
+    __u32 number = slot.owner;
+
+    if (number & MOVED &&
+        (packet.tcp_flags & (TCP_FIN | TCP_RST) ||
+         !node_in_moved_slot(&packet, &packet.source, packet.source_port, listener, &slot, &number, false)))
         return UNDECIDED;
     number = unknown_to_verifier(number); /* It would check the rest once for each source of this number. */
-    packet.node = number & ~MOVED;
+    packet.node = number;
+    packet.hash = slot.hash;
 
-    const struct node *node = node_at(packet.node);
+    const struct node *node = node_at(number & ~MOVED);
 
     if (!node)
         return UNDECIDED;
+    if (IS_UNREPORTED(node) && packet.protocol == IPPROTO_TCP)
+        remember(&packet.meta, listener, node);
+    packet.node &= ~MOVED;
 
     enum verdict verdict = dsr_forward(ctx, &packet, listener, node, slot.hash, version);
     bool stayed = number & MOVED && (verdict == BRIDGED || verdict == TUNNELLED);
@@ -183,32 +190,41 @@ static __always_inline enum step dsr_fast(struct xdp_md *ctx, struct packet *pac
 
     const struct node *node = node_at(packet->node);
 
-    return likely(node) ? decided(dsr_forward(ctx, packet, listener, node, slot.hash, version)) : GO_ON;
+    if (unlikely(!node))
+        return GO_ON;
+    if (unlikely(IS_UNREPORTED(node)) && packet->protocol == IPPROTO_TCP) {
+        if (!packet->opens)
+            return packet->tcp_flags & TCP_SYN ? FORWARD_ADMITTED : FORWARD_IN_MOVED_SLOT;
+        *LAST_SENDER(slot.hash) = sender_mark(&packet->source, slot.hash);
+    }
+    return decided(dsr_forward(ctx, packet, listener, node, slot.hash, version));
 }
 
-/* Call dsr_fast() for a SYN that is within its client's rate. It is charged here, unless the full path gets it. */
+/* Call dsr_fast() for a SYN that must be remembered, or charged to its client unless the full path gets it. */
 static __always_inline enum verdict dsr_admitted(struct xdp_md *ctx, struct plain_args *args, const int version) {
     struct packet packet;
 
     if (!load_plain_packet(&packet, ctx, args, version))
         return UNDECIDED;
+    packet.opens = true; /* So only this copy of dsr_fast() leaves a fingerprint, which needs registers. */
 
     enum step step = dsr_fast(ctx, &packet, listener_at(packet.listener), version);
 
     if (step != decided(BRIDGED) && step != decided(TUNNELLED))
         return UNDECIDED;
-    CALL(charge_client, (&(struct applicant){client_key(&packet.source, version), packet.listener}));
+    if (is_limited_syn(&packet.meta))
+        CALL(charge_client, (&(struct applicant){client_key(&packet.source, version), packet.listener}));
     return finish_plain_send(verdict_of(step), &packet, args);
 }
 
 /* This is dsr_admitted() as a global function for IPv4. */
 enum verdict dsr_admitted4(struct call call) {
-    return LIMITING ? dsr_admitted(call.ctx, call.values, 4) : UNDECIDED;
+    return dsr_admitted(call.ctx, call.values, 4);
 }
 
 /* This is dsr_admitted() as a global function for IPv6. */
 enum verdict dsr_admitted6(struct call call) {
-    return LIMITING && SERVES_IPV6 ? dsr_admitted(call.ctx, call.values, 6) : UNDECIDED;
+    return SERVES_IPV6 ? dsr_admitted(call.ctx, call.values, 6) : UNDECIDED;
 }
 
 /*
@@ -268,5 +284,6 @@ static __always_inline enum verdict dsr_full(struct xdp_md *ctx, struct packet_m
         verdict = CALL_ON(dsr_send, ctx, meta);
     if (verdict != BRIDGED && verdict != TUNNELLED)
         return verdict;
+    CALL(remember_connection, meta);
     return is_error_packet(meta) ? ERROR_FORWARDED : meta->node & MOVED ? STAYED : verdict;
 }

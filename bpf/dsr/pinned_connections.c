@@ -144,11 +144,62 @@ static __always_inline struct node *node_in_moved_slot(const struct packet *pack
             pinned_to = move->earlier;
             node = node_at(pinned_to);
         }
-        if (node && learning && is_segment && !dry_run)
+        /* The other load balancers learn of a remembered connection only from its pin. */
+        if (node && (learning || (IS_UNREPORTED(node) && pinned_to != owner_number)) && is_segment && !dry_run)
             pin_connection(&key, pinned, slot, pinned_to, node, packet, now);
     }
     if (!node || pinned_to == owner_number)
         return owner;
     *number = pinned_to | MOVED;
     return node;
+}
+
+#define LAST_SENDER(hash) GLOBAL_ARRAY(__u32, last_senders, (hash) >> 16)
+
+/* Return the fingerprint that a connection with this hash leaves in its LAST_SENDER. */
+static __always_inline __u32 sender_mark(const union address *client, __u32 hash) {
+    return (hash + (client->words[0] ^ client->words[1] ^ client->words[2] ^ client->words[3])) | 1;
+}
+
+/*
+ * Add, refresh or end the entry in `reported` for a segment that goes to this node. meta->node has the flag MOVED if
+ * that is not the slot's owner. Until a connection has an entry, it has only its fingerprint. A FIN or RST
+ * clears the lowest bit of that, so that the last ACKs do not bring the entry back.
+ */
+static __always_inline void remember(const struct packet_meta *meta, const struct listener *listener,
+                                     const struct node *node) {
+    struct stray_key key = {meta->source, listener->address, meta->source_port, listener->port};
+    struct reported_socket *known = meta->tcp_flags & TCP_SYN ? NULL : reported.lookup(&key);
+    struct reported_socket entry = {bpf_jiffies64(), .node = meta->node & ~MOVED, .birth = node->birth};
+    bool ends = meta->tcp_flags & (TCP_FIN | TCP_RST), has_stayed = meta->node & MOVED;
+    bool is_same = known && known->node == entry.node && known->birth == entry.birth;
+    bool is_current = is_same && !known->ended && raw_age(known->seen, entry.seen) < PINNED_REFRESH_INTERVAL;
+
+    if (known && (known->session || (ends ? !is_same : is_current)))
+        return;
+
+    __u32 *last = LAST_SENDER(meta->hash), open = sender_mark(&key.client, meta->hash);
+
+    entry.slot = (listener->affinity ? hash_client(&key.client) : meta->hash) & SLOT_MASK;
+    if (known && (has_stayed || !ends)) { /* The last ACKs need the entry to find their node, so gale-lb deletes it. */
+        entry.ended = ends || (has_stayed && is_same && known->ended);
+        *known = entry;
+    } else if (ends) {
+        *last = open - 1;
+        if (known && !reported.delete(&key))
+            __sync_fetch_and_add(&GLOBALS->remembered, -1);
+    } else if (meta->tcp_flags & TCP_SYN || (*last | 1) != open) {
+        *last = open;
+    } else if (*last == open && GLOBALS->remembered < REPORTED_SOCKETS / 2 && !reported.insert(&key, &entry)) {
+        __sync_fetch_and_add(&GLOBALS->remembered, 1);
+    }
+}
+
+/* This is remember() as a global function, for any packet. */
+long remember_connection(struct packet_meta *meta) {
+    const struct node *node = meta && !DRY_RUN ? node_at(meta->node & ~MOVED) : NULL;
+
+    if (node && IS_UNREPORTED(node) && meta->protocol == IPPROTO_TCP && meta->fragment != NON_FIRST_FRAGMENT)
+        remember(meta, listener_at(meta->listener), node);
+    return 0;
 }

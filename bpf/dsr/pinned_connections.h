@@ -28,6 +28,10 @@
  * gale-lb clears the flag when no connection needs it any more (gale/dataplane/flows/pinned_connections.py). Entries
  * that are older than the flag are ignored.
  *
+ * For a node that IS_UNREPORTED, the packet path writes `reported` itself, in all slots. It remembers a connection from
+ * its second segment to its FIN or RST, so a flood from random sources adds nothing, and SYNs never do. That map evicts
+ * nothing. While the packet path's half of it is full, further connections have only rule 2.
+ *
  * UDP has no connections, so datagrams go to the new owner at once. ICMP errors follow their connection, and never
  * change an entry.
  *
@@ -78,7 +82,7 @@ struct stray {
 /* This is a connection that a node's agent has reported. The fields mean the same as in `struct stray`. */
 struct reported_socket {
     __u32 seen, slot;
-    __u32 session; /* This identifies the agent's stream of reports, so that gale-lb can find outdated entries. */
+    __u32 session; /* This identifies the agent's stream of reports, or is 0 if the packet path made the entry. */
     __u16 node;
     __u8 birth, ended;
 };

@@ -381,6 +381,10 @@ static __always_inline enum verdict dsr_skb(struct __sk_buff *skb, struct packet
     if (counts)
         counts->begun++;
     count_traffic(listener->service, slot.owner, IN, meta->length, counts);
+    meta->node = slot.owner;
+    meta->hash = slot.hash;
+    if (unlikely(IS_UNREPORTED(node)))
+        CALL(remember_connection, meta);
     return bridged ? BRIDGED : TUNNELLED;
 }
 

@@ -219,13 +219,11 @@ class Forwarding(ServiceKeys, frozen=True):
     """
     learning_time: Duration = Duration(60_000)
     """For this long, from `"0s"` to `"10m"`, `l2` and `l3` services look for open connections in slots that have moved.
-    On servers without the agent, a longer time helps idle connections, and a shorter one puts fewer new ones at risk in
-    a failover. With `"0s"`, every move resets the open connections in its slots, even with the agent.
+    A longer time helps idle connections that gale does not know, and a shorter one puts fewer new ones at risk in a
+    failover. With `"0s"`, every move resets the open connections in its slots, even with the agent.
 
-    Without the agent, a connection stays pinned while its node is healthy or draining, and its client sends something
-    every 15 minutes. A load balancer that has not seen the SYN cannot tell whether it came before or after the move.
-    With floating addresses, gale replicates the pins, which takes five seconds for 100,000 of them. Otherwise they are
-    lost with their load balancer.
+    With floating addresses, gale replicates the pins of active connections, which takes five seconds for 100,000 of
+    them. Otherwise they are lost with their load balancer.
     """
     tunnel_source: str | tuple[str, ...] | None = None
     """Each `l3` flow takes its tunnel's source from this prefix of 4 to 256 addresses, such as `"10.9.1.0/24"`. Write a

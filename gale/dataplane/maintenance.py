@@ -85,6 +85,7 @@ class Maintenance:
         self._access_job = Job(maps.access.clean_up)
         # The two sweeps are in no hurry, so they take a single step in each turn of the loop.
         self._pinned_job = Job(self._sweeper.sweep, slice_s=0)
+        pinned.request_sweep = self._pinned_job.request
         self._retired_job = Job(self._sweep_retired, slice_s=0)
         self._jobs = (self._next_hops_job, self._pinned_job, self._access_job, self._retired_job)
 

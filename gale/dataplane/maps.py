@@ -9,7 +9,7 @@ import socket
 import struct
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Any
 
@@ -37,6 +37,7 @@ from gale.linux.netlink.interfaces import interface_index
 
 _GENERATIONS = 256
 _NO_ADDRESS = bytes(16)
+_UNREPORTED = 2  # This is IS_UNREPORTED() in bpf/abi.h.
 _ARRAYS = ("directory", "nodes", "active", "handovers")
 """These maps are mirrored entry by entry. Slot tables and `links` are compared in their own ways."""
 
@@ -55,6 +56,7 @@ class NodeIncarnation:
     """This is the node's `node_key`. If it is all zeroes, it is unknown which node had the number."""
     address6: bytes = _NO_ADDRESS
     port: int = 0
+    was_unreported: bool = field(default=False, compare=False)  # This is set only for nodes of the previous programs.
 
     def followed_by(self, address: bytes, address6: bytes, port: int = 0) -> "NodeIncarnation":
         """Return the incarnation after the number was written with these addresses.
@@ -97,6 +99,7 @@ class Maps:
         self._maps = program.maps
         self._mark = struct.pack("=Q", program.load_constants["HANDOVER_MARK"])
         self._nodes = dict(previous_nodes)
+        self.unreported = frozenset(number for number, node in previous_nodes.items() if node.was_unreported)
         self._arrays = {name: MirroredArray(self._maps[name]) for name in _ARRAYS if name in self._maps}
         self._links: dict[int, bytes] = {}
         self.offers = Offers(self._maps["splice_control"])
@@ -226,7 +229,7 @@ class Maps:
         _fill(entry, "address6", ipv6)
         entry.birth = node.generation
         entry.port = socket.htons(port)
-        entry.zero = accepts_prefix  # This is ACCEPTS_PREFIX() in bpf/abi.h.
+        entry.zero = accepts_prefix | _UNREPORTED * (number in self.unreported)  # ACCEPTS_PREFIX() is the lowest bit.
         hops = {2 * number: hop4, 2 * number + 1: hop6}
         for stored, (index, hop) in zip((entry.hop4, entry.hop6), hops.items(), strict=True):
             stored.macs[:] = self._hand_over(index, hop) if hop.link == VIA_TC else hop.macs
@@ -243,6 +246,14 @@ class Maps:
         for index, hop in hops.items():
             if hop.link != VIA_TC:
                 self._hand_over(index, hop)
+
+    def set_unreported(self, numbers: frozenset[int]) -> None:
+        """Let the packet path remember the l2 and l3 connections of exactly these nodes, now and when they return."""
+        for number in filter(self.node, numbers ^ self.unreported):
+            entry = self._arrays["nodes"].expected.entry(number)
+            entry.zero = entry.zero & ~_UNREPORTED | _UNREPORTED * (number in numbers)
+            self._arrays["nodes"].write(number, entry)
+        self.unreported = numbers
 
     def _hand_over(self, index: int, hop: Hop) -> bytes:
         """Write the entry by which handover.c sends a frame, and return the mark that refers to it from the frame.
@@ -323,7 +334,8 @@ def read_nodes(nodes: BpfMap) -> dict[int, NodeIncarnation]:
             node = entries.entry(number)
             address, address6 = _field(node, "address"), _field(node, "address6")
             ipv4 = packed(socket.inet_ntoa(address)) if any(address) else _NO_ADDRESS
-            previous_nodes[number] = NodeIncarnation(node.birth, ipv4, address6, socket.ntohs(getattr(node, "port", 0)))
+            port, flags = socket.ntohs(getattr(node, "port", 0)), _field(node, "zero")[0]
+            previous_nodes[number] = NodeIncarnation(node.birth, ipv4, address6, port, bool(flags & _UNREPORTED))
     return previous_nodes
 
 

@@ -9,22 +9,41 @@ from dataclasses import dataclass, replace
 
 from scapy.packet import Packet
 
+from gale.core.flows.sockets import records_outside
 from gale.core.steps import at_once
 from gale.dataplane.balancing.slot_moves import FlaggedSlotTable, without_flags
 from gale.dataplane.balancing.slot_tables import read_slot_tables
+from gale.dataplane.encoding.address import packed
 from gale.dataplane.flows.cleanup import PinnedConnectionSweeper
 from gale.dataplane.flows.pinned_connections import PinnedConnections
 from gale.dataplane.listening import listeners
 from gale.dataplane.maps import Maps, read_nodes
 from gale.linux.bpf import jiffies
 from gale.linux.bpf.bpf_map import BpfMap
-from tests.packet.dsr import NODE, OTHER, PRIVATE_LINK, SLOTS, DsrBalancer, Method, Node, a_node, from_client, ip, tcp
+from tests.packet.balancer import clear_globals
+from tests.packet.dsr import (
+    CLIENT6,
+    NODE,
+    OTHER,
+    PRIVATE_LINK,
+    SLOTS,
+    VIP6,
+    DsrBalancer,
+    Method,
+    Node,
+    a_node,
+    from_client,
+    ip,
+    tcp,
+)
+from tests.packet.packets import CLIENT, VIP
 
 THIRD = a_node(21)
 NODES = (NODE, OTHER, THIRD)
 BY_MAC = {bytes.fromhex(node.mac.replace(":", "")): node for node in NODES}
 SENT = {"bridged", "tunnelled", "stayed"}
 LO = 1
+SESSION = 7
 STAMP = 0xFFFFFFFF
 MOVE = struct.Struct("=IIHxx")
 """This is `struct move` from bpf/abi.h."""
@@ -62,6 +81,7 @@ class MovingSlots:
     def reset(self) -> None:
         for name in ("strays", "reported", "slot_moves", "active", "nodes"):
             self.program.maps[name].clear()
+        clear_globals(self.program.maps, "remembered", "last_senders")
         indexes = self.settings.floating_numbers
         self.directory = listeners.assign_numbers(self.settings.listeners, self.settings.services, floating=indexes)
         self.begin({})
@@ -125,6 +145,24 @@ class MovingSlots:
     def moved(self) -> int:
         """Return how many slots are flagged as moved."""
         return sum(len(table.moved) for table in self.maps.slots.tables.values())
+
+
+def key_of(client: Client) -> bytes:
+    source, address = (CLIENT, VIP) if client.version == 4 else (CLIENT6, VIP6)
+    return packed(source) + packed(address) + struct.pack("!HH", client.port, client.method.dport)
+
+
+def report(moving: MovingSlots, node: Node, *clients: Client, session: int = SESSION) -> bytes:
+    """Report these connections as the node's agent would, and return the records that it has sent."""
+    table = moving.pinned.reported
+    services = [replace(service, own=runs.get(node.number, ())) for service, runs in table.services()]
+    records = b"".join(set().union(*records_outside(services, map(key_of, clients))))
+    table.add(node.number, session, records)
+    at_once(table.flag())
+    table.sessions[node.number] = session
+    for service in services:
+        moving.maps.slots.end_learning(service.name, {node.number})
+    return records
 
 
 def pass_time(maps: Maps, pinned: BpfMap, seconds: float) -> None:

@@ -1,4 +1,7 @@
-"""Test random histories of slots and nodes: a connection that sends a packet once a minute keeps its node."""
+"""Test random histories of slots and nodes: a connection that sends a packet once a minute keeps its node.
+
+If the packet path remembers its node's connections, it may be idle for an hour.
+"""
 
 import random
 from collections.abc import Callable
@@ -15,7 +18,6 @@ pytestmark = pytest.mark.release("it sends long random sequences")
 
 
 STEPS = 250
-QUIET_AT_MOST_S = 45
 PORTS = range(40000, 40040)
 
 
@@ -32,8 +34,9 @@ class Flow:
 class RandomHistory:
     """A RandomHistory performs random events, and checks where packets go. `flows` is keyed by the client's port."""
 
-    def __init__(self, moving: MovingSlots, method: Method, version: int) -> None:
+    def __init__(self, moving: MovingSlots, method: Method, version: int, quiet_at_most_s: int) -> None:
         self.moving, self.method, self.version = moving, method, version
+        self.quiet_at_most_s = quiet_at_most_s
         self.now_s = 0.0
         self.flows: dict[int, Flow] = {}
         self.alive = list(NODES)
@@ -101,9 +104,9 @@ class RandomHistory:
             assert self.moving.node_for(flow.client.packet(flags)) in allowed
 
     def wait(self) -> None:
-        seconds = random.choice((1, 20, QUIET_AT_MOST_S))
+        seconds = random.choice((1, 20, 45, self.quiet_at_most_s // 3))
         for flow in list(self.flows.values()):
-            if self.now_s + seconds - flow.last_packet_s > QUIET_AT_MOST_S:
+            if self.now_s + seconds - flow.last_packet_s > self.quiet_at_most_s:
                 self.must_stay(flow)
         self.moving.advance_time(seconds)
         self.now_s += seconds
@@ -139,9 +142,13 @@ class RandomHistory:
 
 
 @pytest.mark.parametrize(("method", "version"), [(L2, 4), (L3_6, 6)])
-def test_connections_stay_and_new_ones_go_to_the_owner(dsr: DsrBalancer, method: Method, version: int) -> None:
-    scenario = RandomHistory(MovingSlots(dsr), method, version)
+@pytest.mark.parametrize("remembers", [False, True])
+def test_connections_stay_and_new_ones_go_to_the_owner(
+    dsr: DsrBalancer, method: Method, version: int, remembers: bool
+) -> None:
+    scenario = RandomHistory(MovingSlots(dsr), method, version, 3_600 if remembers else 45)
     for _ in range(STEPS):
+        scenario.moving.maps.set_unreported(frozenset(node.number for node in NODES if remembers))
         scenario.step()
         assert scenario.moving.maps.verify() == ()
     assert scenario.stayed > STEPS / 20, "nothing would have moved"

@@ -7,41 +7,21 @@ from dataclasses import replace
 
 import pytest
 
-from gale.core.flows.sockets import RECORD, records_outside, slot_hash
-from gale.core.steps import at_once
+from gale.core.flows.sockets import RECORD, slot_hash
 from gale.dataplane.encoding.address import packed
 from gale.dataplane.flows.pinned_connections import FORGOTTEN_S
 from gale.linux.bpf import jiffies
 from gale.linux.netlink.connections import accepted_connections
 from gale.types import FlowChoice
-from tests.packet.dsr import CLIENT6, NODE, OTHER, VIP6, Node
-from tests.packet.moving_slots import THIRD, Client, MovingSlots
+from tests.packet.dsr import NODE, OTHER, VIP6, Node
+from tests.packet.moving_slots import SESSION, THIRD, Client, MovingSlots, key_of, report
 from tests.packet.network import namespace, namespaces, run, wait_until_usable
 from tests.packet.oracle.slots import client_hash
-from tests.packet.packets import CLIENT, VIP
+from tests.packet.packets import VIP
 
 pytestmark = pytest.mark.thorough("it loads programs of its own")
 
-SESSION = 7
 A_WEEK_S = 7 * 24 * 3600
-
-
-def key_of(client: Client) -> bytes:
-    source, address = (CLIENT, VIP) if client.version == 4 else (CLIENT6, VIP6)
-    return packed(source) + packed(address) + struct.pack("!HH", client.port, client.method.dport)
-
-
-def report(moving: MovingSlots, node: Node, *clients: Client, session: int = SESSION) -> bytes:
-    """Report these connections as the node's agent would, and return the records that it has sent."""
-    table = moving.pinned.reported
-    services = [replace(service, own=runs.get(node.number, ())) for service, runs in table.services()]
-    records = b"".join(set().union(*records_outside(services, map(key_of, clients))))
-    table.add(node.number, session, records)
-    at_once(table.flag())
-    table.sessions[node.number] = session
-    for service in services:
-        moving.maps.slots.end_learning(service.name, {node.number})
-    return records
 
 
 def test_an_agent_reports_exactly_the_connections_that_would_go_to_another_node(moving: MovingSlots, client: Client):

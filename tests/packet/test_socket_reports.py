@@ -103,6 +103,24 @@ def test_an_agent_that_cannot_see_the_connections_counts_as_none(dsr: DsrBalance
     assert (drain.is_learning, drain.count) == (True, "not reported")
 
 
+def test_connections_are_remembered_only_for_nodes_that_do_not_report_them(dsr: DsrBalancer) -> None:
+    state = cluster()
+    drain = Drain(dsr, replace(state, tables={L2.name: SlotTable(array("H", [NODE.number]).tobytes(), bytes(2))}))
+
+    def unreported() -> frozenset[int]:
+        drain.reports.step(state)
+        return drain.moving.maps.unreported
+
+    assert not unreported()
+    drain.answer(UNKNOWN)
+    assert unreported() == {NODE.number}
+    drain.answer(0)
+    assert not unreported()
+    listed = Node(NodeInfo("new", OTHER.address, agentless=True), OTHER.number, Phase.ROUTING)
+    drain.programmed.written = replace(state, nodes={**state.nodes, "new": listed})
+    assert unreported() == {OTHER.number}
+
+
 def test_an_answer_to_an_older_query_ends_nothing(dsr: DsrBalancer) -> None:
     drain = Drain(dsr, cluster())
     query = drain.reports.query(SENDER)

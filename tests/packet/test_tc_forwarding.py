@@ -327,7 +327,8 @@ def test_replies_follow_the_vlan_of_a_client(site: Site) -> None:
 
 
 @pytest.mark.thorough("loads more programs")
-def test_l2_and_l3(net: Network) -> None:
+@pytest.mark.parametrize("remembers", [False, True])
+def test_l2_and_l3(net: Network, remembers: bool) -> None:
     """The node answers over a link of its own. Its XDP program makes the kernel cut tunnel packets into segments."""
     ports = {"web": ("l2", 4, 81), "dns": ("l3", 4, 82), "outer6": ("l3", 6, 83)}
     listeners = tuple(
@@ -347,10 +348,12 @@ def test_l2_and_l3(net: Network) -> None:
     prepare_node(net, "back")
     with closing(live.started(net, replace(live.SETTINGS, hook="tc", listeners=listeners))) as dataplane:
         Site(net, dataplane, {}).give_slots("outer6", 1)
+        dataplane.flows.reported.maps.set_unreported(frozenset({1} if remembers else ()))
         for (mode, _, port), address in product(ports.values(), (VIP, VIP6)):
             before = dataplane.verdicts()
             with net.connection(address, port, port) as (client, server):
                 assert_stays_whole(net, client, server, DetourPair("public"))
+                assert len(dataplane.flows.reported.table) == remembers
             assert verdicts_since(dataplane, before)["bridged" if mode == "l2" else "tunnelled"]
     assert statistic(net.node, "TcpInCsumErrors") == 0
 

@@ -139,7 +139,7 @@ async def flows_count(session: Session, **choice: str) -> CommandResult:
     A flow is "opening" until the client has acknowledged a reply, and then "established". It is "ended" once it has
     been closed or reset or has timed out, and its table entry can then be reused.
 
-    In modes l2 and l3, only the connections that gale tracks because their slot has moved are counted.
+    In modes l2 and l3, only TCP connections in moved slots or to nodes without the agent are counted.
     """
     parts = parts_to_dicts(await session.ask("CountFlows", pb.CountFlowsRequest(choice=pb.FlowChoice(**choice))))
     require_answer(parts)

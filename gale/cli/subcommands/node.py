@@ -117,8 +117,8 @@ async def drain(session: Session, name: str, why: str, wait: bool, within_ms: in
     30 seconds if it was never answered.
 
     In modes l2 and l3, gale waits until the node's agent reports that its TCP connections have ended. Without the
-    agent, it knows only connections whose clients send something. It then waits until those have been idle for a
-    minute, and at least five seconds, or forwarding.learning_time if that is less.
+    agent, it waits until their clients have closed them or have been idle for three minutes. That takes at least
+    five seconds, or forwarding.learning_time if that is less.
 
     Exit code 1 means that the drain was refused, or that flows were still open or could not be counted after --within.
     In the second case the node stays drained.

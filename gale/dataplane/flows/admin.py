@@ -2,7 +2,7 @@
 
 Flows of l4 are in the table of return paths (table.py). That table also has copies of the flows of floating addresses
 that another load balancer holds (sharing.py). These are ended like the others, but only their holder lists and counts
-them. In l2 and l3 only the connections in moved slots are known, and they are only counted (pinned_connections.py).
+them. In l2 and l3 only pinned and remembered connections are known, and they are only counted (pinned_connections.py).
 """
 
 import asyncio

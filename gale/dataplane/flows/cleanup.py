@@ -34,6 +34,8 @@ class _Sweep:
     now: int
     tables: Mapping[str, FlaggedSlotTable]
     has_previous_listeners: bool = False
+    remembered: int = 0  # This counts the remembered connections that stay.
+    is_crowded: bool = False  # They have taken more than half of their room.
     past_learning: dict[str, dict[int, int]] = field(default_factory=dict)
     """For each service, these are the flagged slots whose learning time is over, with the time when it began."""
     needed_slots: defaultdict[str, set[int]] = field(default_factory=lambda: defaultdict(set))
@@ -70,10 +72,14 @@ class PinnedConnectionSweeper:
             for service, key, connection in batch:
                 self._examine(sweep, service, key, connection)
             yield
+        counted = self._pinned.globals.field("remembered").cast("q")[0]
+        sweep.is_crowded = counted > self._pinned.reported.table.max_entries // 4
         for batch in self._pinned.reported_batches():
             for service, key, connection in batch:
                 self._examine_reported(sweep, service, key, connection)
             yield
+        self._pinned.globals.field("remembered").cast("q")[0] += sweep.remembered - counted
+        self._may_have_entries |= bool(sweep.remembered)
         if sweep.has_previous_listeners:
             self._maps.settle_listeners(sweep.needed_listeners, sweep.now)
         for service, slots in sweep.past_learning.items():
@@ -82,7 +88,7 @@ class PinnedConnectionSweeper:
                 yield
 
     def _pins_connections(self) -> bool:
-        return self._maps.has_previous_listeners or self._maps.slots.has_moved
+        return self._maps.has_previous_listeners or self._maps.slots.has_moved or bool(self._maps.unreported)
 
     def _has_same_size(self, sweep: _Sweep, service: str) -> bool:
         """Tell whether the service had slots when the sweep began, and has as many now."""
@@ -112,13 +118,20 @@ class PinnedConnectionSweeper:
     def _examine_reported(self, sweep: _Sweep, service: str, key: Any, connection: Any) -> None:
         """Delete a reported connection that no agent will withdraw, or record the slot that it needs."""
         reported, table = self._pinned.reported, self._maps.slots.tables.get(service)
-        if connection.node in reported.sessions:
+        idle_s = idle_seconds(connection.seen, sweep.now)
+        if not connection.session:
+            has_failed = connection.node in reported.failed.get(service, ())
+            if is_outdated := has_failed or not is_needed(connection, idle_s, sweep.is_crowded):
+                self._pinned.forget(key)
+        elif connection.node in reported.sessions:
             is_outdated = connection.session != reported.sessions[connection.node]
         else:
-            is_outdated = idle_seconds(connection.seen, sweep.now) >= FORGOTTEN_S
+            is_outdated = idle_s >= FORGOTTEN_S
         if is_outdated or table is None or not self._maps.has_node(connection.node, connection.birth):
             reported.table.delete(key)
-        elif connection.node != table.owner(slot := connection.slot % table.slots):
+            return
+        sweep.remembered += not connection.session
+        if connection.node != table.owner(slot := connection.slot % table.slots):
             sweep.needed_slots[service].add(slot)
 
     def _unflag_slots(self, sweep: _Sweep, service: str) -> None:

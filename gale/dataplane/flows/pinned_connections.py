@@ -8,7 +8,7 @@ replicates them.
 
 import socket
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from ipaddress import ip_address
 from itertools import chain
@@ -18,6 +18,7 @@ from gale.core.flows.sockets import listener_of
 from gale.core.forwarding.view import NO_NODE
 from gale.dataplane.encoding.address import unpacked
 from gale.dataplane.encoding.jiffies import age
+from gale.dataplane.flows.entry_state import idle_timeouts_s
 from gale.dataplane.flows.reported_sockets import UNSEEN_S, ReportedSockets
 from gale.dataplane.flows.table import NodeGenerations, idle_seconds
 from gale.dataplane.maps import Maps
@@ -30,6 +31,8 @@ BATCH = 2_048
 
 ACTIVE_S = UNSEEN_S
 """After this long without a packet, a connection is counted as ended."""
+REMEMBERED_S = 180
+"""This replaces ACTIVE_S for a remembered connection. A drain must not fail because a client has vanished."""
 ENDED_S = 0.5
 """This replaces ACTIVE_S for a connection that its client has closed."""
 
@@ -54,7 +57,8 @@ class PinnedConnections:
     """PinnedConnections gives access to the table of pinned connections in one set of maps."""
 
     def __init__(self, kernel: Mapping[str, BpfMap], maps: Maps, generations: NodeGenerations) -> None:
-        self._table = kernel["strays"]
+        self._table, self.globals = kernel["strays"], kernel["globals"]
+        self.request_sweep: Callable[[], None] = lambda: None
         self.reported = ReportedSockets(kernel, maps)
         self._maps = maps
         self._generations = generations
@@ -94,11 +98,12 @@ class PinnedConnections:
     def count(self, choice: FlowChoice, now: int) -> Iterator[Counter[Row]]:
         """Count the chosen connections that come to this load balancer, batch by batch. `now` is in jiffies."""
         generations = cache(self._generations)
+        pins = ([entry for entry in batch if not self.reported.is_remembered(entry[1])] for batch in self.batches())
         active = (
             [entry for entry in batch if entry[0] and _state(entry[2], now) != "ended"]
-            for batch in (self.reported_batches() if self._maps.slots.has_moved else ())
+            for batch in (self.reported_batches() if self._maps.slots.has_moved or self._maps.unreported else ())
         )
-        for batch in chain(self.batches(), active):
+        for batch in chain(pins, active):
             rows = [
                 (service, _PROTOCOL, _node(connection, generations), _state(connection, now))
                 for service, key, connection in batch
@@ -124,10 +129,11 @@ class PinnedConnections:
     def release_slots(self, service: str, node: int) -> None:
         """Forget what was learned in the slots that a node has lost. The new owners then reset its connections.
 
-        The slots stay flagged while agents report, because other nodes may have connections in them too.
+        The slots stay flagged if other nodes may have connections in them. A sweep deletes the remembered ones.
         """
+        self.request_sweep()
         if (table := self._maps.slots.tables.get(service)) and (slots := table.lost_by({node})):
-            if self.reported.sessions:
+            if self.reported.sessions or self._maps.unreported:
                 self._maps.slots.flag(service, dict.fromkeys(slots, jiffies.now() + 1))
             else:
                 self._maps.slots.settle(service, slots)
@@ -142,9 +148,10 @@ def pins_listener(key: Any) -> bool:
     return bool(key.zero)
 
 
-def is_needed(connection: Any, idle_s: float) -> bool:
-    """Tell whether a connection may still continue after this long without a packet."""
-    return idle_s < (NEEDED_ENDED_S if connection.ended else NEEDED_S)
+def is_needed(connection: Any, idle_s: float, is_crowded: bool = True) -> bool:
+    """Tell whether a connection may still continue after this long without a packet. With room, that is as in l4."""
+    open_s = NEEDED_S if is_crowded else idle_timeouts_s()["established"]
+    return idle_s < (NEEDED_ENDED_S if connection.ended else open_s)
 
 
 def _node(connection: Any, generations: NodeGenerations) -> int | None:
@@ -158,7 +165,8 @@ def _node(connection: Any, generations: NodeGenerations) -> int | None:
 
 def _state(connection: Any, now: int) -> str:
     """Return the state of a connection, with the names that flows of l4 use."""
-    if idle_seconds(connection.seen, now) >= (ENDED_S if connection.ended else ACTIVE_S):
+    active_s = ACTIVE_S if getattr(connection, "session", True) else REMEMBERED_S
+    if idle_seconds(connection.seen, now) >= (ENDED_S if connection.ended else active_s):
         return "ended"
     return "established" if connection.node != NO_NODE else "opening"
 

@@ -2,6 +2,7 @@
 
 The map is the only copy on this machine, so a reported connection costs gale-lb no memory.
 gale/lb/balancing/socket_reports.py asks the agents, and cleanup.py deletes the entries that no agent will withdraw.
+The packet path adds the connections of nodes without reports, which are called remembered and have the session 0.
 """
 
 import struct
@@ -83,7 +84,8 @@ class ReportedSockets:
                 continue
             owner = table.owner(slot := hashed % table.slots)
             known = _lookup(self.table, key + KEY_END)
-            if known and known.node not in (number, owner) and self.maps.has_node(known.node, known.birth):
+            is_rival = known and known.session and known.node not in (number, owner)
+            if is_rival and self.maps.has_node(known.node, known.birth):
                 continue
             entries[key + KEY_END] = _ENTRY.pack(seen, hashed, session, number, generation)
             self.added_slots[service].add(slot)
@@ -99,6 +101,9 @@ class ReportedSockets:
                 self.table.delete(key)
                 if (pin := _lookup(self._pinned, key)) and pin.node == number:
                     self._pinned.delete(key)
+
+    def is_remembered(self, key: Any) -> bool:
+        return bool(self.maps.unreported and (entry := _lookup(self.table, key)) and not entry.session)
 
     @property
     def lacks_flags(self) -> bool:

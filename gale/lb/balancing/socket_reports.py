@@ -2,7 +2,8 @@
 
 Each agent has a stream on which it gets a query whenever its node's slots change (gale/core/flows/sockets.py). Its
 answer pins the connections in all other slots to the node, for as long as their sockets exist. A complete answer also
-ends the learning period of the slots that the node has lost, and is the count that a drain waits for.
+ends the learning period of the slots that the node has lost, and is the count that a drain waits for. The packet
+path remembers the connections of nodes without such answers.
 """
 
 import asyncio
@@ -77,9 +78,16 @@ class SocketReports(Feature):
         self._agents: dict[Sender, _Agent] = {}
         self._query_inputs: object = None  # The queries are right for this result of `_inputs`.
         self._answered = set[Sender]()  # The learning periods do not follow these nodes' answers yet.
+        self._blind = frozenset[int]()  # The agents of these nodes do not see the sockets of some service of theirs.
+        self._unreported_for: object = None
         self._updating = self.add_job(lambda: run_steps(self._update_queries()) if self._agents else None, REVIEW_MS)
 
     def step(self, state: ClusterState) -> None:
+        maps, nodes = self._table().maps, self._programmed.written.nodes
+        if self._programmed.attached and self._unreported_for != (inputs := (maps, maps.directory, nodes, self._blind)):
+            numbers = {node.number for node in nodes.values() if node.info.agentless} | self._blind
+            maps.set_unreported(frozenset(numbers if maps.directory.dsr_tcp_listeners and maps.slots.learning else ()))
+            self._unreported_for = inputs
         if self._agents and (self._answered or self._query_inputs != self._inputs()):
             self._updating.request()
 
@@ -124,6 +132,9 @@ class SocketReports(Feature):
                 self._answered.add(sender)
             counts = zip(query.services, report.counts, strict=True)
             agent.counts = {service.name: count for service, count in counts if count > UNKNOWN}
+            owners = self._programmed.written.slot_owners
+            if served := {service.name for service in query.services if agent.number in owners(service.name)}:
+                self._blind = self._blind - {agent.number} | ({agent.number} if served - set(agent.counts) else set())
             if agent.counts or not query.services:  # If its scan has failed, the older entries are all that is known.
                 table.sessions[agent.number] = query.session
         if self._answered or table.lacks_flags:
@@ -200,7 +211,7 @@ class SocketReports(Feature):
         if not query or target != agent.target or is_retry:
             table.sessions.pop(agent.number, None)
             table.sessions.pop(number, None)
-            query, agent.failed_ms = SocketQuery(random.getrandbits(32), 0, ()), None
+            query, agent.failed_ms = SocketQuery(random.getrandbits(32) or 1, 0, ()), None
         elif (asked, situation) == (query.services, agent.situation):
             return
         agent.query = SocketQuery(query.session, query.serial + 1, asked)
