@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -131,6 +132,21 @@ def test_a_trial_reads_the_cache_of_another_user_and_never_writes(
     (tmp_path / "cache" / f"{program_cache.key(*request)}.bpf").write_bytes(marked.as_bytes())
     os.chown(tmp_path / "cache", NOBODY, NOBODY)
     assert program_cache.compiled_without_writing(*request).programs == marked.programs
+
+
+@pytest.mark.parametrize(("code", "remedy"), [(errno.EMFILE, "open files, which"), (errno.ENOMEM, "Free some memory")])
+def test_a_shortage_is_not_blamed_on_the_kernel(monkeypatch: pytest.MonkeyPatch, code: int, remedy: str) -> None:
+    """A program with functions needs one more descriptor than the smallest one, for its type information."""
+
+    def load(name: str, kind: str, instructions: bytes, log: Any, functions: Any, tagged: bool) -> int:
+        if functions:
+            raise OSError(code, os.strerror(code))
+        return syscall.load_program(name, kind, instructions, log)
+
+    for module in ("features", "verifier"):
+        monkeypatch.setattr(f"gale.linux.bpf.{module}.load_program", load)
+    with pytest.raises(DataplaneError, match=remedy):
+        load_verified("program", "xdp", features._PASS_CONTEXT, [features._READS_CONTEXT])
 
 
 def test_a_helper_that_the_kernel_does_not_offer_is_named() -> None:

@@ -1,6 +1,7 @@
 """Tests gale-ctl capture over real gRPC, with data planes that have prepared packets."""
 
 import asyncio
+import io
 import shutil
 import subprocess
 from collections.abc import AsyncIterator
@@ -11,6 +12,8 @@ import pytest
 from scapy.layers.inet import IP, TCP
 from scapy.layers.l2 import Ether
 
+from gale.cli.subcommands.capture import Recording
+from gale.cli.wording import Wording
 from gale.rpc.client import ask
 from gale.rpc.management.capture import CaptureMethods
 from gale.rpc.v1 import api_pb2 as pb
@@ -107,7 +110,14 @@ async def test_an_interruption_is_reported(box: Box) -> None:
     prepare(box, OPENED, lapses=True)
     output = await ctl(box, "capture --count 2")
     assert "the capture has started again, and packets before now are missing" in output
-    assert "2 packets captured, 6 missed" in output
+    assert "2 packets captured, at least 6 missed" in output
+
+
+def test_a_gap_is_not_counted_as_no_loss() -> None:
+    recording = Recording(io.BytesIO(), False, Wording({}), 10)
+    for _ in range(2):
+        recording.add(pb.CapturePacketsResponse(load_balancers=[pb.CapturedPackets(address="lb", started=True)]))
+    assert recording.summary == "0 packets captured, an unknown number missed"
 
 
 async def test_an_older_load_balancer_is_named(box: Box, monkeypatch: pytest.MonkeyPatch) -> None:

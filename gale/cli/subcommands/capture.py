@@ -33,6 +33,7 @@ class Recording:
         self.written = self._missed_earlier = 0
         self._received, self._missed = Counter[str](), Counter[str]()  # These begin again with each start.
         self._errors: dict[str, str] = {}
+        self._has_gaps = False  # For some time, a load balancer has not even counted the packets.
         if as_pcapng:
             self._write(pcapng_header())
 
@@ -57,6 +58,7 @@ class Recording:
         self._errors[name] = part.error
         self._received[name] += len(part.packets)
         self._missed[name] = max(self._missed[name], part.matched - self._received[name])
+        self._has_gaps |= bool(notes)
         for note in notes:
             click.echo(f"{name}: {note}", err=True)
 
@@ -90,7 +92,8 @@ class Recording:
     def summary(self) -> str:
         missed = self._missed_earlier + self._missed.total()
         advice = ": narrow the filter to miss fewer" if missed else ""
-        return f"{self.written} packet{'s' * (self.written != 1)} captured, {missed} missed{advice}"
+        count = (f"at least {missed}" if missed else "an unknown number") if self._has_gaps else missed
+        return f"{self.written} packet{'s' * (self.written != 1)} captured, {count} missed{advice}"
 
 
 @click.command()

@@ -57,7 +57,9 @@ def _address_problems(cluster: ClusterFacts) -> Iterator[Problem]:
             text = f"No load balancer answers for {subject}: {cause}."
             if not cluster.quorum:
                 text = f"No reachable load balancer answers for {subject}."
-            impact, names = Impact.NOT_SERVED, [service.name for service in cluster.services_at([address])]
+            served = {one.name for one in cluster.services_at([one for one in cluster.addresses if one.answering])}
+            names = [service.name for service in cluster.services_at([address]) if service.name not in served]
+            impact = Impact.NOT_SERVED
             if address.routed:  # Only its sources are held, and new clients go to the holders of other sources.
                 impact, names = Impact.IN_DOUBT if address.holder else Impact.NONE, []
         yield Problem(impact, text, step, names, causes.NO_LEASE, [address.holder])

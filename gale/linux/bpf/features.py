@@ -143,10 +143,11 @@ def complaint_about(missing: Iterable[Feature]) -> str:
 def _refusal(
     kind: str, code: bytes, functions: Sequence[Function] = (), tagged: bool = False
 ) -> tuple[int | None, str]:
-    """Load these instructions as a program. Return the errno, or 0 if the kernel accepts it, and the verifier's log."""
+    """Load these instructions as a program. Return the errno of a refusal, or else 0, and the verifier's log."""
     log = ctypes.create_string_buffer(_LOG_BYTES)
     try:
         os.close(load_program("gale_feature", kind, code + RETURN_ZERO, log, functions, tagged))
     except OSError as error:
-        return error.errno, log.value.decode(errors="replace")
+        if error.errno not in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):  # A shortage says nothing about features.
+            return error.errno, log.value.decode(errors="replace")
     return 0, ""

@@ -64,6 +64,8 @@ def advice(code: int | None, why: str, release: str) -> str:
         return "Run as root, or with CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN"
     if code == errno.ENOMEM:
         return "Free some memory, or raise the memory limit of the service"
+    if code in (errno.EMFILE, errno.ENFILE):
+        return "Raise the limit of open files, which is LimitNOFILE under systemd"
     gives_up = code == errno.E2BIG or "too complex" in why
     what = "gives up before it has checked the whole program" if gives_up else "does not accept the program"
     return (

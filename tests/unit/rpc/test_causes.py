@@ -111,6 +111,16 @@ def test_a_broken_source_address_explains_neither_other_modes_nor_resets() -> No
         assert verdict(holder, services=(WEB, DIRECT)).text == "NOT SERVING 1 of 2 services (web), with 2 problems."
 
 
+def test_a_service_is_not_called_down_while_one_of_its_addresses_is_served() -> None:
+    added = FloatingAddress(("192.0.2.51",), ("10.0.0.51",))
+    shared = replace(STATE.shared, floating=(*STATE.shared.floating, added))
+    state = replace(STATE, reference=Reference(shared, False), floating={**STATE.floating, added.name: Floating()})
+    on_both, on_added = WEB._replace(addresses=[VIP, added.name]), DIRECT._replace(addresses=[added.name])
+    assert verdict(lb(A, holds=True), services=(on_both,), state=state).text.startswith("Some clients may not be")
+    judged = verdict(lb(A, holds=True), services=(on_both, on_added), state=state)
+    assert judged.text.startswith("NOT SERVING 1 of 2 services (direct)")
+
+
 def test_failed_members_explain_only_the_flows_of_their_own_service() -> None:
     judged = verdict(lb(A, "answers", holds=True, unanswered={"web": "no_node"}), services=(ALL_FAILED, DIRECT))
     assert judged.text == "NOT SERVING 1 of 2 services (web), with 1 problem."
