@@ -5,31 +5,54 @@ outcome for that product. The lab has no systemd, so e2e/containers/test_importe
 """
 
 import json
+import os
+import re
 import shutil
+import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
+from e2e.comparison.clients import Clients, Connection, HttpSession, ask_once
 from e2e.comparison.gale_cluster import Gale
 from e2e.comparison.hosts import FIRST, PAIR, SECOND, Host, stopped_lab
 from e2e.comparison.peers import Peers
 from e2e.comparison.product import Product
 from e2e.comparison.programs import Keepalived
+from e2e.comparison.requests import longest_pause_s
 from e2e.parity.pair import INTERFACE, Pair
 from gale_lab import switch_ports
 from gale_lab.cluster import Lab
+from tests.support.connections import is_answered
 from tests.support.keepalived_words import SPLIT
 from tests.support.labs import BARE, lab_prefix
+from tests.support.listed_nodes import edit
 from tests.support.waiting import until
 
 LAB = replace(BARE, load_balancers=3, nodes=1)
 SETTLES_WITHIN_S = 20.0
 STAYS_FOR_S = 5.0  # This is longer than a check needs to fail, and than keepalived needs to take an address back.
+SERVER = "10.77.2.100"
+ONE_TABLE = """\
+[private_interface]
+net_interface_private = "{interface}"
+[public_interface]
+net_interface_public = "{interface}"
+clients_port = false
+[[floating_address]]
+public = ["{address}"]
+source = ["10.77.2.51"]
+[[service]]
+name = "web"
+port = {port}
+nodes = ["{server}:80"]
+"""
 pytestmark = [
     pytest.mark.release,
     pytest.mark.timeout(600),
@@ -179,6 +202,60 @@ def test_the_same_file_and_the_same_faults(lab: Lab, tmp_path: Path, product: ty
         for name, priority in zip(PAIR, (150, 100), strict=True):
             general = [f"INSTANCE entry {state.upper()} {priority}" for state in pair.calls(name, "own")]
             assert pair.calls(name, "general") == general, event.name
+
+
+@pytest.mark.parametrize("kind", [Peers, Gale], ids=["keepalived", "gale"])
+def test_a_further_address_disturbs_no_client_of_the_first(lab: Lab, kind: type[Product]) -> None:
+    """Add an address by a reload, and remove it again, several times. Run it with -s to see the pauses."""
+    first, further, port = "10.77.2.50", "10.77.2.60", 8080
+    hosts = [Host(lab, name) for name in PAIR]
+    product = kind(hosts, first, INTERFACE)
+
+    def section(*addresses: str) -> str:
+        return "\n".join(["listen web", *(f"bind {ip}:{port}" for ip in addresses), f"server one {SERVER}:80 check"])
+
+    def configure(*addresses: str) -> None:
+        if isinstance(product, Gale):
+            edit(lab, lambda text: re.sub(r"(?m)^public = .*", f"public = {[*addresses]}", text), FIRST)
+            return
+        product.reload(section(*addresses))
+        for daemon in map(Keepalived, hosts):
+            listed = "".join(f"{ip}/24\n" for ip in addresses)
+            daemon.write(re.sub(r"(?<=virtual_ipaddress \{\n)[^}]*", listed, daemon.file.read_text()))
+            os.kill(int(daemon.pid_file.read_text()), signal.SIGHUP)
+
+    def await_further(is_served: bool) -> None:
+        def wrong() -> str | None:
+            present = any(f" {further}/" in host.shell("ip address") for host in hosts)
+            return None if present == is_answered(lab, (further, port)) == is_served else f"{further}: {is_served}"
+
+        until(wrong, 2 * SETTLES_WITHIN_S, 0.2)
+
+    if isinstance(product, Gale):
+        for name in PAIR:
+            product.write_config(name, ONE_TABLE.format(interface=INTERFACE, address=first, port=port, server=SERVER))
+        product.start_all()
+        product.await_ready()
+        product.move(FIRST)
+    else:
+        product.set_up(section(first))
+        product.await_redundancy()
+    session = partial(HttpSession, (first, port))
+    until(lambda: None if is_answered(lab, (first, port)) else "an answer", SETTLES_WITHIN_S)
+    with Clients(product.name, "web", lab.topology.client.namespace) as clients, product.address_stays_on(FIRST):
+        clients.keep_requesting(partial(ask_once, session), 0.05)
+        for number in range(5):
+            clients.keep_busy(Connection(clients, str(number), session))
+        for _ in range(4):
+            configure(first, further)
+            await_further(True)
+            configure(first)
+            await_further(False)
+    failed, pause_s = [one for one in clients.requests if one.error], longest_pause_s(clients.requests)
+    sys.stdout.write(f"{product.name}: {len(failed)} of {len(clients.requests)} failed, pause {pause_s:.2f} s\n")
+    if kind is Gale:
+        assert not failed
+        assert pause_s < 0.9, "a lost SYN is repeated after a second"
 
 
 def test_keepalived_splits_commands_as_the_import_does(lab: Lab, tmp_path: Path) -> None:

@@ -273,6 +273,14 @@ def test_a_source_keeps_its_number() -> None:
     assert number_sources([b"c", b"b"], {1: b"a", 2: b"b"}, 3) == {2: 1, 1: 0}, "flows of a are given up"
 
 
+def test_the_flows_of_a_source_that_loses_an_ip_version_stay_with_its_table(pair: Pair) -> None:
+    first, _ = pair
+    table, edited = first.program.maps["sources"], replace(ROUTED.floating[0], source=SOURCES[0][:1])
+    write_sources(table, replace(ROUTED, listeners=(), floating=(ROUTED.floating[1], edited)), table)
+    assert [table[number].floating for number in (1, 2, 3)] == [2, 1, 2]
+    table.update(3, bytes(len(table.lookup(3))))
+
+
 def test_reports_go_only_to_the_holder_until_that_is_in_doubt(pair: Pair) -> None:
     """`second` forwards clients of both sources, and holds one of them."""
     first, second = pair

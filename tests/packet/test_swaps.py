@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -292,3 +293,38 @@ async def test_a_change_follows_its_swap_although_another_swap_is_due(machine: M
         machine.commit(SITE, NAMES, SHOP)
         await until(machine.plane, lambda: machine.plane.settled)
     machine.connect(25, 2525)
+
+
+@pytest.mark.release
+@on_a_machine
+async def test_an_edited_table_answers_for_the_addresses_that_stay_and_for_no_others(machine: Machine) -> None:
+    added = "198.51.100.51"
+    on_both = replace(FLOATS, addresses=(FLOATING, added))
+
+    def check(phase: str = "") -> None:
+        machine.net.ip(machine.net.client, "neighbour", "flush", "all")
+        machine.connect(26, 2626, address=FLOATING)
+        with pytest.raises(OSError, match=r"timed out|No route"):
+            machine.net.connect(26, 0.05, added)
+
+    machine.floating = (ADDRESS,)
+    machine.commit(SITE, NAMES, FLOATS)
+    machine.plane.serve_address(0, FOR_EVER_MS)
+    await until(machine.plane, lambda: machine.plane.settled)
+    with in_each_phase(check):
+        machine.floating = (replace(ADDRESS, public=(added, FLOATING)),)
+        machine.commit(SITE, NAMES, on_both)
+        await until(machine.plane, lambda: machine.plane.settled)
+    machine.connect(26, 2626, address=added)
+
+    # Another load balancer may get the new table, while this one keeps its old programs.
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(manager, "BpfDataplane", Mock(side_effect=OSError("no room")))
+        machine.floating = (FloatingAddress((added,), ("10.0.0.51",)), ADDRESS)
+        machine.commit(SITE, NAMES, on_both)
+        await until(machine.plane, lambda: machine.plane.settled)
+        check()
+        machine.plane.serve_address(1, 0)
+        machine.net.ip(machine.net.client, "neighbour", "flush", "all")
+        with pytest.raises(OSError, match=r"timed out|No route"):
+            machine.net.connect(26, 0.05, FLOATING)

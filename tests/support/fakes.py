@@ -11,6 +11,7 @@ from gale.core.apply import apply
 from gale.core.cluster.lost_majority import LogStatus, why_not_recoverable
 from gale.core.cluster.patience import USUAL_WAIT, Silence
 from gale.core.cluster.signing_keys import SigningKeys
+from gale.core.config.shared_config import FloatingAddress
 from gale.core.floating.swap_turns import SwapReport
 from gale.core.flows.flow_rules import EndedFlow, FlowRules
 from gale.core.forwarding.plan import ClearNode, SetSlots, Write, WrittenView
@@ -308,6 +309,10 @@ class MemoryDataplane:
 
     def announce_routes(self, announced: Collection[str], withdrawn: Collection[str]) -> None:
         self.announced = {*self.announced, *announced} - {*withdrawn}
+
+    @property
+    def loaded_floating(self) -> tuple[FloatingAddress, ...]:
+        return self.view.floating
 
     def announced_elsewhere(self) -> Collection[str]:
         return ()

@@ -275,7 +275,7 @@ STEPS = {
         f"{_IMAGE} debian/",
         apt="build-essential debhelper debootstrap iptables podman runc slirp4netns",
     ),
-    "faults-floating": _faults("floating link_resets", _FLOATING),
+    "faults-floating": _faults("floating link_resets table_edits", _FLOATING),
     "faults-patience": _faults("patience", f"{_FLOATING} gale/raft/"),
     "faults-leaders": _faults("leader_kills", _RAFT),
     "faults-partitions": _faults("partitions", _RAFT),

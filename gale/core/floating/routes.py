@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from gale.core.conditions import Condition, Severity, not_ready_reasons
 from gale.core.state.cluster_state import ClusterState
+from gale.core.state.floating_tables import Tables, continued
 from gale.core.text.listing import join_some
 
 LIFETIME_MS = 2_000
@@ -106,17 +107,18 @@ def decide_routes(before: Routes, facts: RouteFacts) -> Routes:
     return Routes(reasons, now_ms, not refusal, source_until_ms, waits_since_ms, faults_ms)
 
 
-def own_source(state: ClusterState, me: str, leased: Iterable[str], taken: Container[str]) -> Source:
-    """Return the state of this load balancer's best source.
+def own_source(state: ClusterState, me: str, loaded: Tables, leased: Iterable[str], taken: Container[str]) -> Source:
+    """Return the state of this load balancer's best source, among those that its running programs have `loaded`.
 
     One that is about to move away does not count. Nor does one that is `taken`, although the log may not show that yet.
     """
-    sources = {address.name: state.floating[address.name] for address in state.shared.floating if address.source}
+    running = continued(loaded, state.shared.floating)
+    sources = {name: state.floating[name] for name, table in running.items() if table.source}
     leaving = {name for name, held in sources.items() if held.holder == me and held.to not in ("", me)}
     if not (sources.keys() - leaving).isdisjoint(leased):
         return Source.LEASED
     own = (name for name, held in sources.items() if held.holder == me and name not in leaving)
-    is_due = any(name not in taken for name in own) or any(held.to == me for held in sources.values())
+    is_due = any(running[name].name not in taken for name in own) or any(held.to == me for held in sources.values())
     return Source.AWAITED if is_due else Source.NONE
 
 

@@ -1,6 +1,7 @@
-"""Decides when a load balancer may replace its programs in native XDP, which makes some cards reset their link.
+"""Decides when a load balancer may load new programs and swap them in.
 
-The load balancers go in the order of their addresses, but holders of floating addresses go last. Each reports its stage
+Loading can block a core for longer than BFD waits, and a swap in native XDP makes some cards reset their link. So the
+load balancers go in the order of their addresses, but holders of floating addresses go last. Each reports its stage
 to the others. Every wait is bounded, so that a dead, hung or older peer only delays a change.
 """
 
@@ -10,9 +11,9 @@ from typing import NamedTuple
 from gale.core.state.cluster_state import ClusterState
 
 IDLE, PREPARING, SWAPPING = range(3)
-"""A load balancer is PREPARING while it loads programs or waits, and SWAPPING until it could take over again."""
+"""A load balancer is PREPARING until its turn, and SWAPPING while it loads and until it could take over again."""
 TURN_MS = 12_000  # A turn ends this long after the swap, even if the link has not returned.
-SETTLE_MS = 800  # It lasts at least this long, because the carrier may be lost a moment after the swap.
+SETTLE_MS = 800  # In native XDP it lasts at least this long after the swap, because the carrier may go late.
 ANSWER_MS = 1_000  # A peer gets this long to apply the commit and report. Versions before 0.9.0 never report.
 
 

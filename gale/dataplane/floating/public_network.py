@@ -20,6 +20,7 @@ from gale.core.config.shared_config import FloatingAddress
 from gale.core.floating.evidence.traffic import Sent
 from gale.core.floating.placement import Place
 from gale.core.floating.reach import Links
+from gale.core.state.floating_tables import continued
 from gale.dataplane.encoding import packets
 from gale.dataplane.encoding.address import version
 from gale.dataplane.floating.announcer import AddressAnnouncer
@@ -51,6 +52,9 @@ class Programs(Protocol):
 
     @property
     def is_swapping(self) -> bool: ...
+
+    @property
+    def has_failed(self) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,10 +104,10 @@ class PublicNetwork:
         if (side := self._manager.public_side) is None:
             return (), {}
         settings, counts = side.announcer.settings, []
-        faults = dict(settings.misplaced)
+        faults, loaded = dict(settings.misplaced), continued(settings.floating, tuple(floating))
         for table in floating:
             working = []
-            for text in (*table.public, *table.ranges):
+            for text in (*table.public, *table.ranges) if table.name in loaded else ():
                 place = settings.places.get(text, Place())
                 if place.interface and not side.links.leads_to(place.interface, str(bounds(text)[0])):
                     faults[f"{place.interface} has no carrier, or no address in the subnet of {text}"] = place
@@ -111,7 +115,7 @@ class PublicNetwork:
                     working.append(place)
             counts.append(Links(len(working), sum(place.is_further for place in working)))
         is_loaded = {replace(table, prefer="") for table in floating} == settings.floating_set
-        return tuple(counts) if is_loaded else (), faults
+        return tuple(counts) if is_loaded or self._manager.has_failed else (), faults
 
     def askers(self) -> Sequence[str]:
         """Return the neighbours that have last asked for a public floating address, however long ago, newest first."""

@@ -48,7 +48,9 @@ def write_sources(table: BpfMap, settings: DataplaneSettings, old: BpfMap | None
     ]
     before = numbered_sources(old)
     positions = number_sources([addresses for _, addresses in configured], before, table.max_entries)
-    entries = {number: _ENTRY.pack(addresses, 0) for number, addresses in before.items()}
+    # A source that gains or loses an IP version gets another number, and its flows stay with its floating address.
+    owners = {packed(ip): number for number, entry in enumerate(settings.floating, start=1) for ip in entry.source}
+    entries = {n: _ENTRY.pack(key, owners.get(key[:16]) or owners.get(key[16:], 0)) for n, key in before.items()}
     for number, position in positions.items():
         floating_number, addresses = configured[position]
         entries[number] = _ENTRY.pack(addresses, floating_number)

@@ -19,6 +19,7 @@ from gale.core.conditions import Condition
 from gale.core.config.shared_config import FloatingAddress
 from gale.core.floating.address_calls import GAINED, LOST, TIMEOUT_S, AddressCalls, Call, Possession, variables_of
 from gale.core.state.cluster_state import Floating
+from gale.core.state.floating_tables import continued
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.floating.reach_monitor import ReachMonitor
 from gale.lb.loop.feature import Feature
@@ -93,6 +94,9 @@ class AddressCommands(Feature):
             return
         addresses = self._lb.me.shared.floating if self._programmed.floating is None else self._programmed.floating
         present = {address.name: address for address in addresses if is_configured}
+        for name, old in continued(tuple(known.address for known in self._tracked.values()), addresses).items():
+            if name not in self._tracked and old.name not in present:  # A new name is no loss of the address.
+                self._tracked[name] = self._tracked.pop(old.name)
         for name, address in present.items():
             if name not in self._tracked:
                 self._tracked[name] = _Tracked(address, Possession(now_ms))

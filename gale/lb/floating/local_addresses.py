@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from gale.contracts import Clock
 from gale.core.config.shared_config import FloatingAddress
 from gale.core.floating.address_state import AddressState, Logged, Role
+from gale.core.state.floating_tables import successors
 
 
 @dataclass(slots=True)
@@ -29,9 +30,10 @@ class LocalAddresses:
 
     def set_addresses(self, addresses: tuple[FloatingAddress, ...]) -> None:
         """Switch to a new list of addresses. Those that stay keep their state."""
-        before, self.all = self.all, []
+        pairs = successors(tuple(local.address for local in self.all), addresses)
+        kept, self.all = {new: self.all[old] for old, new in pairs.items()}, []
         for number, address in enumerate(addresses):
-            local = next((old for old in before if old.address.same(address)), LocalAddress(number, address))
+            local = kept.get(number) or LocalAddress(number, address)
             local.number, local.address = number, address
             self.all.append(local)
 

@@ -1,4 +1,4 @@
-"""Makes the load balancers replace their programs one after another (core/floating/swap_turns.py)."""
+"""Makes the load balancers load and swap their programs one after another (core/floating/swap_turns.py)."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -7,6 +7,7 @@ import structlog
 
 from gale.core.floating.swap_turns import IDLE, PREPARING, SETTLE_MS, SWAPPING, TURN_MS, SwapReport, awaited
 from gale.core.state.cluster_state import ClusterState
+from gale.core.state.floating_tables import continued
 from gale.dataplane.manager import DataplaneManager
 from gale.lb.floating.floating import FloatingAddresses
 from gale.lb.loop.feature import Feature
@@ -40,15 +41,15 @@ class SwapTurns(Feature):
         self._floating = floating
         self._manager = manager
         self._leases = lb.consensus.leases
-        self._swapped_ms = -TURN_MS
+        self._is_loading = False
+        self._swapped_ms = -TURN_MS  # when it last swapped programs in native XDP
         self._was_unavailable = False  # It has lost its link or its quorum since the swap.
 
     def step(self, state: ClusterState) -> None:
         manager, now_ms = self._manager, self._clock.monotonic_ms()
-        if manager.is_swapping:
-            self._swapped_ms = now_ms
         is_current = manager.settled and not manager.awaits_secret and self._programmed.written is state
-        stage = SWAPPING if self._has_turn(now_ms) else PREPARING if not is_current and self._takes_turns() else IDLE
+        has_turn = self._is_loading or self._has_turn(now_ms)
+        stage = SWAPPING if has_turn else PREPARING if not is_current and self._takes_turns(state) else IDLE
         self._leases.report_swap(SwapReport(now_ms, stage, self._lb.consensus.status().applied_index))
         if stage != IDLE:
             self._scheduler.hurry()
@@ -65,24 +66,31 @@ class SwapTurns(Feature):
             return True
         return now_ms - self._swapped_ms < SETTLE_MS
 
-    def _takes_turns(self) -> bool:
-        """Return whether a swap may reset a link, and the programs still serve clients whom a wait would protect."""
-        programs, own, wanted = self._manager.inspection, self._manager.settings.floating, self._state.shared.floating
-        all_addresses_changed = own and wanted and not any(old.same(new) for old in own for new in wanted)
-        is_native = programs.attachment is not None and programs.attachment.public_mode == "native"
-        return is_native and not programs.interface_recreated and not all_addresses_changed
+    def _takes_turns(self, state: ClusterState) -> bool:
+        """Return whether the programs serve clients whom a wait would protect. Those of a new cluster do not yet."""
+        programs, own, wanted = self._manager.inspection, self._manager.loaded_floating, state.shared.floating
+        serves = not (own and wanted) or any(state.floating[name].holder for name in continued(own, wanted))
+        return serves and programs.attachment is not None and not programs.interface_recreated
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
-        """Wait for the peers that go first. The turn outlasts the block."""
+        """Wait for the peers that go first. In native XDP, the turn outlasts the block."""
         me, reports, now_ms = self._lb.address, self._leases.swap_reports, self._clock.monotonic_ms
-        own, served = reports[me], {address.name for address in self._manager.settings.floating}
-        logged = ""
-        while self._takes_turns() and (peer := awaited(self._state, served, me, own, reports, now_ms())):
+        self.step(self._state)
+        own, running, logged = reports[me], self._manager.inspection, ""
+        while self._takes_turns(state := self._state):
+            served = continued(self._manager.loaded_floating, state.shared.floating)
+            if not (peer := awaited(state, served, me, own, reports, now_ms())):
+                break
             if peer != logged:
                 log.info("the new programs wait for another load balancer", load_balancer=peer)
                 logged = peer
             await self._scheduler.stepped()
-        self._swapped_ms, self._was_unavailable = now_ms(), False
-        self.step(self._state)  # The report has to leave before the link goes down.
-        yield
+        self._is_loading = True
+        try:
+            self.step(self._state)
+            yield
+        finally:
+            self._is_loading, programs = False, self._manager.inspection
+            if programs is not running and programs.attachment and programs.attachment.public_mode == "native":
+                self._swapped_ms, self._was_unavailable = now_ms(), False

@@ -62,7 +62,7 @@ def interface_condition(
     for line, place in sorted(faults.items(), key=lambda fault: fault[1].may_work):
         return replace(ADDRESS_NETWORK, severity=Severity.WARNING if place.may_work else Severity.PROBLEM).because(line)
     for number, links in enumerate(own.links):
-        if any(links < (peer.links_of(number) or links) for peer in peers):
+        if links.working and any(links < (peer.links_of(number) or links) for peer in peers):
             name = state.shared.floating[number].name
             return ADDRESS_NETWORK.because(f"it lacks a subnet in which others serve the floating address {name}")
     return ADDRESS_NETWORK

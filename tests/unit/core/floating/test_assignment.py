@@ -7,8 +7,15 @@ import pytest
 
 from gale.core.admin.admin_commands import why_command_unsupported
 from gale.core.cluster.roster import LEAVING, VOTER, Roster, RosterEntry
-from gale.core.config.shared_config import Service, SharedConfig
-from gale.core.floating.assignment import REPORTS_MS, SETTLED_MS, SOURCELESS_MS, STARTUP_GRACE_MS, LoadBalancerReadiness
+from gale.core.config.shared_config import FloatingAddress, Service, SharedConfig
+from gale.core.floating.assignment import (
+    REPORTS_MS,
+    SETTLED_MS,
+    SOURCELESS_MS,
+    STARTUP_GRACE_MS,
+    LoadBalancerReadiness,
+    assignment,
+)
 from gale.core.floating.confirmation import STARTS, STOPS, STOPS_UNCONFIRMED, Confirmation, Move, must_confirm
 from gale.core.floating.reach import Failure, Reach, Span
 from gale.core.replication.next_proposal import next_proposal
@@ -119,8 +126,39 @@ def test_an_invalid_command_is_refused(order: Command, words: str) -> None:
     assert (log.state.floating, log.state.drained) == before
 
 
-def test_a_floating_address_with_changed_ip_addresses_is_a_new_one() -> None:
+@pytest.mark.parametrize(
+    "edited",
+    [
+        replace(ONE, public=("203.0.113.9", *ONE.public)),
+        replace(ONE, public=ONE.public[1:]),
+        replace(ONE, public=("203.0.113.9",)),
+        replace(ONE, ranges=("203.0.113.64/26",)),
+        replace(ONE, public=(), ranges=("203.0.113.9-203.0.113.10",), source=("10.0.0.112",)),
+        replace(ONE, source=("10.0.0.112", "fd00::112")),
+    ],
+)
+def test_an_edited_table_keeps_its_assignment(edited: FloatingAddress) -> None:
     log = held()
+    before = log.state.floating
+    assert isinstance(log.put(configure(replace(SHARED, floating=(TWO, edited)))), Applied)
+    assert log.state.floating == {edited.name: before[ONE.name], TWO.name: before[TWO.name]}
+    assert assignment(log.state, ONE, A) == before[ONE.name], "the data plane may not have the edit yet"
+
+
+def test_no_two_tables_share_an_assignment_after_a_split_or_a_merger() -> None:
+    log = held()
+    before = log.state.floating
+    leaving, staying = FloatingAddress(ONE.public[:1], ("10.0.0.112",)), replace(ONE, public=ONE.public[1:])
+    log.put(configure(replace(SHARED, floating=(leaving, staying, TWO))))
+    new = Floating(index=log.index)
+    assert log.state.floating == {leaving.name: new, staying.name: before[ONE.name], TWO.name: before[TWO.name]}
+    log.put(configure(replace(SHARED, floating=(replace(TWO, public=(*TWO.public, *ONE.public)),))))
+    assert log.state.floating == {TWO.name: before[TWO.name]}
+
+
+def test_beside_an_older_version_an_edited_table_is_a_new_one() -> None:
+    log = held()
+    log.put(announce(C, version="0.9.0"))
     moved = replace(ONE, source=("10.0.0.112", "fd00::110"))
     log.put(configure(replace(SHARED, floating=(moved, replace(TWO, prefer="10.0.0.3")))))
     assert log.state.floating == {ONE.name: Floating(index=log.index), TWO.name: Floating(B, 6)}

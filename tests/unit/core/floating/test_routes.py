@@ -138,7 +138,21 @@ def test_only_a_table_with_a_source_counts(
     source, bare = FloatingAddress((NAT,), ("10.0.0.110",), routed=True), FloatingAddress((DSR,), routed=True)
     state = ClusterState(reference=Reference(SharedConfig(floating=(source, bare)), False))
     state = replace(state, floating={source.name: held, bare.name: Floating(ME)})
-    assert own_source(state, ME, [bare.name, *[source.name] * is_leased], [source.name] * is_answered) is expected
+    leased, taken = [bare.name, *[source.name] * is_leased], [source.name] * is_answered
+    assert own_source(state, ME, (source, bare), leased, taken) is expected
+
+
+def test_only_a_source_of_the_running_programs_counts() -> None:
+    table = FloatingAddress((NAT,), ("10.0.0.110",), routed=True)
+    state = ClusterState(reference=Reference(SharedConfig(floating=(table,)), False))
+    state = replace(state, floating={table.name: Floating(ME)})
+    for loaded, expected in (
+        (replace(table, public=(NAT, DSR)), Source.LEASED),
+        (replace(table, source=("10.0.0.111",)), Source.LEASED),  # The programs go on with their former source.
+        (replace(table, source=()), Source.NONE),
+        (FloatingAddress((), ("10.0.0.111",), routed=True), Source.NONE),
+    ):
+        assert own_source(state, ME, (loaded,), [table.name], ()) is expected
 
 
 @pytest.mark.parametrize(
