@@ -24,7 +24,7 @@ FLOWS_LAG_MAX_MS = 1_000
 PROGRAM_FAILS = "its local check fails"
 ON_OTHER_INTERFACE = "another load balancer has the address on an interface, as keepalived's master does"
 FAILED_EARLIER = "the address failed there earlier; you can still move it there"
-LACKS_LINK = "an interface for this address is down or missing there"
+LACKS_LINK = "this address cannot be set up there, or an interface for it is down"
 
 
 class Impairment(IntEnum):
