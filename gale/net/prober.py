@@ -8,7 +8,7 @@ from contextlib import suppress
 import structlog
 
 from gale.core.config.check import PROBE_REASON_PREFIX, Check
-from gale.core.health.checks.causes import is_busy
+from gale.core.health.checks.causes import WRONG_ROLE, has_wrong_role
 from gale.core.status.node_counters import Timing
 from gale.net.probe import Result, probe
 
@@ -36,7 +36,6 @@ class Prober:
         self._proxy_ports: Mapping[str, int] = {}
         self.set_probe(check, interval_s, timeout_s)
         self._passed = self._failed = 0  # These count consecutive results.
-        self._hard_failures = 0  # This counts consecutive failures that do not show that the service is alive.
         self.serving = check is None
         self.reason = "" if self.serving else UNSEEN
         self.drains = False  # It is set while the service replies with a `drain_status`.
@@ -82,14 +81,15 @@ class Prober:
             self._passed += 1
             self._failed = 0
         is_unchanged = (failure is None, drain) == (self.serving, self.drains) and self.reason != UNSEEN
-        # The load balancers keep the connections of a full server, so they must learn when it fails in another way.
-        self._hard_failures = self._hard_failures + 1 if failure and not is_busy(failure) else 0
-        is_unchanged &= not (is_busy(self.reason) and self._hard_failures >= self.fall)
+        # The load balancers reset the connections of a demoted database, so they must learn of that.
+        is_demoted = has_wrong_role(self._probe, failure or "")
+        is_unchanged &= not is_demoted or self.reason.startswith(WRONG_ROLE)
         if is_unchanged or self._needs_more_results():
             return
         self.serving = failure is None
         self.drains = drain
-        self.reason = f"{PROBE_REASON_PREFIX} is unhealthy: {failure}" if failure else ""
+        summary = WRONG_ROLE if is_demoted else f"{PROBE_REASON_PREFIX} is unhealthy"
+        self.reason = f"{summary}: {failure}" if failure else ""
         if failure:
             log.warning("the service is unhealthy", reason=failure)
         else:

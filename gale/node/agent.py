@@ -24,7 +24,7 @@ from gale.net.identities import Role
 from gale.net.prober import Prober
 from gale.net.renewal import NOT_RENEWED, keep_renewed
 from gale.net.tls import Credentials, credentials
-from gale.node.drain import wait_until_drained
+from gale.node.drain import first_of, wait_until_drained
 from gale.node.known_load_balancers import KnownLoadBalancers
 from gale.node.load_balancers import LoadBalancerList, state_directory
 from gale.node.prepare.preparer import PreparationLoop, Preparer
@@ -57,6 +57,7 @@ class NodeAgent:
         self._service_manager = service_manager
         self._leaving = asyncio.Event()  # Once this is set, the node drains and wants no new flows.
         self._stop = asyncio.Event()  # Once this is set, the sessions say goodbye and end.
+        self._restart = asyncio.Event()
         self._cleanup = ExitStack()
         self._load_balancers = LoadBalancerList(config.load_balancers, state_directory())
         self._weight: int | None = None
@@ -67,6 +68,8 @@ class NodeAgent:
 
     async def run(self, obstacles: Sequence[str] = ()) -> None:
         """Send checks until SIGTERM or SIGINT arrives, then drain and say goodbye.
+
+        SIGUSR1 announces a restart. The agent then exits at once, so that the node stays in service.
 
         The `obstacles` are only logged, because a route or an address may still appear. Raises HostError if the
         certificate or an address cannot be used.
@@ -79,13 +82,15 @@ class NodeAgent:
             for obstacle in obstacles:
                 log.warning("gale-node may not work on this machine", reason=obstacle)
             await self.work_until_stopped()
-            await self.drain()
-            await self.say_goodbye()
+            if not self._restart.is_set():
+                await self.drain()
+                await self.say_goodbye()
 
     def handle_signals(self) -> None:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop_or_hurry)
+        loop.add_signal_handler(signal.SIGUSR1, self._restart.set)
         on_hangup(loop, self._reload_config)
 
     def open_wireguard(self) -> None:
@@ -188,7 +193,7 @@ class NodeAgent:
 
     async def work_until_stopped(self) -> None:
         """Follow the list of load balancers until the first signal to stop."""
-        leaving = asyncio.create_task(self._leaving.wait())
+        leaving = asyncio.create_task(first_of(self._leaving, self._restart))
         reporting = asyncio.create_task(self._service_manager.report(loop_turned, self._status_line))
         while True:
             changed = asyncio.create_task(self._load_balancers.changed.wait())
@@ -215,12 +220,15 @@ class NodeAgent:
         )
 
     async def say_goodbye(self) -> None:
-        """End the sessions, and then restore this machine's settings."""
+        """End the sessions, and then restore this machine's settings unless connections still need them."""
         self._stop.set()
         _, late = await asyncio.wait(self._session_tasks.values(), timeout=GOODBYE_S)
         for task in (*late, *self._background):
             task.cancel()
-        await self._preparation.undo()
+        if self._sockets.open:
+            log.warning("this machine stays prepared for its open connections of l2 and l3", remedy="gale-node --undo")
+        else:
+            await self._preparation.undo()
         if any(session.goodbye_taken for session in self._sessions):
             log.info("gale-node stops, the load balancers know")
         else:

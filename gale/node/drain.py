@@ -79,7 +79,7 @@ def _describe_remaining(load_balancer: DrainingPeer) -> str:
     return f"{load_balancer.server} {why}"
 
 
-async def first_of(*events: asyncio.Event, timeout_s: float) -> None:
+async def first_of(*events: asyncio.Event, timeout_s: float | None = None) -> None:
     """Return when one of the events is set, or when the time is up."""
     waiting = [asyncio.create_task(event.wait()) for event in events]
     await asyncio.wait(waiting, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)

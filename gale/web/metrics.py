@@ -178,7 +178,7 @@ MEMBER_MAXIMUM = Family(
     "gale_member_max_connections", "The member's maximum of open connections, if it has one.", ("service", "member")
 )
 NODE_PHASE = Family("gale_node_phase", "Always 1: the phase that the node is in.", ("node", "phase"))
-NODE_FAILS = Family("gale_node_fails", "How often the node has failed since its last ban.", ("node",))
+NODE_FAILS = Family("gale_node_fails", "How many failures of the node count towards a ban.", ("node",))
 NODE_PACKETS = Family(
     "gale_node_packets_total",
     "Packets from clients to the node (in) and from the node to clients (out).",

@@ -31,8 +31,8 @@ from gale.core.floating.address_state import AddressState
 from gale.core.floating.lease import LEASE_MS, HeldLeases, LeaseGrant, LeaseGranter
 from gale.core.forwarding.slots import SlotTable, rebalance
 from gale.core.health.checks.blocked_paths import BlockedPaths
-from gale.core.health.checks.closed_ports import ClosedPorts
 from gale.core.health.checks.failure_detector import FailureDetector
+from gale.core.health.checks.live_machines import LiveMachines
 from gale.core.health.checks.tracker import HealthTracker
 from gale.core.state.cluster_state import DOWN, ClusterState
 from gale.core.state.commands import Assign, Barrier, Command, Proposal
@@ -531,9 +531,9 @@ def own_link_never_suspected() -> Patches:
 
 
 @mutant(HEALTH, runs=2)
-def closed_ports_unreported() -> Patches:
-    """Report a failure without the ports that merely refuse connections."""
-    yield mock.patch.object(ClosedPorts, "add_refused")
+def live_machines_unreported() -> Patches:
+    """Report a failure without saying that the machine still answers."""
+    yield mock.patch.object(LiveMachines, "vouch")
 
 
 @mutant(RECOVERED_THEN_ROLLED_BACK, runs=20)

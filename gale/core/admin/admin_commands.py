@@ -197,8 +197,8 @@ def _drain(draft: StateBuilder, node: Node, command: c.Drain) -> None:
 def _ban(draft: StateBuilder, node: Node, command: c.Ban) -> None:
     until_ms = draft.clock_ms + command.for_ms if command.for_ms else None
     cause = _cause("an operator bans it", command.audit)
-    if node.keeps_flows:
-        node = draft.put(replace(node, keeps_flows=False))
+    if node.keeps_flows or node.failed_ms:  # Without `failed_ms`, the ban cannot end early (node_bans.py).
+        node = draft.put(replace(node, keeps_flows=False, failed_ms=0))
     if node.phase is not Phase.BANNED:
         draft.set_phase(node, Phase.BANNED, cause, checks={}, banned_until_ms=until_ms)
     elif node.banned_until_ms != until_ms:

@@ -32,6 +32,9 @@ KINDS = ("tcp", "tls", "http", "command", "ping", "udp")
 SILENT_UDP_INTERVAL_MS = 1_000  # Linux reports a closed UDP port to one sender only this often.
 # In every release, gale-node's reason starts with this if its own check has failed.
 PROBE_REASON_PREFIX = "the service"
+# These are the paths at which Patroni reports a server's role.
+_PRIMARY_PATH = r"/(primary|master|leader|read-write|standby[-_]leader)"
+_REPLICA_PATH = r"/(replica|a?sync(hronous)?|quorum|read-only-(sync|quorum))"
 
 _TOKEN = r"[-!#$%&'*+.^_`|~0-9A-Za-z]{1,64}"  # RFC 9110
 _BELONGS_TO = {
@@ -337,6 +340,14 @@ class Check:
     def is_bare(self) -> bool:
         """Return whether the check only opens a TCP connection, and exchanges no data."""
         return bool(self.tcp) and not self.steps and not self.protocol
+
+    @property
+    def selects_role(self) -> str:
+        """Return "master" or "replica" if only a database with that role passes, or else an empty string."""
+        path = urlsplit(self.http).path
+        if re.fullmatch(_PRIMARY_PATH, path):
+            return "master"
+        return "replica" if re.fullmatch(_REPLICA_PATH, path) else self.role
 
     @property
     def has_path(self) -> bool:

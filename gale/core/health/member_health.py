@@ -16,7 +16,7 @@ from gale.core.health.electorate import counted_voters, record_doubt, tie_breake
 from gale.core.state.cluster_state import BLOCKED, DOWN, DRAIN, UP, ClusterState, Node, Phase, Refusing, Votes
 from gale.core.state.commands import REASON_MAX, REPORT_BYTES_MAX, CheckResult, RefusingPorts, ReportMembers
 from gale.core.state.legacy import whole_node_checks
-from gale.core.state.on_failure import surviving_flows
+from gale.core.state.on_failure import ALL_PORTS, surviving_flows
 from gale.core.state.outcome import Applied, Outcome, Rejected
 from gale.core.state.state_builder import StateBuilder
 from gale.core.steps import Steps
@@ -172,12 +172,15 @@ def _apply_refusing_ports(draft: StateBuilder, reporter: str, updates: Iterable[
 
 
 def set_refusing_ports(draft: StateBuilder, node: Node, refusing: Iterable[Refusing]) -> Node:
-    """Set which of a node's ports refuse connections. A failed node may thereby lose the flows that it had kept."""
+    """Set who vouches for a node. One that has failed or left may thereby lose the flows that it had kept."""
     changed = replace(node, refusing=tuple(sorted(refusing)))
-    if changed.keeps_flows and not surviving_flows(draft.shared, changed).numbers:
+    if node.phase is Phase.FAILED and any(entry.ports == ALL_PORTS for entry in changed.refusing):
+        changed = replace(changed, keeps_flows=bool(surviving_flows(draft.shared, changed).numbers))  # after a silence
+    elif changed.keeps_flows and not surviving_flows(draft.shared, changed).numbers:
         changed = replace(changed, keeps_flows=False)
+    if node.keeps_flows and not changed.keeps_flows:
         phase = node.phase.value
-        cause = "no load balancer says any more that its ports merely refuse new connections"
+        cause = "its connections have ended, its machine no longer answers, or it has lost its role"
         draft.record(f"node {node.info.id}", f"{phase}, keeps its connections", phase, cause)
     return draft.put(changed)
 

@@ -38,10 +38,11 @@ from gale.core.health.member_health import evaluate_members, set_refusing_ports
 from gale.core.state import commands as c
 from gale.core.state.cluster_state import ClusterState, Node, NodeInfo, Phase
 from gale.core.state.listed_nodes import list_name, replaced_by
+from gale.core.state.node_bans import fails_too_often, with_failure
 from gale.core.state.on_failure import surviving_flows
 from gale.core.state.outcome import Applied, Outcome, Refusal, Rejected
 from gale.core.state.state_builder import StateBuilder
-from gale.core.versions import ON_FAILURE_SINCE
+from gale.core.versions import LIVE_MACHINES_SINCE, ON_FAILURE_SINCE
 from gale.core.wireguard.nodes import why_not_admitted
 
 
@@ -138,7 +139,10 @@ def _apply_observation(draft: StateBuilder, reporter: str, observation: c.Observ
             cause = f"said goodbye to {reporter}"
             if node.info.agentless:
                 cause = f"is no longer in {list_name(draft.shared)} at {reporter}"
-            draft.set_phase(node, Phase.LEFT, cause, checks={})
+            left = draft.set_phase(node, Phase.LEFT, cause, checks={})
+            may_keep = node.has_flows and not (node.info.agentless or draft.state.why_unsupported(LIVE_MACHINES_SINCE))
+            if may_keep and surviving_flows(draft.shared, left).numbers:
+                draft.put(replace(left, keeps_flows=True))
     return None
 
 
@@ -242,15 +246,16 @@ def _fail_node(draft: StateBuilder, node: Node, cause: str, reason: str) -> None
         if surviving_flows(draft.shared, node).numbers:
             node = replace(node, keeps_flows=True)
             cause += "; open connections go on"
-    fails = node.fails + 1 if node.phase is Phase.ROUTING else node.fails
-    limit = draft.policy.black_list_after_fails
-    if node.phase is Phase.ROUTING and limit > 0 and fails >= limit:
+    if node.phase is not Phase.ROUTING:
+        draft.set_phase(node, Phase.FAILED, cause)
+        return
+    node, limit = with_failure(draft, node), draft.policy.black_list_after_fails
+    if fails_too_often(draft.policy, node):
         until_ms = draft.clock_ms + draft.policy.black_list_expiry_ms
-        draft.set_phase(
-            node, Phase.BANNED, f"{cause}, fail {fails} of {limit}", fails=fails, checks={}, banned_until_ms=until_ms
-        )
+        cause += f", fail {node.fails} of {limit}"
+        draft.set_phase(node, Phase.BANNED, cause, checks={}, banned_until_ms=until_ms)
     else:
-        draft.set_phase(node, Phase.FAILED, cause, fails=fails)
+        draft.set_phase(node, Phase.FAILED, cause)
 
 
 def forget_votes_of_others(draft: StateBuilder, members: tuple[str, ...]) -> None:

@@ -17,6 +17,7 @@ from gale.core.forwarding.slots import SlotTable
 from gale.core.state import commands as c
 from gale.core.state.cluster_state import MAX_NODES, ClusterState, Node, Phase
 from gale.core.state.listed_nodes import rename_listed_nodes
+from gale.core.state.node_bans import fails_too_often
 from gale.core.state.outcome import Applied, Outcome, Rejected
 from gale.core.state.state_builder import StateBuilder
 from gale.core.steps import Steps
@@ -34,7 +35,7 @@ def verdict_report(private: ClusterState, base: ClusterState, log: ClusterState,
             known = known if known and known.info.address == node.info.address else same
             node = replace(node, info=replace(known.info, leaving=node.info.leaving))
         gone.discard(node.info.id)
-        is_banned_for_fails = 0 < log.shared.health.black_list_after_fails <= node.fails
+        is_banned_for_fails = fails_too_often(log.shared.health, node)
         if _is_news(node, base.nodes.get(name), known, me) and (node.phase is not Phase.BANNED or is_banned_for_fails):
             nodes.append(_with_votes_of(node, me))
         yield

@@ -19,6 +19,7 @@ from gale.core.replication.log_limits import announced as as_announced
 from gale.core.state.cluster_state import ClusterState
 from gale.core.state.commands import Announce, Command, LiftBans, RotateKey, SetAlive, ShareSecret, SlowStart
 from gale.core.state.legacy import config_to_announce
+from gale.core.state.node_bans import why_ban_ends
 from gale.core.versions import FLOATING_SINCE, SLOW_START_SINCE, parse_version
 
 
@@ -84,5 +85,5 @@ def is_timed_proposal_due(state: ClusterState, time_ms: int) -> bool:
 
 def _has_expired_ban(state: ClusterState, time_ms: int) -> bool:
     """Return whether the ban of a client or of a node has ended."""
-    ends_ms = (node.banned_until_ms for node in state.nodes.values())
-    return state.bans.next_expiry_ms <= time_ms or any(end_ms is not None and end_ms <= time_ms for end_ms in ends_ms)
+    banned = (node for node in state.nodes.values() if node.banned_until_ms is not None)
+    return state.bans.next_expiry_ms <= time_ms or any(why_ban_ends(state, node, time_ms) for node in banned)

@@ -413,13 +413,13 @@ class CheckResult:
 
 @dataclass(frozen=True, slots=True)
 class RefusingPorts:
-    """RefusingPorts lists the service ports of a node that refuse connections while a check fails.
+    """RefusingPorts vouches for a machine that fails a check, and becomes one of its Refusing entries (nodes.py).
 
     It replaces what the same load balancer has reported for that check before.
     """
 
     node: str
-    check: str  # the check's key, or MACHINE or AGENT (on_failure.py)
+    check: str  # MACHINE, or the key of a role check
     ports: tuple[int, ...]
 
 

@@ -93,14 +93,14 @@ class Votes:
 
 @dataclass(frozen=True, slots=True, order=True)
 class Refusing:
-    """Refusing lists the service ports that a load balancer has found closed while a check fails.
+    """With a Refusing entry, a load balancer vouches for a machine that answers, but takes no new connections.
 
-    See on_failure.py.
+    Its open connections at these ports then continue (on_failure.py).
     """
 
     load_balancer: str
-    check: str  # the check's key, or MACHINE or AGENT
-    ports: tuple[int, ...]
+    check: str  # MACHINE, or the key of a role check
+    ports: tuple[int, ...]  # usually ALL_PORTS
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,7 @@ class Node:
     since_ms: int = 0  # when the phase began
     # how many checks in a row it has passed at each load balancer
     checks: Mapping[str, int] = field(default_factory=dict)
-    fails: int = 0
+    fails: int = 0  # the failures that count towards a ban
     banned_until_ms: int | None = None  # If this is None, a ban lasts until an operator lifts it.
     drained: bool = False  # An operator has drained it. That stays so if the node fails and returns.
     ordered_weight: int = 0  # This is an operator's override of its weight, or 0 if there is none.
@@ -126,7 +126,8 @@ class Node:
     ports: Mapping[int, int] = field(default_factory=dict)
     results: Mapping[str, Votes] = field(default_factory=dict)  # by the key of a member's check
     refusing: tuple[Refusing, ...] = ()
-    keeps_flows: bool = False  # It has failed its check, but some of its open connections continue.
+    keeps_flows: bool = False  # It has failed or left, but some of its open connections continue.
+    failed_ms: int = 0  # the time of the last failure in `fails`
 
     @property
     def has_flows(self) -> bool:

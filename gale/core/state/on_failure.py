@@ -1,7 +1,7 @@
 """Decides which open connections outlive a failed check, by each service's `on_failure`.
 
-"keep" keeps them, and "reset" resets them. Without the key they are kept while a load balancer says that the member's
-port takes no new connections although it is alive, because it is busy or stops gracefully (closed_ports.py).
+"keep" keeps them, and "reset" resets them. Without the key they are kept while a load balancer vouches that the machine
+still answers (health/checks/live_machines.py). A member that fails a role check needs an entry for that check as well.
 They are also kept for a while if the last member falls silent (health/checks/silent_members.py).
 """
 
@@ -10,10 +10,12 @@ from typing import NamedTuple
 
 from gale.core.config.service import KEEP, Member, Service
 from gale.core.config.shared_config import ANY_NODE, SharedConfig
-from gale.core.state.nodes import Node, NodeInfo
+from gale.core.state.nodes import DOWN, Node, NodeInfo
+from gale.core.state.phase import Phase
 
 MACHINE = ""  # In place of a check's key, this stands for the load balancers' check of the whole node.
-AGENT = "gale-node"  # In place of a check's key, this stands for the check that gale-node runs.
+AGENT = "gale-node"  # Stored entries of 0.9.0 have this in place of MACHINE, if the agent's probe has failed.
+ALL_PORTS = (0,)  # This is the usual value of `Refusing.ports`.
 
 Awaited = Mapping[str, Collection[tuple[str, int]]]
 """For each node's name, Awaited has the service and the number of its silent members that keep their flows."""
@@ -27,6 +29,7 @@ class MemberEndpoint(NamedTuple):
     port: int
     # This is the key of the member's check, or None if the node is no longer a member and only finishes its flows.
     key: str | None
+    has_role: bool = False  # That check selects a role.
 
 
 class SurvivingFlows(NamedTuple):
@@ -58,8 +61,9 @@ def member_endpoints(shared: SharedConfig, node: Node, only: str = MACHINE) -> I
         check = service.check_of(member, default_check)
         key = check.key if check else MACHINE
         number = node.ports.get(own_port, 0) if own_port else node.number
-        if number and only in (MACHINE, AGENT, key):
-            yield MemberEndpoint(service, number, member.port or service.target_port, key)
+        if number and only in (MACHINE, key):
+            has_role = bool(check and check.check.selects_role)
+            yield MemberEndpoint(service, number, member.port or service.target_port, key, has_role)
     # The state does not know which services a removed node has served, so any of them may still have flows there.
     for service in () if is_member else shared.services:
         yield MemberEndpoint(service, node.number, service.target_port, None)
@@ -80,10 +84,16 @@ def _endpoints_with_policy(
     for report in node.refusing:
         for key in (MACHINE if report.check == AGENT else report.check, None):
             refusing.setdefault(key, set()).update(report.ports)
+    is_alive = refusing.get(MACHINE, set()).issuperset(ALL_PORTS)
     for endpoint in member_endpoints(shared, node):
-        refuses = endpoint.port in refusing.get(endpoint.key, ()) or endpoint.port in refusing.get(MACHINE, ())
-        may_continue = refuses or (endpoint.service.name, endpoint.number) in awaited
-        yield endpoint, endpoint.service.on_failure == KEEP or (may_continue and not endpoint.service.on_failure)
+        votes = node.results.get(endpoint.key or MACHINE) if endpoint.has_role else None
+        is_vouched = is_alive and (endpoint.key in refusing or not (votes and votes.result == DOWN))
+        is_listed = endpoint.port in refusing.get(endpoint.key, ()) or endpoint.port in refusing.get(MACHINE, ())
+        may_continue = is_vouched or is_listed or (endpoint.service.name, endpoint.number) in awaited
+        if endpoint.service.on_failure == KEEP:
+            yield endpoint, is_alive or node.phase is not Phase.LEFT
+        else:
+            yield endpoint, may_continue and not endpoint.service.on_failure
 
 
 def surviving_flows(shared: SharedConfig, node: Node, awaited: Collection[tuple[str, int]] = ()) -> SurvivingFlows:
@@ -94,10 +104,10 @@ def surviving_flows(shared: SharedConfig, node: Node, awaited: Collection[tuple[
     numbers = {endpoint.number for endpoint, keeps in policies if keeps}
     used = {endpoint.number for endpoint, _ in policies}
     refusing = {port for report in node.refusing for port in report.ports}
-    keeps_always = any(endpoint.service.on_failure == KEEP for endpoint, _ in policies)
+    keeps_all = refusing.issuperset(ALL_PORTS) or any(keeps and one.service.on_failure for one, keeps in policies)
     # These are the ports of removed members, whose flows are still finishing.
     numbers.update(
-        number for port, number in node.ports.items() if number not in used and (keeps_always or port in refusing)
+        number for port, number in node.ports.items() if number not in used and (keeps_all or port in refusing)
     )
     if numbers and node.number not in used:
         numbers.add(node.number)

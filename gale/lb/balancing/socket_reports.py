@@ -245,6 +245,8 @@ class SocketReports(Feature):
             return has_reported and detector.is_heard(node.info.id, now_ms)
 
         agents = (node for node in state.nodes.values() if node.has_flows and not node.info.agentless)
+        # The agent of a node that only keeps its connections may be gone.
+        agents = (node for node in agents if node.phase.forwards or detector.is_heard(node.info.id, now_ms))
         missing = [node.info.id for node in agents if not is_known(node)]
         return f"the open connections of {join_some(missing, 3)} are not known yet" if missing else ""
 

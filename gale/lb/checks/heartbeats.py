@@ -48,7 +48,7 @@ class HeartbeatReceiver:
     async def goodbye(self, info: NodeInfo) -> NodeStatus:
         """Take a node's goodbye, and wait up to GOODBYE_S for the log to know it."""
         lb = self._lb
-        if self._health.goodbye(lb.state, info):
+        if self._health.goodbye(lb.state, info, lb.clock.monotonic_ms()):
             self._scheduler.wake()
             with suppress(TimeoutError):
                 async with asyncio.timeout(GOODBYE_S):

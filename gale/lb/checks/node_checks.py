@@ -16,7 +16,7 @@ from gale.core.health.checks.tally import CheckTally, CheckTarget, ProbeOutcome,
 from gale.core.health.checks.tracker import HealthTracker
 from gale.core.state.cluster_state import ClusterState
 from gale.errors import DataplaneError
-from gale.lb.checks.port_probes import ClosedPortProber
+from gale.lb.checks.life_probes import LifeProber
 from gale.lb.checks.prober import Probe
 from gale.lb.checks.schedule import CheckSchedule
 from gale.lb.loop.feature import Feature
@@ -62,7 +62,7 @@ class NodeChecks(Feature):
         self._now_ms = lb.clock.monotonic_ms
         self._sources = sources
         self._schedule = CheckSchedule(self._health.tallies, self._interval_s, self._run_check)
-        self._port_prober = ClosedPortProber(lb, scheduler, dataplane, health, probe)
+        self._life_prober = LifeProber(lb, dataplane, health, probe)
         self._proposer = Proposer(lb.in_force, lambda *_: scheduler.wake())
         self._plan_is_outdated = asyncio.Event()
         self._health.follow_listed_nodes(lb.state.in_force(lb.me.shared))
@@ -78,8 +78,6 @@ class NodeChecks(Feature):
         lb, health = self._lb, self._health
         if health.plan_inputs_changed(state, lb.me.shared, self._sources()):
             self._plan_is_outdated.set()
-        health.adopt_closed_ports(state, self._now_ms())
-        self._port_prober.step()
         health.detector.probes_are_late = self._schedule.is_behind
         may_propose = self._proposer.idle and lb.in_force.accepts_decisions
         if may_propose and (report := health.member_report(state, lb.clock.wall_ms(), self._now_ms())):
@@ -91,8 +89,8 @@ class NodeChecks(Feature):
     async def run(self) -> None:
         """Run the checks until this task is cancelled."""
         self._plan_is_outdated.set()
-        async with asyncio.TaskGroup() as group:
-            for work in (self._schedule.run, self._port_prober.run, self._replan, self._review, self._repeat_verdicts):
+        async with self._life_prober.group as group:
+            for work in (self._schedule.run, self._replan, self._review, self._repeat_verdicts):
                 group.create_task(work())
 
     def _interval_s(self) -> float:
@@ -112,7 +110,7 @@ class NodeChecks(Feature):
     async def _run_check(self, target: CheckTarget, tally: CheckTally, timeout_s: float) -> float | None:
         """Send a scheduled probe, and return the pause before the next one, or None if the target is gone by now."""
         health, started_ms = self._health, self._now_ms()
-        result = await self._port_prober.check(target, tally, timeout_s)
+        result = await self._life_prober.check(target, timeout_s)
         took_ms = self._now_ms() - started_ms
         if result.problem and not target.service_address:  # Those may fail for good on a healthy site.
             self._scheduler.hurry()
@@ -130,7 +128,7 @@ class NodeChecks(Feature):
             for condition in self._health.conditions(self._lb.state):
                 self._loop_conditions.report(condition)
             await self._evaluate(follow_up.subjects)
-            self._health.expire_closed_ports(self._lb.state, self._now_ms())
+            self._life_prober.search(self._health.review_machines(self._lb.state, self._now_ms()))
             await self._scheduler.pause(REVIEW_S)
 
     async def _repeat_verdicts(self) -> None:
@@ -157,7 +155,8 @@ async def retire_delisted_nodes(
 ) -> None:
     """Drain and dismiss the nodes that the configuration no longer lists, until this task is cancelled.
 
-    Every load balancer votes to drain such a node, but only the leader counts its flows and dismisses it.
+    Every load balancer votes to drain such a node, but only the leader counts its flows and dismisses it. This also
+    ends the watch over the nodes whose agent has left, after their last flow.
     """
 
     async def count_own_flows(name: str) -> Mapping[str, int | None]:
@@ -167,16 +166,17 @@ async def retire_delisted_nodes(
         await scheduler.pause(REVIEW_S)
         health.drain_delisted_nodes(lb.state, lb.clock.monotonic_ms())
         nodes = retiring_nodes(lb.state, health.plan)
-        if not nodes:
-            continue
+        count = count_own_flows if lb.in_force.private else count_flows
         with suppress(TimeoutError, DataplaneError):
             async with asyncio.timeout(RETIREMENT_ROUND_S):
                 # The order is random, so that every node gets its turn even if rounds are cut short.
-                for node in random.sample(nodes, len(nodes)):
-                    if not lb.decides:
-                        break
-                    count = count_own_flows if lb.in_force.private else count_flows
+                for node in random.sample(nodes, len(nodes)) if lb.decides else ():
                     flows_left = await count(node.info.id) if is_finishing_flows(node) else {}
-                    if may_leave(lb.state, node, flows_left):
+                    if lb.decides and may_leave(lb.state, node, flows_left):
                         health.dismiss(node.info.id, lb.clock.monotonic_ms())
                         scheduler.wake()
+                for node, signs in health.machines.left_to_count(lb.state, lb.clock.monotonic_ms()):
+                    if reconciler.draining.sockets_left(lb.state, node.info.id):
+                        signs.count_at_ms = math.inf  # Only the agent could count idle connections of l2 and l3.
+                    elif may_leave(lb.state, node, await count(node.info.id)):
+                        health.machines.finished.add(node.info.id)

@@ -63,7 +63,7 @@ class Prober:
             with suppress(OSError):
                 await ask_for_options(source_ports.address, target.address, target.check.tcp, ACK)
                 return Result()
-            return Result("no reset has come back")
+            return Result("no answer within a second")
         result = await probe(target.check, timeout_s, target.address, source_ports, target.proxy_version)
         return Result(skipped=True) if result.problem and self._lacks_lease(source) else result
 

@@ -2659,6 +2659,7 @@ class Node(_message.Message):
     RESULTS_FIELD_NUMBER: _builtins.int
     REFUSING_FIELD_NUMBER: _builtins.int
     KEEPS_FLOWS_FIELD_NUMBER: _builtins.int
+    FAILED_MS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     phase: _builtins.str
     since_ms: _builtins.int
@@ -2668,7 +2669,9 @@ class Node(_message.Message):
     ordered_weight: _builtins.int
     """An operator has set this weight in place of the node's own. It is 0 if there is none."""
     keeps_flows: _builtins.bool
-    """The node has failed, but some of its open connections continue."""
+    """The node has failed or left, but some of its open connections continue."""
+    failed_ms: _builtins.int
+    """This is the time of the last failure that `fails` counts."""
     @_builtins.property
     def info(self) -> Global___NodeInfo: ...
     @_builtins.property
@@ -2711,10 +2714,11 @@ class Node(_message.Message):
         results: _abc.Mapping[_builtins.str, Global___Votes] | None = ...,
         refusing: _abc.Iterable[Global___Refusing] | None = ...,
         keeps_flows: _builtins.bool = ...,
+        failed_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_banned_until_ms", b"_banned_until_ms", "banned_until_ms", b"banned_until_ms", "info", b"info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_banned_until_ms", b"_banned_until_ms", "banned_until_ms", b"banned_until_ms", "checks", b"checks", "drained", b"drained", "fails", b"fails", "info", b"info", "keeps_flows", b"keeps_flows", "number", b"number", "ordered_weight", b"ordered_weight", "phase", b"phase", "ports", b"ports", "refusing", b"refusing", "results", b"results", "since_ms", b"since_ms", "slow_since_ms", b"slow_since_ms", "slow_start", b"slow_start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_banned_until_ms", b"_banned_until_ms", "banned_until_ms", b"banned_until_ms", "checks", b"checks", "drained", b"drained", "failed_ms", b"failed_ms", "fails", b"fails", "info", b"info", "keeps_flows", b"keeps_flows", "number", b"number", "ordered_weight", b"ordered_weight", "phase", b"phase", "ports", b"ports", "refusing", b"refusing", "results", b"results", "since_ms", b"since_ms", "slow_since_ms", b"slow_since_ms", "slow_start", b"slow_start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__banned_until_ms: _TypeAlias = _typing.Literal["banned_until_ms"]  # noqa: Y015
     _WhichOneofArgType__banned_until_ms: _TypeAlias = _typing.Literal["_banned_until_ms", b"_banned_until_ms"]  # noqa: Y015

@@ -10,6 +10,7 @@ from gale.core.config.check import PROBE_REASON_PREFIX, Check
 REFUSED, NO_ANSWER, COMMAND_FAILED = "connection refused", "no answer", "command failed"
 UNEXPECTED = "unexpected answer"
 ALIVE = "alive, but not serving"  # A problem begins with this if the server has turned a ready-made check away.
+WRONG_ROLE = f"{PROBE_REASON_PREFIX} has the wrong role"  # The reason of a gale-node then begins with this.
 _HUNG_UP = r"Connection reset by peer|the connection was closed|not an HTTP answer: ''$"  # A full nginx does this.
 _CAUSES = (
     (REFUSED, r"Connection refused|\[Errno 111\]"),
@@ -29,9 +30,10 @@ def shows_life(reason: str) -> bool:
     return bool(re.match(rf"""((?!the answer is)[^"'])*?({ALIVE}|{_HUNG_UP})""", reason))
 
 
-def is_busy(reason: str) -> bool:
-    """Return whether a server may merely be full, provided that its machine is known to be alive."""
-    return shows_life(reason) or cause_of(reason) == NO_ANSWER
+def has_wrong_role(check: Check | None, problem: str) -> bool:
+    """Return whether a server has denied the role that a check asks for. One that is full or silent has not."""
+    is_denial = cause_of(problem).startswith((UNEXPECTED, "status")) and not shows_life(problem)
+    return bool(check and is_denial and check.selects_role)
 
 
 def is_failed_login(check: Check, problem: str) -> bool:

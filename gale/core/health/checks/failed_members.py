@@ -8,6 +8,7 @@ from gale.core.config.service import is_address
 from gale.core.health.checks.causes import cause_of
 from gale.core.state.cluster_state import DOWN, ClusterState, Node, Phase
 from gale.core.state.listed_nodes import info_of, nodes_to_show
+from gale.core.state.node_bans import fails_too_often
 from gale.core.state.on_failure import MACHINE
 
 SILENT = "its gale-node is silent"
@@ -58,8 +59,7 @@ def failed_on(state: ClusterState, node: Node, reasons: Reasons) -> Iterator[Fai
     A member that has never passed counts as failed once its check fails.
     """
     info, shared, name = node.info, state.shared, node.info.id
-    limit = shared.health.black_list_after_fails
-    has_failed = node.phase is Phase.FAILED or (node.phase is Phase.BANNED and 0 < limit <= node.fails)
+    has_failed = node.phase is Phase.FAILED or (node.phase is Phase.BANNED and fails_too_often(shared.health, node))
     has_failed = has_failed or is_missing_since_restore(state, node)
     is_joining = node.phase is Phase.JOINING and name in reasons.nodes
     is_failing = name in reasons.nodes or any(votes.result == DOWN for votes in node.results.values())

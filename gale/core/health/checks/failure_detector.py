@@ -121,15 +121,6 @@ class FailureDetector:
         self._seen[name] = _Seen(now_ms, left=True)
         self._changed[name] = None
 
-    def expect(self, name: str, now_ms: int) -> None:
-        """Give a node that has not been seen since the start one `checks_timeout` to send a heartbeat."""
-        self._seen.setdefault(name, _Seen(now_ms))
-
-    def reconsider(self, name: str) -> None:
-        """Let the next call of `due` examine this node again."""
-        if name in self._seen:
-            self._changed[name] = None
-
     # Time.
 
     def tick(self, state: ClusterState, now_ms: int, rest_ms: int = 0) -> None:
@@ -267,11 +258,11 @@ class FailureDetector:
                 self._batched[name] = self._changed.pop(name)
                 continue
             observation = self._observation(state, name, seen, name in silent, leads)
-            if isinstance(observation, c.Missed | c.NotServing):
-                if is_delayed(name):
-                    continue
-                if seen.reason and not state.why_unsupported(ON_FAILURE_SINCE):
-                    observation = replace(observation, reason=seen.reason[: c.REASON_MAX])
+            if isinstance(observation, c.Missed | c.NotServing | c.Goodbye) and is_delayed(name):
+                continue
+            has_reason = seen.reason and not state.why_unsupported(ON_FAILURE_SINCE)
+            if has_reason and isinstance(observation, c.Missed | c.NotServing):
+                observation = replace(observation, reason=seen.reason[: c.REASON_MAX])
             if observation:
                 bytes_left -= c.max_encoded_size(observation)
                 if bytes_left < 0:
@@ -354,6 +345,12 @@ class FailureDetector:
         return self._seen[name].reason if name in self.unhealthy and not self._seen[name].left else ""
 
     # Questions about all nodes.
+
+    def suspects(self, state: ClusterState, now_ms: int) -> Iterator[str]:
+        """Yield the nodes that are down here, and the agents that are overdue for another reason than a backlog."""
+        yield from (*self.unhealthy, *self._silent(now_ms))
+        if self._backlog_ms is None:
+            yield from self._overdue_agents(state, now_ms)
 
     @property
     def has_missed_nodes(self) -> bool:

@@ -1,8 +1,7 @@
 """Refuses the heartbeats of nodes that must not join, and remembers the reasons so that the nodes can be told.
 
 A node is refused if its name or address conflicts with another node's, if lb.toml lists it as a node without gale-node,
-or if it runs on a load balancer where its services cannot work. Refused TCP connections are the subject of
-closed_ports.py.
+or if it runs on a load balancer where its services cannot work.
 """
 
 from collections.abc import Container, Iterable

@@ -5,9 +5,9 @@ It then discards everything that clients have written to it. So the primary that
 as it passes its check. Each load balancer decides this before it votes, and takes the primary in use from the log.
 """
 
-from gale.core.health.checks.causes import UNEXPECTED, cause_of, shows_life
+from gale.core.health.checks.causes import has_wrong_role
 from gale.core.health.checks.check_plan import CheckPlan
-from gale.core.health.checks.tally import CheckTally, Subject, Tallies
+from gale.core.health.checks.tally import CheckTarget, Subject, Tallies
 from gale.core.state.cluster_state import DOWN, UP, ClusterState, NodeInfo
 
 
@@ -38,7 +38,7 @@ class RivalPrimaries:
                     is_needed |= member.state in ("routing", "draining")
                 elif member.node and member.state == "routing" and member.check and member.check.role == "master":
                     other = plan.nodes.get(member.node.info.id)
-                    if other and member.key in other.checks and _is_primary(tallies[other.checks[member.key][0]]):
+                    if other and member.key in other.checks and _is_primary(other.checks[member.key][0], tallies):
                         in_use[member.name] = member.node.info
             # The IPv4 and the IPv6 address of one server may be two members, which serve different clients.
             for version in state.client_versions(service):
@@ -51,7 +51,7 @@ class RivalPrimaries:
         return "" if is_needed or not rivals else f"it claims to be the primary, but {min(rivals)} already is"
 
 
-def _is_primary(tally: CheckTally) -> bool:
+def _is_primary(target: CheckTarget, tallies: Tallies) -> bool:
     """Return whether a member in use still counts as the primary. One lost probe does not change that."""
-    is_demoted = tally.failed and cause_of(tally.reason) == UNEXPECTED and not shows_life(tally.reason)
-    return tally.verdict != DOWN and not is_demoted
+    tally = tallies[target]
+    return tally.verdict != DOWN and not (tally.failed and has_wrong_role(target.check, tally.reason))

@@ -2,8 +2,9 @@
 
 A reset helps only a client that can reconnect to another member, and a silent server may just be paused for a snapshot.
 So without `on_failure`, such a member keeps its open flows. They end after WAIT_MS, when another member is healthy, or
-when the member answers its check wrongly, as a demoted primary does. For the first `checks_timeout` of that time, a
-member without gale-node also keeps its slots, so that new clients are served the moment that a short pause ends.
+when a database answers with the wrong role. After any other answer, live_machines.py keeps them. For the first
+`checks_timeout` of the wait, a member without gale-node also keeps its slots, so that new clients are served the moment
+that a short pause ends.
 
 Members that fall silent together fail one after the other. The log cannot tell that the next one is silent already, so
 each load balancer decides by its own checks, and changes only its own view. A backup that is silent too therefore
@@ -69,7 +70,7 @@ class SilentMembers:
         awaited: dict[str, set[tuple[str, int]]] = {}
         self.slots = {}
         for service, wait in list(self._waits.items()):
-            self._review(state, view, service, wait, now_ms)
+            self._review(state, service, wait, now_ms)
             if now_ms >= wait.until_ms or not wait.members:
                 del self._waits[service]
                 continue
@@ -92,7 +93,7 @@ class SilentMembers:
             is_recent = not before and node.phase is Phase.FAILED and state.clock_ms - node.since_ms < WAIT_MS
             if lost.isdisjoint(node.numbers) and not is_recent:
                 continue
-            for service, number, _, key in member_endpoints(state.shared, node):
+            for service, number, _, key, _ in member_endpoints(state.shared, node):
                 name = service.name
                 if key is None or service.on_failure or view.has_flows(name, number):
                     continue
@@ -108,15 +109,17 @@ class SilentMembers:
                         wait.slot_owners = _owners(before, tables)
                         wait.slots_until_ms = now_ms + state.shared.health.checks_timeout_ms
 
-    def _review(self, state: ClusterState, view: View, service: str, wait: _Wait, now_ms: int) -> None:
+    def _review(self, state: ClusterState, service: str, wait: _Wait, now_ms: int) -> None:
         """Drop the members that are no longer just silent, and shorten the wait if another member serves."""
         for number, (name, key) in list(wait.members.items()):
             node = state.nodes.get(name)
             is_gone = node is None or number not in node.numbers or node.phase in (Phase.BANNED, Phase.LEFT)
-            if is_gone or view.has_flows(service, number) or (node and self._causes(node, key, now_ms) - {NO_ANSWER}):
+            is_demoted = any(self._health.is_demoted(state, (name, check)) for check in {MACHINE, key})
+            is_back = node and node.phase.forwards and number not in state.failed.get(service, ())
+            if is_gone or is_demoted or is_back:
                 del wait.members[number]
-            elif node and node.wants_drain and number in wait.slot_owners:
-                wait.slots_until_ms = 0
+            elif node and (node.wants_drain or self._causes(node, key, now_ms) - {NO_ANSWER}):
+                wait.slots_until_ms = 0 if number in wait.slot_owners else wait.slots_until_ms
         owners = state.slot_owners(service)
         for member in state.members_of(state.shared.by_name[service]) if owners else ():
             if member.node is None or member.number not in owners:

@@ -37,7 +37,7 @@ class CheckTarget(NamedTuple):
     mode: str = "l4"
     service_address: str = ""  # in l2 and l3, the address that the node is asked to accept a connection for
     proxy_version: int = 0  # The server expects a PROXY header of this version, or none if it is 0.
-    only_ack: bool = False  # The probe is an unsolicited ACK, which passes if a reset comes back (closed_ports.py).
+    only_ack: bool = False  # The probe is an unsolicited ACK, which passes if a reset comes back (live_machines.py).
     service: str = ""  # in l2 and l3, the name of the service
 
     @property
@@ -74,8 +74,6 @@ class CheckTally:
     passed: int = 0  # consecutive good results
     failed: int = 0  # consecutive bad results
     was_down: bool = False  # Only then does a `rise` above `checks_before_routing` apply.
-    was_alive: bool = False  # The machine showed signs of life during the last check that failed.
-    activity: float = inf  # While checks time out, this is the node's count of packets at the end of the last one.
     has_passed: bool = False  # There has been a good result.
     reason: str = ""  # the problem of the last result that was not good; it stays until the verdict is UP again
     early: tuple[float, ...] = EARLY_PAUSES_S  # the early pauses that are left

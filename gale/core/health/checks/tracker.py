@@ -21,8 +21,8 @@ does (private_state.py). Row 1 acts after that, only in this load balancer's own
 |   |                     |        | primary stays down while another one is in use.          |                     |
 
 Votes on nodes are `Report` commands, and votes on members are `ReportMembers` commands. A failure is reported only
-after the log knows which of the node's ports merely refuse connections (closed_ports.py), because that decides whether
-open connections are reset. Each report also says whether this load balancer doubts its own checks (self_doubt.py).
+after the log knows whether the node's machine still answers (live_machines.py), because that decides whether open
+connections are reset. Each report also says whether this load balancer doubts its own checks (self_doubt.py).
 
 The tracker reads no clock and does no I/O. Its caller passes in the time and the committed state, sends the probes
 that the tracker asks for, and logs its events.
@@ -38,13 +38,13 @@ from gale.core.admin.admin_commands import supports_agentless_nodes
 from gale.core.conditions import Condition
 from gale.core.config.shared_config import HealthPolicy, SharedConfig
 from gale.core.health.checks.blocked_paths import BlockedPaths, stays_out
-from gale.core.health.checks.causes import REFUSED, cause_of, is_busy, is_from_probe
+from gale.core.health.checks.causes import WRONG_ROLE, has_wrong_role, is_from_probe
 from gale.core.health.checks.check_plan import CheckedNode, CheckPlan, CheckPlanner
-from gale.core.health.checks.closed_ports import ClosedPorts
 from gale.core.health.checks.data_paths import OwnSources
 from gale.core.health.checks.fail_open import FailOpen
 from gale.core.health.checks.failure_detector import FailureDetector
 from gale.core.health.checks.heartbeat_refusals import HeartbeatRefusals, HeartbeatRefused
+from gale.core.health.checks.live_machines import LiveMachines, is_replaced, life_probes
 from gale.core.health.checks.outliers import Outliers
 from gale.core.health.checks.partitions import PartitionGrace
 from gale.core.health.checks.primaries import RivalPrimaries
@@ -54,9 +54,8 @@ from gale.core.health.checks.tally import MACHINE, CheckTally, CheckTarget, Prob
 from gale.core.health.electorate import weighs_votes
 from gale.core.health.member_health import next_report
 from gale.core.health.node_health import identity_conflict, screen_report
-from gale.core.state.cluster_state import BLOCKED, DOWN, UP, ClusterState, Floating, MemberState, NodeInfo, Phase
+from gale.core.state.cluster_state import BLOCKED, DOWN, UP, ClusterState, Floating, MemberState, Node, NodeInfo, Phase
 from gale.core.state.commands import Report, ReportMembers
-from gale.core.state.on_failure import AGENT
 from gale.core.steps import Steps
 from gale.core.text.host_port import host_of
 from gale.core.text.listing import join_some
@@ -105,7 +104,7 @@ class HealthTracker:
         self.second_checks: dict[str, str] = {}
         """The nodes that have both gale-node and a [[node]] check, with the address of their last heartbeat."""
         self.check_reasons: dict[Subject, str] = {}
-        self.closed_ports = ClosedPorts(me, self.check_reasons)
+        self.machines = LiveMachines(me)
         self.report_is_urgent = False  # The caller resets it when it has asked for a report.
         self.awaited_nodes: Set[str] = frozenset()  # Clients wait for these silent nodes (silent_members.py).
         self._planner = CheckPlanner()
@@ -122,7 +121,7 @@ class HealthTracker:
         # These remember what was processed last, so that a step in a quiet cluster does not visit every node.
         self._listed_from: SharedConfig | None = None
         self._planned_for: tuple[tuple[object, ...], object] = (), None
-        self._reported: tuple[object, int] | None = None  # the nodes of the state, and `closed_ports.changes`
+        self._reported: tuple[object, int] | None = None  # the nodes of the state, and `machines.changes`
 
     # Time and the committed state.
 
@@ -134,6 +133,7 @@ class HealthTracker:
         self._policy = policy
         self._leads = leads
         self.detector.tick(state, now_ms, rest_ms)
+        self.machines.follow(state, now_ms)
         machines = set(map(host_of, state.load_balancers))
         has_remote = any(node.checks and node.info.address not in machines for node in state.nodes.values())
         self.doubt.colocated = machines if has_remote else set()
@@ -153,8 +153,7 @@ class HealthTracker:
             or self._control_targets
             or self._fail_open.kept
             or self._fail_open.agent_reasons
-            or self.closed_ports.by_node
-            or self.closed_ports.waiting_agents
+            or self.machines.watched
             or self.plan.delisted
             or self._events
             or self.refusals.has_events
@@ -169,12 +168,6 @@ class HealthTracker:
         self._is_alone = is_alone
         self._grace.update(needs_grace, self.doubt.unanswered, self.tallies, self._policy.checks_timeout_ms, now_ms)
 
-    def adopt_closed_ports(self, state: ClusterState, now_ms: int) -> None:
-        """Take over the closed ports that the log lists under this load balancer's name."""
-        for name in self.closed_ports.adopt(state):
-            if self.closed_ports.of(name, AGENT):
-                self.detector.expect(name, now_ms)
-
     # Heartbeats of gale-node.
 
     def heartbeat(self, state: ClusterState, info: NodeInfo, serving: bool, reason: str, now_ms: int) -> None:
@@ -185,6 +178,9 @@ class HealthTracker:
         self.doubt.note_heartbeat(info.address, now_ms)
         name = info.id
         node = state.nodes.get(name)
+        if not serving and self.with_connections(state, name):
+            self.machines.watch(name)
+        self.machines.note(name, now_ms)
         probe_failed = not serving and is_from_probe(reason)
         self._fail_open.agent_reasons.pop(name, None)
         if probe_failed and self._policy.fail_open and node and node.phase.forwards:
@@ -198,30 +194,16 @@ class HealthTracker:
         if planned and MACHINE not in planned.checks and self._data_path_status(state, planned, MACHINE):
             self.detector.check_failed(name, self._first_reason(planned, MACHINE), now_ms, final=False)
             return  # It would swallow all of its clients, so this heartbeat does not count either.
-        newly_failed = probe_failed and not self.detector.says_not_serving(name)
-        was_full = is_busy(self.detector.reason(name))
-        if not self.detector.record(info, serving, now_ms, reason):
-            return
-        if serving:
-            self.closed_ports.stop_waiting(name)
-        elif newly_failed and node and node.has_flows:
-            self.closed_ports.wait_for_probes(name, reason)
-        elif was_full and not is_busy(reason) and cause_of(reason) != REFUSED:  # It may be demoted now.
-            self.closed_ports.drop(name, AGENT)
+        self.detector.record(info, serving, now_ms, reason)
 
-    def goodbye(self, state: ClusterState, info: NodeInfo) -> bool:
+    def goodbye(self, state: ClusterState, info: NodeInfo, now_ms: int) -> bool:
         """Note that a gale-node is stopping. Return False if the sender may not speak for this node."""
         node = state.nodes.get(info.id)
         if node is None or node.info.address != info.address or info.id in self.refusals.agentless:
             return False
         self.detector.goodbye(info.id)
+        self.machines.watch(info.id).note(now_ms)
         return True
-
-    def record_agent_ports(self, name: str, causes: Mapping[tuple[str, int], str]) -> None:
-        """Record the port probes that a failure reported by gale-node has waited for, and release that failure."""
-        self.closed_ports.add_refused(name, AGENT, causes)
-        if self.closed_ports.stop_waiting(name):
-            self.detector.reconsider(name)
 
     # What to probe.
 
@@ -370,6 +352,8 @@ class HealthTracker:
                 status = BLOCKED
             status = self._data_path_status(state, node, key) or status
             self._vote_on_member(subject, Health(status, reason))
+            if status not in ("", UP):
+                self._vouch(state, name, now_ms)
         if key == MACHINE or (node.info.agentless and MACHINE not in node.checks):
             counts_as_passing = all(tally.counts_as_passing for tally in tallies)
             healthy = kept or (counts_as_passing and self._has_opinion(state, name, tallies))
@@ -488,23 +472,48 @@ class HealthTracker:
         if known and known.phase is Phase.JOINING:
             self.report_is_urgent = True
 
-    def expire_closed_ports(self, state: ClusterState, now_ms: int) -> None:
-        """Forget closed ports where the node is healthy again, or where no check would notice if its machine died."""
+    # Machines that still answer (live_machines.py).
 
-        def still_fails(name: str, key: str) -> bool:
-            return name in self.detector.unhealthy if key == AGENT else (name, key) in self._failing
+    def with_connections(self, state: ClusterState, name: str) -> Node | None:
+        """Return the node if it may have connections that last only as long as its machine answers."""
+        node = state.nodes.get(name)
+        has_flows = node and (node.has_flows or name in self.awaited_nodes) and name not in self.machines.finished
+        return node if node and has_flows and any(life_probes(state.shared, node)) else None
 
-        def is_watched(name: str, key: str) -> bool:
-            if key == AGENT:
-                return not self.detector.is_silent(name, now_ms)
-            node = self.plan.nodes.get(name)
-            if not self.tallies or (node and key in node.checks):
-                return True
-            # The checks that replace this one get the time to find the closed ports again.
-            replacements = (target for targets in node.checks.values() for target in targets) if node else ()
-            return not all(self.tallies[target].verdict for target in replacements)
+    def review_machines(self, state: ClusterState, now_ms: int) -> list[str]:
+        """Update which machines are watched and vouched for, and return the watched ones."""
+        failing = (subject[0] for subject in self._failing if not self.is_demoted(state, subject))
+        names = {*failing, *self.detector.suspects(state, now_ms), *self.blocked_paths.nodes, *self.awaited_nodes}
+        names = {name for name in names | self.machines.logged if self.with_connections(state, name)}
+        self.machines.watch_only(names, self._policy.checks_timeout_ms, now_ms)
+        for name in self.machines.watched:
+            self._vouch(state, name, now_ms)
+        return list(self.machines.watched)
 
-        self.closed_ports.expire(state, still_fails, is_watched)
+    def _vouch(self, state: ClusterState, name: str, now_ms: int) -> None:
+        """Vouch for a live machine, if this load balancer or the log has it or one of its members down."""
+        signs, keys = self.machines.watched.get(name), set[str]()
+        is_alive = signs and signs.is_alive(self._policy.checks_timeout_ms, now_ms)
+        if is_alive and (node := self.with_connections(state, name)) and not self.is_demoted(state, (name, MACHINE)):
+            checks = self.plan.nodes[name].checks if name in self.plan.nodes else {}
+            down = {key for key in checks if self._member_votes.get((name, key)) in (DOWN, BLOCKED)}
+            down |= {key for key, votes in node.results.items() if votes.result == DOWN}
+            down = {key for key in down if not self.is_demoted(state, (name, key))}
+            if down or not node.phase.forwards or self.detector.status(name, now_ms) == DOWN:
+                keys = {MACHINE, *(key for key in down if key in checks and checks[key][0].check.selects_role)}
+        self.machines.vouch(state, name, keys)
+
+    def is_demoted(self, state: ClusterState, subject: Subject) -> bool:
+        """Return whether a subject fails a role check because it has another role, or another primary is in use."""
+        name, key = subject
+        planned, node = self.plan.nodes.get(name), state.nodes.get(name)
+        for target in planned.checks.get(key, ()) if planned else ():
+            if node and (role := target.check.selects_role):
+                tally = self.tallies[target]
+                is_denied = tally.failing and has_wrong_role(target.check, tally.reason)
+                if is_denied or (role == "master" and is_replaced(state, node, key)):
+                    return True
+        return key == MACHINE and self.detector.reason(name).startswith(WRONG_ROLE)
 
     # Nodes that the configuration no longer lists (retirement.py).
 
@@ -539,7 +548,8 @@ class HealthTracker:
             is_excused = self._grace.excuses(chain(*node.checks.values())) or (self._is_alone and not node.checks)
         else:
             is_excused = self._grace.applies
-        return (is_excused and self.detector.is_silent(name, now_ms)) or self.closed_ports.delays_failure(state, name)
+        self._vouch(state, name, now_ms)
+        return (is_excused and self.detector.is_silent(name, now_ms)) or any(self.machines.unreported(state, [name]))
 
     def _delays_vote(self, subject: Subject) -> bool:
         """Return whether a vote on a member may rest on what a partition hid, such as another primary."""
@@ -551,10 +561,10 @@ class HealthTracker:
         return self.doubt.reason if self.doubt.reason and weighs_votes(state) else ""
 
     def member_report(self, state: ClusterState, wall_ms: int, now_ms: int) -> ReportMembers | None:
-        """Return the votes on members and the closed ports that the log lacks."""
-        if self._reported and self._reported[0] is state.nodes and self._reported[1] == self.closed_ports.changes:
+        """Return the votes on members and the entries for live machines that the log lacks."""
+        if self._reported and self._reported[0] is state.nodes and self._reported[1] == self.machines.changes:
             return None
-        ports = self.closed_ports.unreported(state)
+        ports = self.machines.unreported(state)
         votes = self._member_votes
         for name, key in list(votes) if self._primaries.services else ():
             if any(target.check.role == "master" for target in self.plan.nodes[name].checks.get(key, ())):
@@ -563,7 +573,7 @@ class HealthTracker:
             votes = {subject: vote for subject, vote in votes.items() if not self._delays_vote(subject)}
         report = next_report(state, self._me, votes, wall_ms, self.check_reasons, ports)
         if report is None and self._me in state.voters() and self._grace.is_over:
-            self._reported = state.nodes, self.closed_ports.changes
+            self._reported = state.nodes, self.machines.changes
         return report and replace(report, doubt=self._doubt(state))
 
     def health_of(self, subject: Subject, now_ms: int) -> Health:

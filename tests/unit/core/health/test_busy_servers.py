@@ -100,13 +100,18 @@ def test_one_lost_probe_stays_out_of_the_log_unless_it_fails_the_server(rig: Rig
 
 
 @pytest.mark.parametrize("busy", [SILENT, HUNG_UP], ids=["silent", "hung up"])
-def test_a_busy_server_loses_its_connections_with_its_first_wrong_answer(rig: Rig, busy: Result) -> None:
-    rig.load(PAGE, 2)
-    answer(rig, busy)
+@pytest.mark.parametrize("site", [PATRONI, PAGE], ids=["primary", "other"])
+def test_of_busy_servers_only_a_primary_loses_its_connections_by_a_wrong_answer(
+    rig: Rig, site: str, busy: Result
+) -> None:
+    answer(rig, PASSING, UNAVAILABLE)
+    rig.load(site, 8)
+    answer(rig, busy, UNAVAILABLE)
     rig.wait(8)
-    assert (rig.serving(), rig.cut) == ({B}, False)
-    answer(rig, UNAVAILABLE)
-    assert until_s(rig, lambda: A not in rig.open_flows()) < 2
+    assert (rig.serving(), A in rig.open_flows()) == (set(), True)
+    answer(rig, UNAVAILABLE, UNAVAILABLE)
+    rig.wait(3.6)
+    assert (A in rig.open_flows()) == (site is PAGE)
 
 
 @pytest.mark.parametrize(("keys", "busy"), [("", SILENT), (', check.http = "/"', FULL)], ids=["silent", "full"])
@@ -144,7 +149,7 @@ def check_in(rig: Rig, agent: Prober, result: Result | None, seconds: int) -> No
 @pytest.mark.parametrize("busy", [[SILENT] * 8, [FULL, FULL, SILENT, FULL, FULL]], ids=["silent", "full and once late"])
 @pytest.mark.parametrize("end", [(UNAVAILABLE, 2), (None, 6)], ids=["demoted", "dead"])
 def test_the_heartbeats_of_gale_node_show_that_its_machine_is_alive(rig: Rig, busy: list[Result], end: tuple) -> None:
-    agent = Prober(None, 1, 1)
+    agent = Prober(Check(http="/primary", port=8008), 1, 1)
     rig.load(WEB)
     answer(rig, SILENT, pings=False)
     check_in(rig, agent, PASSING, 3)

@@ -117,8 +117,9 @@ def test_goodbye_and_not_serving_are_reported_once(world: World) -> None:
 
 
 def test_a_banned_node_is_ignored_and_counts_from_one_afterwards(world: World) -> None:
-    world.elapse(TIMEOUT_MS)
-    world.report()
+    other = Passed(NodeInfo("other", "10.1.0.2"), 3)  # A service's last member is not banned.
+    world.state, _ = put(world.state, Report(world.now_ms, ME, (other,)))
+    world.state, _ = put(world.state, Report(world.now_ms, ME, (Missed("web"),)))
     assert world.state.nodes["web"].phase is Phase.BANNED
     world.check()
     assert world.report() == ()

@@ -2,6 +2,7 @@
 
 import pytest
 
+from gale.core.health.checks.causes import WRONG_ROLE
 from gale.core.state.cluster_state import NodeInfo
 from gale.core.state.commands import Ban, Drain
 from tests.unit.check_rig import BOTH, LONG, PASSING, SILENT, UNAVAILABLE, WEB, A, B, Rig, commit, web
@@ -10,12 +11,7 @@ from tests.unit.check_rig import rig_fixture as rig_fixture
 ONLY_A = f'node = [{{ address = "{A}" }}]\n'
 PRIMARY = web(f'nodes = ["{A}", "{B}"], check = {{ http = "/primary" }}')
 HANGS = web('check = { http = "/" }') + ONLY_A + "node_health.check = { tcp = 22 }"
-SITES = [
-    (WEB + ONLY_A, True),
-    pytest.param(web(f'nodes = ["{A}:8080"]'), True, marks=LONG),
-    pytest.param(HANGS, True, marks=LONG),
-    pytest.param(HANGS, False, marks=LONG),  # Without a quorum, a load balancer that hears no server fails none.
-]
+SITES = [WEB + ONLY_A, pytest.param(web(f'nodes = ["{A}:8080"]'), marks=LONG)]
 
 
 def answer(rig: Rig, a, b=PASSING) -> None:
@@ -31,11 +27,9 @@ def keeps(rig: Rig, seconds: float, *addresses: str) -> None:
     assert len(rig.dataplane.inspection.flows.departures) == departures
 
 
-@pytest.mark.parametrize(("site", "quorum"), SITES)
-def test_the_only_server_is_paused_and_later_dies(rig: Rig, site: str, quorum: bool) -> None:
-    rig.load(site, 2)
-    rig.consensus.quorum = quorum
-    rig.wait(3)
+@pytest.mark.parametrize("site", SITES)
+def test_the_only_server_is_paused_and_later_dies(rig: Rig, site: str) -> None:
+    rig.load(site, 5)
     answer(rig, SILENT)
     keeps(rig, 8, A)
     assert (rig.serving(), rig.lb.state.slot_owners("web")) == ({A}, set())
@@ -50,12 +44,31 @@ def test_the_only_server_is_paused_and_later_dies(rig: Rig, site: str, quorum: b
     assert not rig.open_flows()
 
 
-@pytest.mark.parametrize("keys", ['on_failure = "reset"', 'check = { http = "/" }'])
-def test_a_reset_that_was_asked_for_and_a_wrong_answer_do_not_wait(rig: Rig, keys: str) -> None:
-    rig.load(web(keys) + ONLY_A, 2)
-    rig.answer = lambda _, check: UNAVAILABLE if check.http else PASSING if "http" in keys else SILENT
+@LONG
+@pytest.mark.parametrize("quorum", [True, False])
+def test_a_hung_program_outlasts_the_wait_because_its_machine_passes_another_check(rig: Rig, quorum: bool) -> None:
+    rig.load(HANGS, 2)
+    rig.consensus.quorum = quorum
+    rig.wait(3)
+    answer(rig, SILENT)
+    keeps(rig, 75, A)
+    assert not rig.serving()
+
+
+def test_a_reset_that_was_asked_for_does_not_wait(rig: Rig) -> None:
+    rig.load(web('on_failure = "reset"') + ONLY_A, 2)
+    answer(rig, SILENT)
     rig.wait(7)
     assert not rig.open_flows()
+
+
+@pytest.mark.parametrize("site", [web('check = { http = "/" }') + ONLY_A, HANGS], ids=["node", "member"])
+def test_a_server_that_returns_from_a_pause_with_503_keeps_its_connections(rig: Rig, site: str) -> None:
+    rig.load(site, 2)
+    rig.answer = lambda *_: SILENT
+    keeps(rig, 12, A)
+    rig.answer = lambda _, check: UNAVAILABLE if check.http else PASSING
+    keeps(rig, 70, A)
 
 
 @pytest.mark.parametrize("end", ["promoted", "demoted", "banned"])
@@ -150,13 +163,14 @@ def test_a_restart_of_gale_lb_continues_the_wait(rig: Rig) -> None:
     keeps(rig, 10, A)
 
 
-def test_a_silent_agent_is_awaited_until_it_says_that_its_service_is_broken(rig: Rig) -> None:
+def test_a_silent_agent_is_awaited_until_it_says_that_its_database_has_another_role(rig: Rig) -> None:
     rig.load(WEB)
+    answer(rig, SILENT)
     for _ in range(4):
         rig.lb.heartbeats.check(NodeInfo(A, A), True, "")
         rig.wait(0.5)
     keeps(rig, 10, A)
     assert not rig.serving()
-    rig.lb.heartbeats.check(NodeInfo(A, A), False, "the service is not well: the answer is 503")
+    rig.lb.heartbeats.check(NodeInfo(A, A), False, f"{WRONG_ROLE}: the answer is 503")
     rig.wait(0.2)
     assert not rig.open_flows()

@@ -4,11 +4,12 @@ from collections.abc import Callable
 
 import pytest
 
+import gale
 from gale.codec.commands import decode, encode
 from gale.core.config.check import Check
 from gale.core.state.cluster_state import NodeInfo
 from gale.core.state.commands import Announce, Ban, RefusingPorts, Report, ReportMembers
-from gale.core.state.on_failure import MACHINE
+from gale.core.state.on_failure import ALL_PORTS, MACHINE
 from gale.net.probe import Result
 from gale.net.prober import Prober
 from tests.unit.check_rig import (
@@ -108,7 +109,7 @@ def test_connections_outlive_a_restart_of_the_server_and_of_gale_lb(rig: Rig, va
     rig.answer = only_a(lambda _: PASSING)
     throughout(rig, 8, lambda: A in rig.open_flows())
     assert (rig.serving(), rig.lb.state.nodes[A].refusing) == ({A, B}, ())
-    rig.answer = only_a(lambda check: UNAVAILABLE if check.http else SILENT)
+    rig.answer = only_a(dead)
     rig.wait(8)
     assert rig.open_flows() == {B}
 
@@ -118,14 +119,10 @@ def test_connections_outlive_a_restart_of_the_server_and_of_gale_lb(rig: Rig, va
     ("answer", "kept"),
     [
         (stopping, {"keep", "usual"}),
-        (not_ready, {"keep"}),
+        (not_ready, {"keep", "usual"}),
         (dead, {"keep"}),
         (lambda check: SILENT, {"keep", "usual"}),  # The machine still answers pings.
-        (lambda check: REFUSED if check.http else PASSING, {"keep"}),  # Patroni has died, and PostgreSQL keeps running.
-        (
-            lambda check: PASSING if check.tcp == 3 else REFUSED,
-            {"keep"},
-        ),  # Only the ports of other services are closed.
+        (lambda check: REFUSED if check.http else PASSING, {"keep", "usual"}),  # Only the health page has died.
     ],
 )
 def test_each_service_chooses_for_itself(rig: Rig, whole_node: bool, answer: Answer, kept: set[str]) -> None:
@@ -144,24 +141,62 @@ def test_each_service_chooses_for_itself(rig: Rig, whole_node: bool, answer: Ans
     assert all(rig.open_flows(name) == {B} for name in choices)
 
 
-def test_an_earlier_refusal_at_another_check_keeps_nothing(rig: Rig) -> None:
-    """The primary of Patroni always fails the check for replicas."""
-    services = ((5432, "web", "primary"), (5433, "read", "replica"))
-    table = '[[service]]\nport = {}\ntarget_port = 5432\nname = "{}"\ncheck = {{ http = "/{}", port = 8008 }}\n'
-    rig.answer = only_a(lambda check: {"/primary": PASSING, "/replica": UNAVAILABLE}.get(check.http, REFUSED))
-    rig.load(BOTH + "".join(table.format(*service) for service in services), 6)
-    rig.answer = only_a(not_ready)
-    rig.wait(6)
-    assert rig.open_flows() == {B}
+@pytest.mark.parametrize("variant", [name for name in CHECK_VARIANTS if "http" in CHECK_VARIANTS[name]])
+@pytest.mark.parametrize("mode", ["l4", "l2"])
+@pytest.mark.parametrize("failing", [{A}, {A, B}])
+def test_a_health_page_that_says_503_ends_no_connection(rig: Rig, variant: str, mode: str, failing: set[str]) -> None:
+    rig.load(CHECK_VARIANTS[variant].replace('"web", port = 80', f'"web", port = 80, mode = "{mode}"'), 2)
+    rig.answer = lambda address, check: not_ready(check) if address in failing else PASSING
+    rig.wait(70 if variant == "of the service" else 8)
+    assert (rig.serving(), rig.open_flows(), rig.cut) == ({A, B} - failing, {A, B}, False)
+    rig.answer = lambda *_: PASSING
+    rig.wait(8)
+    assert (rig.serving(), rig.cut, rig.lb.state.nodes[A].refusing) == ({A, B}, False, ())
 
 
-@pytest.mark.parametrize(("answer", "left"), [(not_ready, {B}), (stopping, {A, B})])
-def test_in_l2_the_check_itself_must_be_refused(rig: Rig, answer: Answer, left: set[str]) -> None:
-    """A server that listens on the service's address alone always refuses at the node's address."""
-    rig.load(web('mode = "l2", check = { http = "/", port = 81 }') + BOTH, 2)
-    rig.answer = only_a(lambda check: answer(check) if check.http else REFUSED)
-    rig.wait(6)
-    assert rig.open_flows() == left
+@pytest.mark.parametrize("keys", ["", ", fall = 1"])
+def test_a_failed_command_keeps_the_connections_of_a_live_machine_only(rig: Rig, keys: str) -> None:
+    rig.load(WEB + BOTH + f'node_health.check = {{ command = ["check"]{keys} }}', 2)
+    rig.answer = lambda address, check: (
+        Result("ended with code 1") if check.command else SILENT if address == B else PASSING
+    )
+    rig.wait(75)
+    assert rig.open_flows() == {A}
+
+
+@pytest.mark.parametrize(
+    ("check", "role"),
+    [
+        *((Check(http=path), "master") for path in ("/primary", "/master", "/leader", "http://db:8008/read-write")),
+        *((Check(http=path), "replica") for path in ("/replica", "/replica?lag=10MB", "/sync", "/asynchronous")),
+        *((Check(http=path), "") for path in ("/", "/health", "/readiness", "/read-only", "/primary-colours")),
+        (Check(tcp=6379, protocol="redis", role="replica"), "replica"),
+        (Check(tcp=6379, protocol="redis"), ""),
+    ],
+)
+def test_which_checks_select_a_role(check: Check, role: str) -> None:
+    assert check.selects_role == role
+
+
+@pytest.mark.parametrize("version", ["0.9.0", gale.__version__])
+def test_a_demoted_primary_loses_only_the_connections_of_its_role(rig: Rig, version: str) -> None:
+    """The machine fails the check of a third service too, and is vouched for because of that."""
+    services = ((5432, 5432, "web", "primary"), (5433, 5432, "read", "replica"), (80, 80, "site", "health"))
+    table = '[[service]]\nport = {}\ntarget_port = {}\nname = "{}"\ncheck = {{ http = "/{}", port = 8008 }}\n'
+    pages = {A: {"/primary", "/health"}, B: {"/replica", "/health"}}
+    rig.answer = lambda address, check: UNAVAILABLE if check.http and check.http not in pages[address] else PASSING
+    rig.load(BOTH + "node_health.check = { ping = true }\n" + "".join(table.format(*one) for one in services), 6)
+    rig.consensus.connected = frozenset({ME})
+    commit(rig, Announce(0, "10.0.0.2:9090", "", version, rig.lb.me.shared, False, False, (ME,)))
+    pages.update({A: {"/replica"}, B: {"/primary", "/health"}})
+    rig.wait(8)
+    assert [rig.open_flows(name) for name in ("web", "read", "site")] == [{B}, {A}, {A, B}]
+
+
+def test_a_machine_that_fails_only_a_role_check_is_not_probed_or_vouched_for(rig: Rig) -> None:
+    rig.answer = lambda address, check: UNAVAILABLE if check.http and address == B else PASSING
+    rig.load(web('check = { http = "/primary", port = 8008 }') + BOTH + "node_health.check = { ping = true }", 15)
+    assert (rig.lb.health.machines.watched, rig.lb.state.nodes[B].refusing) == ({}, ())
 
 
 @pytest.mark.parametrize("text", [WEB + BOTH, web(f'nodes = ["{A}:8080", "{B}"]'), web(f'nodes = ["{A}", "{B}"]')])
@@ -176,32 +211,72 @@ def test_a_server_may_be_removed_first_and_stopped_then(rig: Rig, text: str) -> 
 
 
 @pytest.mark.parametrize("quorum", [True, pytest.param(False, marks=LONG)])
-@pytest.mark.parametrize(
-    ("keys", "port", "kept"),
-    [
-        ("", REFUSED, True),
-        ("", PASSING, False),
-        ("", SILENT, False),
-        ("keep", PASSING, True),
-        ("reset", REFUSED, False),
-    ],
-)
-def test_nodes_with_gale_node(rig: Rig, quorum: bool, keys: str, port: Result, kept: bool) -> None:
-    def check_in(*failing: str, silent: str = "") -> None:
-        for address in {A, B} - {silent}:
-            rig.lb.heartbeats.check(NodeInfo(address, address), address not in failing, "the service is not well: why")
-
+@pytest.mark.parametrize("keys", ["", "keep", "reset"])
+def test_nodes_with_gale_node(rig: Rig, quorum: bool, keys: str) -> None:
+    """The agent's probe fails, then the agent dies, and then its machine."""
     rig.load(web(f'on_failure = "{keys}"') if keys else WEB)
-    throughout(rig, 2, lambda: True, check_in)
-    rig.answer, rig.consensus.quorum = only_a(lambda _: port), quorum
-    for _ in range(80):
-        check_in(A)
-        rig.wait(0.1)
-    assert (rig.serving(), rig.open_flows(), bool(rig.cut)) == ({B}, {A, B} if kept else {B}, not kept)
-    for _ in range(7):
-        check_in(silent=A)
-        rig.wait(1)
+    heartbeats(rig, 2, A, B)
+    rig.consensus.quorum = quorum
+    kept = ({B}, {B}, True) if keys == "reset" else ({B}, {A, B}, False)
+    rig.answer = only_a(dead)  # Its heartbeats are sign enough.
+    heartbeats(rig, 12, B, failing="the service is unhealthy: the answer is 503")
+    assert (rig.serving(), rig.open_flows(), rig.cut) == kept
+    rig.answer = only_a(stopping)
+    heartbeats(rig, 12, B)
+    assert (rig.serving(), rig.open_flows(), rig.cut) == kept
+    rig.answer = only_a(dead)
+    heartbeats(rig, 6, B)
     assert rig.open_flows() == ({A, B} if keys == "keep" else {B})
+
+
+def heartbeats(rig: Rig, seconds: int, *serving: str, failing: str = "") -> None:
+    """Let the agents at these addresses report. With `failing`, that of A reports this reason."""
+    for _ in range(2 * seconds):
+        for address in (*serving, *([A] if failing else [])):
+            rig.lb.heartbeats.check(NodeInfo(address, address), address in serving, failing)
+        rig.wait(0.5)
+
+
+@pytest.mark.parametrize(("answer", "limit_s"), [(not_ready, None), (dead, 5)])
+def test_a_killed_agent_ends_connections_only_with_its_machine(rig: Rig, answer: Answer, limit_s: int | None) -> None:
+    rig.load(WEB)
+    heartbeats(rig, 3, A, B)
+    rig.answer = only_a(answer)
+    heartbeats(rig, limit_s or 70, B)
+    assert (rig.serving(), rig.open_flows(), rig.cut) == (({B}, {B}, True) if limit_s else ({B}, {A, B}, False))
+
+
+@pytest.mark.parametrize("keys", ["", "keep"])
+@pytest.mark.parametrize("end", ["returns", "dies", "finishes", "banned", "restarted gale-lb"])
+def test_a_node_whose_agent_has_left_keeps_its_connections(rig: Rig, keys: str, end: str) -> None:
+    text = web(f'on_failure = "{keys}"') if keys else WEB
+    rig.load(text)
+    heartbeats(rig, 3, A, B)
+    assert rig.loop.run_until_complete(rig.lb.heartbeats.goodbye(NodeInfo(A, A))).phase == "left"
+    heartbeats(rig, 20, B)
+    assert (rig.serving(), rig.open_flows(), rig.cut) == ({B}, {A, B}, False)
+    if end == "dies":
+        rig.answer = only_a(dead)
+    elif end == "banned":
+        commit(rig, Ban(0, A))
+    elif end == "restarted gale-lb":
+        rig.stop()
+        rig.load(text, 0.1)
+    rig.flows_ended = end == "finishes"
+    heartbeats(rig, 20 if end == "finishes" else 7, B, *([A] if end == "returns" else []))
+    if end in ("returns", "restarted gale-lb"):
+        assert (rig.open_flows(), rig.cut) == ({A, B}, False)
+    else:
+        heartbeats(rig, 6, B)
+        assert (rig.open_flows(), rig.lb.state.nodes[A].refusing, rig.lb.health.machines.watched) == ({B}, (), {})
+
+
+def test_on_failure_reset_also_applies_to_an_agent_that_leaves(rig: Rig) -> None:
+    rig.load(web('on_failure = "reset"'))
+    heartbeats(rig, 3, A, B)
+    rig.loop.run_until_complete(rig.lb.heartbeats.goodbye(NodeInfo(A, A)))
+    rig.wait(0.1)
+    assert rig.open_flows() == {B}
 
 
 def test_with_an_older_load_balancer_the_log_gets_no_new_fields(rig: Rig) -> None:
@@ -221,9 +296,9 @@ def test_with_an_older_load_balancer_the_log_gets_no_new_fields(rig: Rig) -> Non
     assert "efus" not in repr(reports).replace("refusing=()", "")
 
 
-def test_a_report_of_closed_ports_that_is_committed_late_is_withdrawn(rig: Rig) -> None:
+def test_an_entry_for_a_live_machine_that_is_committed_late_is_withdrawn(rig: Rig) -> None:
     rig.load(WEB + BOTH)
-    commit(rig, ReportMembers(0, ME, (), (RefusingPorts(A, MACHINE, (80,)),)))
+    commit(rig, ReportMembers(0, ME, (), (RefusingPorts(A, MACHINE, ALL_PORTS),)))
     rig.wait(1)
     assert rig.lb.state.nodes[A].refusing == ()
 
