@@ -32,6 +32,7 @@ tcp-check send info\ replication\r\n
 tcp-check expect string role:master"""
 REDIS_PRIMARY = Settings(page=False, spare=False, lines=PRIMARY, options=f"port {REDIS_PORT}", default_policy=True)
 RESETTING = Settings(options=SHUTDOWN)
+PATRONI = replace(RESETTING, lines="option httpchk GET /primary")
 ON_BACKUP = Settings(spare=False, other_port=True, last_backup=True, lines="http-check expect status 404")
 """Connections begin on a backup, because the regular server fails its check until the health page changes."""
 IDLE_TIMEOUT = Settings(lines=f"timeout client {events.IDLE_S}s\ntimeout server {events.IDLE_S}s")
@@ -80,7 +81,8 @@ SCENARIOS = [
         replace(REDIS_PRIMARY, options=f"port {REDIS_PORT} {SHUTDOWN}"),
         server=WithRedis,
     ),
-    Scenario("switchover by health page", page_answers(503), ENDED, SPARE, replace(RESETTING, default_policy=True)),
+    Scenario("switchover by health page", page_answers(503), ENDED, SPARE, replace(PATRONI, default_policy=True)),
+    planned("failed check with gale's default", page_answers(503), WORKS, SPARE, Settings(default_policy=True)),
     planned("failed check that passes again", events.fail_and_recover, WORKS, FIRST),
     Scenario("failed check that passes again with shutdown-sessions", events.fail_and_recover, ENDED, FIRST, RESETTING),
     planned("no fail-back with a huge rise", events.recover_unused, WORKS, SPARE, Settings(options="rise 9999999")),

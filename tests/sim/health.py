@@ -12,7 +12,7 @@ These invariants are checked on the slot tables of every load balancer:
 no false removal  A healthy member keeps its slots, also if it loses single probes or fail-open protects it.
 timely removal    A broken member has no slots after the time that its mechanism may take.
 own fault         A load balancer that has no quorum and reaches no server removes none of them.
-graceful stop     A member that merely closes its port keeps its open connections, and a dead one does not.
+graceful stop     A member that closes its port or answers wrongly keeps its connections, and a dead one does not.
 own opinion       In the end, the tracker of each undisturbed load balancer has exactly the broken members down.
 quiet log         Once the failures are known, no more health reports are committed.
 recovery          Soon after the repair, every member has slots again.
@@ -31,7 +31,7 @@ from gale.core.config.service import read_service
 from gale.core.config.shared_config import HealthPolicy, SharedConfig
 from gale.core.health.checks.data_paths import OwnSources
 from gale.core.health.checks.tally import MACHINE, CheckTarget
-from gale.core.state.cluster_state import DOWN, ClusterState, NodeInfo
+from gale.core.state.cluster_state import DOWN, ClusterState, NodeInfo, Phase
 from gale.net.probe import Result
 from tests.sim.machine import Machine
 from tests.sim.nemesis import links_between
@@ -304,12 +304,15 @@ class Servers:
 
     @staticmethod
     def check_log(states: Iterable[ClusterState]) -> None:
-        """Raise Violation if any committed state resets a member that stopped gracefully, or spares a dead one."""
-        (server,) = (server for server in SERVERS if server.fault is Fault.MAIL_CLOSED)
+        """Raise Violation if any committed state resets a member whose machine answers, or spares a dead one."""
         for state in states:
-            node = state.nodes.get(server.name)
-            if node and node.number in state.view().failed.get("mail", ()):
-                raise Violation(f"the connections of {server.name} are reset although it only closed its port")
+            view = state.view()
+            for server, service in MEMBERS:
+                node = state.nodes.get(server.name)
+                if node and server.fault is Fault.MAIL_CLOSED and node.number in view.failed.get(service, ()):
+                    raise Violation(f"the connections of {server.name} are reset although it only closed its port")
+                if node and node.phase is Phase.FAILED and not node.keeps_flows and server.fault is not Fault.DEAD:
+                    raise Violation(f"the connections of {server.name} are reset although its machine answers")
             for node in state.nodes.values():
                 if node.keeps_flows and BY_ADDRESS[node.info.address].fault is Fault.DEAD:
                     raise Violation(f"{node.info.id} keeps its connections although it is dead")

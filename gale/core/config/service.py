@@ -363,13 +363,12 @@ class Service:
     """A failed check can `"keep"` or `"reset"` the member's open connections. Each service on a node follows its own
     setting, even while the node is banned for failing too often. `gale-ctl node ban` always resets.
 
-    Default: they are reset, with [three exceptions](docs/HEALTH-CHECKS.md#open-connections). In `l2` and `l3`, a closed
-    port counts only if the check itself was refused too. If the last member falls silent and has no gale-node, it also
-    gets new connections for one more `checks_timeout`.
+    Default: they [continue while the machine answers](docs/HEALTH-CHECKS.md#open-connections). If the last member falls
+    silent and has no gale-node, it also gets new connections for one more `checks_timeout`.
 
-    A machine counts as alive while it sends packets to clients in mode `l4`, its agent reports, or it answers a ping or
-    a TCP segment at the service's port. It counts as dead after `fall` failed checks without such a sign, or three if
-    that is not set. If a firewall or NAT answers in place of a dead server, its clients wait as with `"keep"`.
+    A machine shows life by responding to a check, a ping or a TCP segment at the service's port, by its agent's
+    heartbeats, or by sending packets to clients in mode `l4`. If a firewall or NAT answers in place of a dead server,
+    its clients wait as with `"keep"`.
     """
     on_recovery: str = key(one_of(KEEP, RESET, added={STAY: CHOICES_SINCE}), KEEP, since=(0, 5))
     """When a member with a lower `priority` number gets the new flows, gale can `"keep"` or `"reset"` those of the

@@ -35,9 +35,11 @@ class HealthPolicy:
     Shortening it does not make a healthy node fail.
     """
     black_list_after_fails: int = key(number(-1, 1_000_000), -1)
-    """A node is banned after this many failures, or with -1 never. This has nothing to do with bans of clients."""
+    """A node is banned after this many failures, or with -1 never. A service's last member is not banned, and a ban
+    ends early if a service has no other member left. This has nothing to do with bans of clients.
+    """
     black_list_expiry_ms: int = key(duration, 60_000)
-    """Such a ban lasts this long."""
+    """Such a ban lasts this long. A node's failures are also forgotten after this long without one."""
     fail_open: bool = key(boolean, False, since=(0, 4))
     """With `true`, a service keeps its nodes when all of them fail, as long as they accept connections. The status
     shows the problem `fail_open` meanwhile. A node that had already failed does not return. In return, gale removes a
