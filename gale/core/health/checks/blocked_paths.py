@@ -4,10 +4,11 @@ A path is named once it has had no answer for `checks_timeout`, and for at least
 """
 
 from collections import Counter
-from collections.abc import Container
 
+from gale.core.config.service import ip_version
 from gale.core.health.checks.causes import REFUSED, cause_of
 from gale.core.health.checks.check_plan import CheckPlan
+from gale.core.health.checks.data_paths import services_by_check
 from gale.core.health.checks.direct_paths import DirectPaths
 from gale.core.health.checks.tally import INITIAL_PROBES, MACHINE, CheckTarget, Subject, Tallies
 from gale.core.state.cluster_state import BLOCKED, DOWN, ClusterState, Phase
@@ -27,7 +28,8 @@ class BlockedPaths:
 
     A blocked path from a floating source counts against its server only if it is singled out. If no server answers that
     source, the fault may be this load balancer's, and the address has to move instead
-    (floating/evidence/address_check.py).
+    (floating/evidence/address_check.py). A path that has worked does not count against a service's last member either,
+    because a firewall's limit for each source may drop the probes at peak load while most clients are served.
 
     The paths of l2 and l3 have other rules (direct_paths.py). Their results are included here.
     """
@@ -62,7 +64,7 @@ class BlockedPaths:
         elif path in self._suspects and path not in self.at_fault:
             del self._suspects[path]
 
-    def review(self, plan: CheckPlan, tallies: Tallies, floating_sources: Container[str]) -> set[CheckTarget]:
+    def review(self, state: ClusterState, plan: CheckPlan, tallies: Tallies) -> set[CheckTarget]:
         """Update the blocked paths, and return the control probes that have to run."""
         self._suspects = {
             path: counts for path, counts in self._suspects.items() if path in tallies and tallies[path].failing
@@ -85,10 +87,11 @@ class BlockedPaths:
             lacks_ipv6 = path.address != control.address and cause_of(tally.reason) == REFUSED
             fails_alone = lone_failures >= LONE_FAILURES or lacks_ipv6
             if path in already_blocked or (keeps_failing and port_is_open):
-                if path in already_blocked or fails_alone or path.source not in floating_sources:
+                if path in already_blocked or fails_alone or path.source not in state.shared.floating_sources:
                     self.at_fault.add(path)
                 self.reasons[path] = _describe_blocked_path(path, tally.reason, fails_alone)
                 self.nodes.add(plan.subjects[path][0][0])
+        self._spare_last_members(state, plan, {p for p in self.at_fault - already_blocked if tallies[p].has_passed})
         for path in (path for path in self.direct.named if path in plan.subjects and tallies[path].reason):
             name = plan.subjects[path][0][0]
             remedy = f"prepare the node for {path.mode}" if plan.nodes[name].info.agentless else "check its firewall"
@@ -97,6 +100,20 @@ class BlockedPaths:
             self.nodes.add(name)
         self.at_fault |= self.direct.at_fault
         return controls | self.direct.controls
+
+    def _spare_last_members(self, state: ClusterState, plan: CheckPlan, paths: set[CheckTarget]) -> None:
+        """Acquit those of the paths whose service has no healthy member on an open path, and no other site."""
+        blocked = {(path.address, path.check.tcp) for path in self.reasons}
+        by_service: dict[tuple[str, int], set[CheckTarget]] = {}
+        for path in paths:
+            for service, port in services_by_check(state.shared, plan.nodes[plan.subjects[path][0][0]].info)[MACHINE]:
+                if port == path.check.tcp and not service.withdraw_when_down:
+                    by_service.setdefault((service.name, ip_version(path.address)), set()).add(path)
+        for (name, version), own_paths in by_service.items():
+            healthy = (member for member in state.members_of(state.shared.by_name[name]) if member.state == "routing")
+            endpoints = ((member.node.info.address_for(version), member.port) for member in healthy if member.node)
+            if all((address, port) in blocked for address, port in endpoints if address):
+                self.at_fault -= own_paths
 
 
 def stays_out(state: ClusterState, me: str, plan: CheckPlan, tallies: Tallies, subject: Subject) -> bool:

@@ -318,7 +318,7 @@ class HealthTracker:
         previously_kept = self._fail_open.kept
         previously_blocked = self.blocked_paths.nodes
         self.blocked_paths.direct.review(state, self.plan, self.tallies, self._failing, now_ms)
-        controls = self.blocked_paths.review(self.plan, self.tallies, state.shared.floating_sources)
+        controls = self.blocked_paths.review(state, self.plan, self.tallies)
         for node in filter(None, map(self.plan.nodes.get, previously_blocked | self.blocked_paths.nodes)):
             if not node.info.agentless and MACHINE not in node.checks:  # No result of a check would update this.
                 self._set_reason((node.info.id, MACHINE), node.info, self._first_reason(node, MACHINE))
