@@ -35,7 +35,8 @@ def main(config: Path | None, check: bool, undo: bool, log_format: str, debug: b
     """Register this machine as a node, and report its health to every load balancer.
 
     For services in modes l2 and l3, gale-node also configures this machine to accept their traffic. When it stops, it
-    drains the node and undoes those changes. Send SIGHUP to reload the configuration.
+    drains the node, and undoes those changes unless open connections need them. Send SIGHUP to reload the
+    configuration, and SIGUSR1 to end the agent for a restart, without a drain.
 
     \b
     Exit codes:

@@ -37,6 +37,8 @@ from tests.unit.states import (
 )
 from tests.unit.strategies import put
 
+SPARE = NodeInfo("spare", "10.1.0.99")  # A service's last member is not banned.
+
 
 def fall(state: ClusterState, time_ms: int = 0) -> ClusterState:
     return applied(state, *(seen(lb, Missed("web"), time_ms=time_ms) for lb in (A, B)))
@@ -70,7 +72,7 @@ def test_a_dead_load_balancer_has_no_vote() -> None:
 
 
 def test_a_node_that_falls_too_often_is_banned_under_any_name_until_the_ban_ends() -> None:
-    state = fall(rise(fall(routing(WEB))), time_ms=7_000)
+    state = fall(rise(fall(routing(WEB, SPARE))), time_ms=7_000)
     assert node(state).phase is Phase.BANNED
     assert node(state).banned_until_ms == 67_000
     assert refusal(state, WEB) == "the node is banned"
@@ -206,7 +208,7 @@ def test_a_node_without_an_ipv6_address_has_no_share_of_a_service_that_needs_one
 
 def test_an_ipv6_address_has_one_name_too() -> None:
     first = replace(WEB, address6="fd00::1")
-    state = routing(first)
+    state = routing(first, SPARE)
     thief = replace(DB, address6="fd00::1")
     assert refusal(state, thief) == "its address fd00::1 is taken by node web"
     banned = fall(rise(fall(state), first))
@@ -214,4 +216,5 @@ def test_an_ipv6_address_has_one_name_too() -> None:
     assert refusal(banned, thief) == "its address fd00::1 is banned as node web"
     changed = applied(state, seen(A, Passed(replace(WEB, address6="fd00::7"), 3)), seen(A, Passed(thief, 1)))
     assert changed.nodes["db"].info.address6 == "fd00::1"
-    assert changed.addresses == {"10.1.0.1": ("web",), "fd00::7": ("web",), "10.1.0.2": ("db",), "fd00::1": ("db",)}
+    wanted = {"10.1.0.1": "web", "fd00::7": "web", "10.1.0.2": "db", "fd00::1": "db", SPARE.address: "spare"}
+    assert changed.addresses == {address: (name,) for address, name in wanted.items()}

@@ -158,7 +158,8 @@ async def test_the_maps_are_not_touched_until_the_replica_has_caught_up() -> Non
 
 
 async def test_an_impostor_is_refused_and_neither_keeps_a_dead_node_nor_removes_a_live_one() -> None:
-    box = await Box().routing(WEB)
+    spare = NodeInfo("spare", "10.1.0.99")  # A service's last member is not banned.
+    box = await Box().routing(WEB, spare)
     commands, twin = len(box.consensus.log), NodeInfo("web", "10.1.0.9")
     await box.steps(4, (twin,))
     assert "name is taken" in box.gate.check(twin, serving=True).refusal
@@ -166,7 +167,7 @@ async def test_an_impostor_is_refused_and_neither_keeps_a_dead_node_nor_removes_
     assert (await box.gate.goodbye(twin)).phase == "unknown"
     await box.steps(4, (WEB,))
     assert (box.phase(), len(box.consensus.log)) == (Phase.ROUTING, commands)
-    await box.steps(70, (twin,))
+    await box.steps(70, (twin, spare))
     assert box.phase() is Phase.BANNED
     assert box.gate.check(WEB, serving=True).phase == "banned"
 

@@ -102,7 +102,7 @@ async def test_only_a_removed_nodes_slots_move_and_the_quorum_moves_none():
 async def test_an_agent_leaves_at_once_and_returns_after_three_heartbeats():
     lb = await survivor()
     await lb.elapse(1_050, not_serving="b")
-    lb.controller.health.goodbye(lb.controller.state, INFOS["c"])
+    lb.controller.health.goodbye(lb.controller.state, INFOS["c"], lb.clock.now_ms)
     await lb.elapse(100, "ad")
     assert await lb.elapse(2_000) == {"ad"}
     await lb.elapse(1_100)

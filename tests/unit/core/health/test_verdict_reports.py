@@ -92,11 +92,12 @@ def test_the_log_forwards_like_the_survivor_and_stays_valid_whatever_came_betwee
 
 
 def test_a_banned_node_does_not_hide_that_the_former_node_at_its_address_has_left():
-    base, me = started(), LOAD_BALANCERS[0]
+    me, spare = LOAD_BALANCERS[0], Passed(NodeInfo("spare", "10.1.0.99", address6="fd00::99"), 2)
+    base, _ = put(started(), Report(0, me, (spare,)))  # A service's last member is not banned.
     moved = Passed(replace(base.nodes["a"].info, address=base.nodes["b"].info.address), 2)
     steps = Goodbye("b"), NotServing("a"), moved, NotServing("a")
     private = alone(base, *(Report(0, me, (step,)) for step in steps), me=me)
-    assert [node.phase for node in reported(private, base, base, me).nodes.values()] == [Phase.BANNED, Phase.LEFT]
+    assert [reported(private, base, base, me).nodes[name].phase for name in "ab"] == [Phase.BANNED, Phase.LEFT]
 
 
 def test_the_new_addresses_of_a_host_name_keep_their_numbers_and_the_old_one_stays_gone():

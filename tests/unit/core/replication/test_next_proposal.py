@@ -47,9 +47,7 @@ def test_the_leader_records_which_load_balancers_are_alive() -> None:
 
 
 def test_the_leader_lifts_bans_that_have_ended_and_no_others() -> None:
-    web = NodeInfo("web", "10.1.0.1")
+    passed = Passed(NodeInfo("web", "10.1.0.1"), 1), Passed(NodeInfo("spare", "10.1.0.2"), 1)
     for banned_at_ms, due in ((40_000, LiftBans(50_000)), (40_001, None)):
-        state = state_after(
-            replace(ME, leads=True), Report(0, A, (Passed(web, 1),)), Report(banned_at_ms, A, (Missed("web"),))
-        )
+        state = state_after(replace(ME, leads=True), Report(0, A, passed), Report(banned_at_ms, A, (Missed("web"),)))
         assert proposal(state, leads=True, connected=frozenset({A})) == due
