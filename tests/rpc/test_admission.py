@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from gale.core.admin.admissions import Channel
-from gale.core.health.checks.data_paths import OwnSources
 from gale.core.state.cluster_state import Phase
 from gale.errors import RemoteError
 from gale.net.agent_keys import load_secret, make_proof, proved_key, source_towards
@@ -33,8 +32,7 @@ async def guarded() -> AsyncIterator[Box]:
     async with load_balancer(configures=True) as box:
         box.node_api._agents = admissions = box.controller.admissions()
         admissions.channel = lambda source: Channel.ELSEWHERE
-        # The checks do not run, but report the live machines that a goodbye waits for.
-        box.controller.features += [admissions, box.controller.node_checks(lambda: OwnSources(HOME, ""), None)]
+        box.controller.features.append(admissions)
         yield box
 
 

@@ -49,6 +49,7 @@ class ControlLoop(Controller):
         self.in_force = StateInForce(self.address, consensus, dataplane, clock, scheduler.wake, verdicts, served, peers)
         self.local = LocalLoadBalancer(me, consensus, self.in_force, clock, scheduler.wake)
         self.health = HealthTracker(self.address, self.local.policy())
+        self.health.with_connections = lambda *_: None  # Without `node_checks`, nothing would report a live machine.
         self.conditions, self.programmed = ConditionTracker(), ProgrammedState()
         self.new_reconciler()
         super().__init__(self.local, scheduler, dataplane, self.health, self.conditions, self.reconciler, resumes)
@@ -71,6 +72,7 @@ class ControlLoop(Controller):
         return Configurator(self.local, self.conditions, Reserved(), **options)
 
     def node_checks(self, sources: Callable[[], OwnSources], probe: Probe) -> NodeChecks:
+        vars(self.health).pop("with_connections", None)
         return NodeChecks(self.local, self.scheduler, self.dataplane, self.health, self.conditions, sources, probe)
 
     def floating_addresses(self, **options: Any) -> FloatingAddresses:

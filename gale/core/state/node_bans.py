@@ -7,7 +7,7 @@ last member is not banned, and a ban ends early when a service has no other memb
 from dataclasses import replace
 
 from gale.core.config.shared_config import HealthPolicy
-from gale.core.forwarding.view import ipv6_table
+from gale.core.forwarding.view import table_for
 from gale.core.state.cluster_state import ClusterState, Node, Phase
 from gale.core.state.state_builder import StateBuilder
 from gale.core.versions import LENIENT_BANS_SINCE
@@ -43,7 +43,8 @@ def why_ban_ends(state: ClusterState, node: Node, now_ms: int) -> str:
 def _service_in_need(state: ClusterState, node: Node) -> str:
     """Return one of the node's services in which no other node gets clients of some IP version, or an empty string."""
     for service, _ in state.shared.members_on(node.info.id, node.info.address, node.info.services):
-        for name in (service.name, ipv6_table(service.name)):
-            if name in state.tables and state.tables[name].numbers.issubset(node.numbers):
+        for version in filter(node.info.address_for, service.node_versions):
+            table = state.tables.get(table_for(service.name, version, state.tables))
+            if table and table.numbers.issubset(node.numbers):
                 return service.name
     return ""

@@ -21,7 +21,7 @@ from gale.core.steps import at_once
 from tests.unit.hostnames import HOST, NODE, THREE, cluster, resolve
 from tests.unit.service_log import NODES, ONE, TWO, WEB, file_of
 from tests.unit.states import A
-from tests.unit.strategies import LOAD_BALANCERS, commands, proposed, put, reports, started
+from tests.unit.strategies import LOAD_BALANCERS, PLAIN, commands, configure, proposed, put, reports, started
 
 SAMPLE = Path(__file__).parents[2] / "samples" / "verdicts-format-1"
 
@@ -92,8 +92,9 @@ def test_the_log_forwards_like_the_survivor_and_stays_valid_whatever_came_betwee
 
 
 def test_a_banned_node_does_not_hide_that_the_former_node_at_its_address_has_left():
-    me, spare = LOAD_BALANCERS[0], Passed(NodeInfo("spare", "10.1.0.99", address6="fd00::99"), 2)
-    base, _ = put(started(), Report(0, me, (spare,)))  # A service's last member is not banned.
+    me, spare = LOAD_BALANCERS[0], Passed(NodeInfo("spare", "10.1.0.99"), 2)
+    base, _ = put(started(), configure(PLAIN))
+    base, _ = put(base, Report(0, me, (spare,)))  # A service's last member is not banned.
     moved = Passed(replace(base.nodes["a"].info, address=base.nodes["b"].info.address), 2)
     steps = Goodbye("b"), NotServing("a"), moved, NotServing("a")
     private = alone(base, *(Report(0, me, (step,)) for step in steps), me=me)
