@@ -19,7 +19,15 @@ from e2e.comparison.peers import HAPROXY_HEAD
 from e2e.comparison.programs import HAProxy
 from gale_lab import processes
 from gale_lab.cluster import Lab
-from tests.support.connections import Endpoint, connect, connect_to_node, listen, node_of, service_endpoint
+from tests.support.connections import (
+    Endpoint,
+    connect,
+    connect_to_node,
+    listen,
+    node_of,
+    service_addresses,
+    service_endpoint,
+)
 from tests.support.ctl import Ctl
 from tests.support.labs import ALL_MODES, lenient_lab
 from tests.support.listed_nodes import edit, member_counts, phases
@@ -130,7 +138,8 @@ def running_site(lab: Lab, check: str = "", probe: str = "") -> Iterator[Site]:
         )
         peer.start(f"{HAPROXY_HEAD}listen app\nbind :{PORT}\noption httpchk GET /health\n{''.join(servers)}")
         stack.callback(peer.kill)
-        edit(lab, lambda text: f'{text}\n[[service]]\nname = "app"\nport = {PORT}\n{check}\n')
+        service = f'[[service]]\nname = "app"\nport = {PORT}\naddresses = {service_addresses(lab)}\n{check}'
+        edit(lab, lambda text: f"{text}\n{service}\n")
         for node in NODES if probe else ():
             edit(lab, lambda text: f'{text}\n[health]\n{probe}\ninterval = "200ms"\n', node)
         entries = {"gale": service_endpoint(lab, PORT), "HAProxy": (str(host.instance.public), PORT)}
@@ -172,13 +181,15 @@ def test_deployments_never_take_the_service_down(lab: Lab, pause_s: int) -> None
 def test_an_agent_that_is_gone_for_a_while_ends_no_session(lab: Lab, stop: signal.Signals) -> None:
     """HAProxy has no agent, and cannot serve the modes l2 and l3, whose sessions use the lab's own servers."""
     with running_site(lab) as site, site.unharmed_sessions(), ExitStack() as stack:
+        # A dead agent cannot report its connections, so in these modes they must not stay idle beyond `learning_time`.
         ports = [lab.options.service(mode).port for mode in ("l2", "l3")]
         direct = [stack.enter_context(connect_to_node(lab, service_endpoint(lab, port), NODES[0])) for port in ports]
         processes.send(agent := lab.running(NODES[0])["agent"], stop)
         assert not processes.wait_gone([agent], 20)
         site.await_phase(NODES[0], "left" if stop is signal.SIGTERM else "failed")
-        time.sleep(5 * TIMEOUT_S)
-        assert [node_of(connection) for connection in direct] == [NODES[0]] * 2
+        for pause_s in (5 * TIMEOUT_S,) if stop is signal.SIGTERM else (0, 5 * TIMEOUT_S):
+            time.sleep(pause_s)
+            assert [node_of(connection) for connection in direct] == [NODES[0]] * 2
         lab.start(NODES[0])
         site.new_clients_reach(*NODES)
         assert [node_of(connection) for connection in direct] == [NODES[0]] * 2
