@@ -223,6 +223,9 @@ STEPS = {
         apt="chromium prometheus",
     ),
     "parity": _tests("e2e/parity", f"bpf/ gale/dataplane/ {_CHECKS}", apt=_PARITY),
+    "parity-routine": _tests(
+        _files("e2e/parity", "direct_return routine_work"), f"bpf/dsr/ gale/node/ {_CHECKS}", apt="haproxy"
+    ),
     "parity-keepalived": _tests(
         _files("e2e/parity", "keepalived sync_group"), f"{_FLOATING} gale/importers/", 40, apt="curl haproxy keepalived"
     ),
