@@ -420,8 +420,8 @@ class Service:
     only the public name, so list that one. With PostgreSQL's `sslnegotiation=direct`, Ctrl-C in psql cancels nothing,
     because that request comes without TLS. Use `pg_cancel_backend()` instead.
 
-    A new service takes its names at once. While it has no healthy member, its clients connect, wait for up to 10
-    seconds, and then get a reset.
+    A new service takes its names at once. While it has no healthy member, its clients connect, and are reset once that
+    has lasted five seconds.
 
     Default: the service gets all clients that no other service at its address and port takes.
     """
