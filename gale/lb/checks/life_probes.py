@@ -18,7 +18,7 @@ SEARCHES_MAX = 128  # Each of those that run at once needs three sockets.
 
 
 class LifeProber:
-    """A LifeProber runs the checks, and the searches for signs of life that go with them. `group` gets its tasks."""
+    """A LifeProber runs the checks, and the searches for signs of life that go with them."""
 
     def __init__(self, lb: LocalLoadBalancer, dataplane: Dataplane, health: HealthTracker, probe: Probe) -> None:
         self._lb = lb
@@ -27,7 +27,10 @@ class LifeProber:
         self._probe = probe
         self._searches: dict[str, asyncio.Task[None]] = {}  # by the node's name
         self._turns = asyncio.Semaphore(SEARCHES_MAX)
-        self.group = asyncio.TaskGroup()
+
+    def close(self) -> None:
+        for search in self._searches.values():
+            search.cancel()
 
     async def check(self, target: CheckTarget, timeout_s: float) -> Result:
         """Run a check. The search begins as soon as the check is overdue, so a dead machine fails no later for it."""
@@ -57,11 +60,11 @@ class LifeProber:
         now_ms, timeout_ms = self._lb.clock.monotonic_ms(), self._lb.policy().checks_timeout_ms
         running = []
         for name in names:
-            if name not in self._searches and (node := self._health.with_connections(self._lb.state, name)):
-                signs = self._health.machines.watch(name)
-                if signs.needs_search(timeout_ms, now_ms):
-                    signs.searched_ms = now_ms
-                    self._searches[name] = self.group.create_task(self._search(node, signs))
+            signs = self._health.machines.watch(name)
+            is_due = name not in self._searches and signs.needs_search(timeout_ms, now_ms)
+            if is_due and (node := self._health.with_connections(self._lb.state, name)):
+                signs.searched_ms = now_ms
+                self._searches[name] = asyncio.create_task(self._search(node, signs))
             if name in self._searches:
                 running.append(self._searches[name])
         return running

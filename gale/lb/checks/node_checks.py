@@ -7,7 +7,7 @@ import asyncio
 import math
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from gale.contracts import Dataplane
 from gale.core.health.checks.data_paths import OwnSources
@@ -28,6 +28,7 @@ from gale.runtime.conditions import ConditionTracker
 from gale.runtime.runner import in_slices, run_steps
 
 REVIEW_S = 0.2  # This is less than a third of the shortest `checks_timeout`.
+WATCHED_PER_S = 1_000  # This limits the work while thousands of machines fail.
 CLIENTS_MS = 2_000  # A client repeats its SYN after a second, and gale counts that within another one.
 RETIREMENT_ROUND_S = 2.0  # the longest time spent on counting flows before the state is read again
 
@@ -89,9 +90,11 @@ class NodeChecks(Feature):
     async def run(self) -> None:
         """Run the checks until this task is cancelled."""
         self._plan_is_outdated.set()
-        async with self._life_prober.group as group:
-            for work in (self._schedule.run, self._replan, self._review, self._repeat_verdicts):
-                group.create_task(work())
+        with closing(self._life_prober):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._schedule.run())
+                for work in (self._replan, self._review, self._watch_machines, self._repeat_verdicts):
+                    group.create_task(work())
 
     def _interval_s(self) -> float:
         return usual_interval_s(self._lb.policy())
@@ -128,8 +131,15 @@ class NodeChecks(Feature):
             for condition in self._health.conditions(self._lb.state):
                 self._loop_conditions.report(condition)
             await self._evaluate(follow_up.subjects)
-            self._life_prober.search(self._health.review_machines(self._lb.state, self._now_ms()))
             await self._scheduler.pause(REVIEW_S)
+
+    async def _watch_machines(self) -> None:
+        while True:
+            names = self._health.machines_to_watch(self._lb.state, self._now_ms())
+            async for name in in_slices(names):
+                self._health.vouch(self._lb.state, name, self._now_ms())
+                self._life_prober.search([name])
+            await self._scheduler.pause(max(REVIEW_S, len(names) / WATCHED_PER_S))
 
     async def _repeat_verdicts(self) -> None:
         """Repeat the verdicts of checks that run less often than the failure detector needs a result."""

@@ -87,10 +87,10 @@ class LiveMachines:
     def __init__(self, me: str) -> None:
         self._me = me
         self.watched: dict[str, Signs] = {}  # by the node's name
+        self.vouched: dict[str, Set[str]] = {}  # the keys under which it vouches, by the node's name
         self.logged = set[str]()  # the nodes that keep connections, or for which somebody vouches, according to the log
         self.finished = set[str]()  # those among them that have left, and have no connections any more
         self.changes = 0  # It rises whenever there may be something new to report.
-        self._vouched: dict[str, Set[str]] = {}  # the keys, by the node's name
         self._nodes: object = None
 
     def watch(self, name: str) -> Signs:
@@ -108,16 +108,16 @@ class LiveMachines:
         self._nodes = state.nodes
         self.logged = {name for name, node in state.nodes.items() if node.refusing or node.keeps_flows}
         self.finished = {name for name in self.finished & self.logged if state.nodes[name].phase is Phase.LEFT}
-        for name in self.logged - self._vouched.keys():
+        for name in self.logged - self.vouched.keys():
             if keys := self._own_entries(state.nodes[name]):
-                self._vouched[name] = keys.keys()
+                self.vouched[name] = keys.keys()
                 if name not in self.watched:
                     self.watch(name).note(now_ms)
 
     def watch_only(self, names: Set[str], timeout_ms: int, now_ms: int) -> None:
         """Watch these machines, and forget the others unless an overdue check has recently led to a search."""
         recent = (name for name, signs in self.watched.items() if now_ms - signs.searched_ms < timeout_ms)
-        self.watched = {name: self.watch(name) for name in sorted({*names, *recent, *self._vouched})}
+        self.watched = {name: self.watch(name) for name in sorted({*names, *recent, *self.vouched})}
 
     def left_to_count(self, state: ClusterState, now_ms: int) -> Iterator[tuple[Node, Signs]]:
         """Yield the nodes that have left with flows and whose count is due. Counts are costly, so they get rarer."""
@@ -130,20 +130,20 @@ class LiveMachines:
 
     def vouch(self, state: ClusterState, name: str, keys: Set[str]) -> None:
         """Set the keys under which this load balancer wants to vouch for a node."""
-        if keys != self._vouched.get(name, set()):
-            self._vouched[name] = keys
+        if keys != self.vouched.get(name, set()):
+            self.vouched[name] = keys
             self.changes += 1
         elif not keys and not (name in state.nodes and self._own_entries(state.nodes[name])):
-            self._vouched.pop(name, None)
+            self.vouched.pop(name, None)
 
     def unreported(self, state: ClusterState, names: Iterable[str] = ()) -> Iterator[RefusingPorts]:
         """Yield the changes that the log lacks, for these nodes or for all. An entry without ports withdraws one."""
         if not state.config_in_log or self._me not in state.voters() or state.why_unsupported(ON_FAILURE_SINCE):
             return
-        for name in names or self._vouched:
+        for name in names or self.vouched:
             if node := state.nodes.get(name):
                 logged = self._own_entries(node)
-                wanted = {key: _ports(state, node, key) for key in sorted(self._vouched.get(name, ()))}
+                wanted = {key: _ports(state, node, key) for key in sorted(self.vouched.get(name, ()))}
                 for key in wanted | logged:
                     if logged.get(key, ()) != wanted.get(key, ()):
                         yield RefusingPorts(name, key, wanted.get(key, ()))

@@ -153,7 +153,7 @@ class HealthTracker:
             or self._control_targets
             or self._fail_open.kept
             or self._fail_open.agent_reasons
-            or self.machines.watched
+            or self.machines.vouched
             or self.plan.delisted
             or self._events
             or self.refusals.has_events
@@ -178,7 +178,7 @@ class HealthTracker:
         self.doubt.note_heartbeat(info.address, now_ms)
         name = info.id
         node = state.nodes.get(name)
-        if not serving and self.with_connections(state, name):
+        if not serving:
             self.machines.watch(name)
         self.machines.note(name, now_ms)
         probe_failed = not serving and is_from_probe(reason)
@@ -353,7 +353,7 @@ class HealthTracker:
             status = self._data_path_status(state, node, key) or status
             self._vote_on_member(subject, Health(status, reason))
             if status not in ("", UP):
-                self._vouch(state, name, now_ms)
+                self.vouch(state, name, now_ms)
         if key == MACHINE or (node.info.agentless and MACHINE not in node.checks):
             counts_as_passing = all(tally.counts_as_passing for tally in tallies)
             healthy = kept or (counts_as_passing and self._has_opinion(state, name, tallies))
@@ -480,17 +480,14 @@ class HealthTracker:
         has_flows = node and (node.has_flows or name in self.awaited_nodes) and name not in self.machines.finished
         return node if node and has_flows and any(life_probes(state.shared, node)) else None
 
-    def review_machines(self, state: ClusterState, now_ms: int) -> list[str]:
-        """Update which machines are watched and vouched for, and return the watched ones."""
+    def machines_to_watch(self, state: ClusterState, now_ms: int) -> list[str]:
+        """Update which machines are watched, and return them. Call `vouch` and search for each of them."""
         failing = (subject[0] for subject in self._failing if not self.is_demoted(state, subject))
         names = {*failing, *self.detector.suspects(state, now_ms), *self.blocked_paths.nodes, *self.awaited_nodes}
-        names = {name for name in names | self.machines.logged if self.with_connections(state, name)}
-        self.machines.watch_only(names, self._policy.checks_timeout_ms, now_ms)
-        for name in self.machines.watched:
-            self._vouch(state, name, now_ms)
+        self.machines.watch_only(names | self.machines.logged, self._policy.checks_timeout_ms, now_ms)
         return list(self.machines.watched)
 
-    def _vouch(self, state: ClusterState, name: str, now_ms: int) -> None:
+    def vouch(self, state: ClusterState, name: str, now_ms: int) -> None:
         """Vouch for a live machine, if this load balancer or the log has it or one of its members down."""
         signs, keys = self.machines.watched.get(name), set[str]()
         is_alive = signs and signs.is_alive(self._policy.checks_timeout_ms, now_ms)
@@ -548,7 +545,7 @@ class HealthTracker:
             is_excused = self._grace.excuses(chain(*node.checks.values())) or (self._is_alone and not node.checks)
         else:
             is_excused = self._grace.applies
-        self._vouch(state, name, now_ms)
+        self.vouch(state, name, now_ms)
         return (is_excused and self.detector.is_silent(name, now_ms)) or any(self.machines.unreported(state, [name]))
 
     def _delays_vote(self, subject: Subject) -> bool:
