@@ -44,7 +44,7 @@ def set_clock(draft: StateBuilder, command: SetClock) -> Steps[Outcome]:
         since_ms, until_ms = node.since_ms, node.banned_until_ms
         slow = {service: moved(began_ms, began_ms) for service, began_ms in node.slow_since_ms.items()}
         until_ms = until_ms and moved(until_ms, since_ms)
-        node = replace(node, failed_ms=node.failed_ms and moved(node.failed_ms, node.failed_ms))
+        node = replace(node, failed_ms=min(node.failed_ms, now_ms))  # It does no harm if failures expire early.
         draft.put(replace(node, since_ms=moved(since_ms, since_ms), banned_until_ms=until_ms, slow_since_ms=slow))
         yield
     for _, shard in sorted(draft.state.bans.shards.items()):

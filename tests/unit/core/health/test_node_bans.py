@@ -89,12 +89,13 @@ def test_an_operators_ban_does_not_end_early(failures: int) -> None:
     assert site.phases == ["banned", "failed"]
 
 
-def test_failures_expire_on_time_after_the_clock_was_set_back() -> None:
+@pytest.mark.parametrize(("step_ms", "later_ms"), [(-60 * MINUTE_MS, 5 * MINUTE_MS), (WEEK_MS, 0)])
+def test_a_step_of_the_clock_keeps_no_failure_longer(step_ms: int, later_ms: int) -> None:
     site = Site()
     site.restart("a", times=4)
-    site.now_ms -= 60 * MINUTE_MS
+    site.now_ms += step_ms
     site.commit(SetClock(site.now_ms, site.state.clock_ms))
-    site.restart("a", after_ms=5 * MINUTE_MS)
+    site.restart("a", after_ms=later_ms)
     assert site.state.nodes["a"].fails == 1
 
 
