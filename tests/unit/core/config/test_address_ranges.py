@@ -80,7 +80,7 @@ def test_addresses_come_and_go_under_one_assignment(log: Log) -> None:
     assert log.state.floating == assigned
     assert log.restored() == log.state
     assert not log.set(floating_address=[POOL | {"ranges": ["198.18.0.0/15"]}])
-    assert log.state.floating != assigned
+    assert log.state.floating == assigned
 
 
 def test_ranges_are_not_announced_to_older_versions() -> None:
