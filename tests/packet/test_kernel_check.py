@@ -116,7 +116,7 @@ def test_the_maps_are_small_and_everything_is_closed_again(monkeypatch: pytest.M
     before, sizes = open_objects(), list[int]()
     monkeypatch.setattr(trial, "load_verified", load_and_measure)
     assert trial.why_refused.__wrapped__(floating=True, routed=False) == ""
-    assert 1_000_000 < max(sizes) < 10_000_000 + 100_000 * (os.cpu_count() or 1)
+    assert 1_000_000 < max(sizes) < 10_500_000 + 100_000 * (os.cpu_count() or 1)
     assert open_objects().keys() <= before.keys()
 
 

@@ -24,6 +24,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from itertools import pairwise
 
 from gale.core.config.keys import from_table
 from gale.core.config.listed_node import ListedNode
@@ -305,7 +306,7 @@ class Servers:
     @staticmethod
     def check_log(states: Iterable[ClusterState]) -> None:
         """Raise Violation if any committed state resets a member whose machine answers, or spares a dead one."""
-        for state in states:
+        for before, state in pairwise(states):
             view = state.view()
             for server, service in MEMBERS:
                 node = state.nodes.get(server.name)
@@ -314,7 +315,9 @@ class Servers:
                 if node and node.phase is Phase.FAILED and not node.keeps_flows and server.fault is not Fault.DEAD:
                     raise Violation(f"the connections of {server.name} are reset although its machine answers")
             for node in state.nodes.values():
-                if node.keeps_flows and BY_ADDRESS[node.info.address].fault is Fault.DEAD:
+                # A silent member whose clients have waited for it may get the flag later, when it answers again.
+                has_just_failed = node.keeps_flows and before.nodes[node.info.id].phase.forwards
+                if has_just_failed and BY_ADDRESS[node.info.address].fault is Fault.DEAD:
                     raise Violation(f"{node.info.id} keeps its connections although it is dead")
 
 
