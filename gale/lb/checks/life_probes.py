@@ -13,7 +13,7 @@ from gale.lb.checks.prober import Probe
 from gale.lb.loop.local import LocalLoadBalancer
 from gale.net.probe import Result
 
-TIMEOUT_S = 0.5  # A live machine answers at once, and the first failure of a check may wait for the search.
+TIMEOUT_S = 0.5  # A live machine answers at once, and a check with `fall = 1` may wait for the search.
 SEARCHES_MAX = 128  # Each of those that run at once needs three sockets.
 
 
@@ -51,8 +51,10 @@ class LifeProber:
                 if has_failed:
                     machines.watch(name)
                 machines.note(name, self._lb.clock.monotonic_ms())
-        elif has_failed and (searches := self.search(name for name in names() if machines.watch(name).is_undecided)):
-            await asyncio.wait(searches, timeout=TIMEOUT_S)
+        elif has_failed:
+            searches = self.search(name for name in names() if machines.watch(name).is_undecided)
+            if searches and target.check.fall == 1:  # Otherwise, waiting would delay the attempt that may pass.
+                await asyncio.wait(searches, timeout=TIMEOUT_S)
         return result
 
     def search(self, names: Iterable[str]) -> list[asyncio.Task[None]]:
