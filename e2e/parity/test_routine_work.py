@@ -198,7 +198,7 @@ def test_an_agent_that_is_gone_for_a_while_ends_no_session(lab: Lab, stop: signa
 def test_a_restart_of_every_agent_keeps_the_nodes_in_service(lab: Lab) -> None:
     """The unit sends SIGUSR1 for a restart, as after an unattended upgrade of all servers."""
     edit(lab, lambda text: text.replace(f'checks_timeout = "{TIMEOUT_S}s"', 'checks_timeout = "20s"'))
-    with running_site(lab, probe=f"tcp = {PORT}") as site, site.unharmed_sessions():
+    with running_site(lab, probe='command = ["sleep", "2"]\ntimeout = "5s"') as site, site.unharmed_sessions():
         before = Ctl.of(lab).json("events")
         for node in NODES:
             processes.send(agent := lab.running(node)["agent"], signal.SIGUSR1)

@@ -8,7 +8,7 @@ from contextlib import suppress
 import structlog
 
 from gale.core.config.check import PROBE_REASON_PREFIX, Check
-from gale.core.health.checks.causes import WRONG_ROLE, has_wrong_role
+from gale.core.health.checks.causes import ROLE_UNKNOWN, WRONG_ROLE, has_wrong_role
 from gale.core.status.node_counters import Timing
 from gale.net.probe import Result, probe
 
@@ -88,7 +88,8 @@ class Prober:
             return
         self.serving = failure is None
         self.drains = drain
-        summary = WRONG_ROLE if is_demoted else f"{PROBE_REASON_PREFIX} is unhealthy"
+        is_primary = self._probe and self._probe.selects_role == "master"
+        summary = WRONG_ROLE if is_demoted else ROLE_UNKNOWN if is_primary else f"{PROBE_REASON_PREFIX} is unhealthy"
         self.reason = f"{summary}: {failure}" if failure else ""
         if failure:
             log.warning("the service is unhealthy", reason=failure)

@@ -17,7 +17,7 @@ from gale.core.state.cluster_state import Phase
 from gale.core.status.node_counters import CheckCounters
 from gale.errors import ErrorKind, NoAnswerError, RemoteError, UnknownCallError
 from gale.net.agent_keys import make_proof, source_towards
-from gale.net.prober import Prober
+from gale.net.prober import UNSEEN, Prober
 from gale.net.tls import Credentials
 from gale.node.drain import POLL_S, first_of
 from gale.node.known_load_balancers import KnownLoadBalancers, proved_certificate
@@ -247,6 +247,8 @@ class LoadBalancerSession:
         """Yield a check at every interval, and at once when something has changed. The last one says goodbye."""
         previous = pb.Check()
         repeats = 0
+        if self._prober.reason == UNSEEN:  # After a restart of the agent, that reason would fail a healthy node.
+            await first_of(self._prober.changed, self._stop, timeout_s=2 * interval_s)
         while not self._stop.is_set():
             is_recognised = self._stranger is not None and self._known.accepts(self.server, self._stranger)
             if self._config_changed.is_set() or is_recognised:

@@ -10,6 +10,7 @@ from typing import Any
 
 from gale.core.config.shared_config import FloatingAddress, HealthPolicy, Service, SharedConfig
 from gale.core.state.cluster_state import (
+    DOWN,
     MAX_NODES,
     MAX_TRANSITIONS,
     ClusterState,
@@ -23,6 +24,7 @@ from gale.core.state.cluster_state import (
 )
 from gale.core.state.commands import ProposalId
 from gale.core.state.floating_tables import kept_assignments
+from gale.core.state.on_failure import ALL_PORTS
 
 CAUSE_MAX = 400
 
@@ -348,7 +350,9 @@ def _surviving_flows_key(node: Node | None) -> tuple[object, ...] | None:
     """Return the fields of a node that determine which of its flows outlive a failed check."""
     if node is None or not (node.keeps_flows or node.refusing):
         return None
-    return node.keeps_flows, node.refusing, node.info, node.ports
+    is_vouched = any(entry.ports == ALL_PORTS for entry in node.refusing)  # A failed role check then ends flows too.
+    down = {key for key, votes in node.results.items() if votes.result == DOWN} if is_vouched else None
+    return node.keeps_flows, node.refusing, node.info, node.ports, down
 
 
 def _forwarding_key(node: Node | None) -> tuple[object, ...] | None:

@@ -10,7 +10,11 @@ from gale.core.config.check import PROBE_REASON_PREFIX, Check
 REFUSED, NO_ANSWER, COMMAND_FAILED = "connection refused", "no answer", "command failed"
 UNEXPECTED = "unexpected answer"
 ALIVE = "alive, but not serving"  # A problem begins with this if the server has turned a ready-made check away.
-WRONG_ROLE = f"{PROBE_REASON_PREFIX} has the wrong role"  # The reason of a gale-node then begins with this.
+# The reason of a gale-node begins with one of these if its probe gets another role, or no answer from a primary.
+WRONG_ROLE, ROLE_UNKNOWN = (
+    f"{PROBE_REASON_PREFIX} has the wrong role",
+    f"{PROBE_REASON_PREFIX} does not report its role",
+)
 _HUNG_UP = r"Connection reset by peer|the connection was closed|not an HTTP answer: ''$"  # A full nginx does this.
 _CAUSES = (
     (REFUSED, r"Connection refused|\[Errno 111\]"),

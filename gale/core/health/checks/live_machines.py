@@ -113,6 +113,8 @@ class LiveMachines:
                 self.vouched[name] = keys.keys()
                 if name not in self.watched:
                     self.watch(name).note(now_ms)
+                    if any(one.service.mode != "l4" for one in member_endpoints(state.shared, state.nodes[name])):
+                        self.watched[name].count_at_ms = inf  # Its agent's last count was lost with the restart.
 
     def watch_only(self, names: Set[str], timeout_ms: int, now_ms: int) -> None:
         """Watch these machines, and forget the others unless an overdue check has recently led to a search."""

@@ -38,7 +38,7 @@ from gale.core.admin.admin_commands import supports_agentless_nodes
 from gale.core.conditions import Condition
 from gale.core.config.shared_config import HealthPolicy, SharedConfig
 from gale.core.health.checks.blocked_paths import BlockedPaths, stays_out
-from gale.core.health.checks.causes import WRONG_ROLE, has_wrong_role, is_from_probe
+from gale.core.health.checks.causes import ROLE_UNKNOWN, WRONG_ROLE, has_wrong_role, is_from_probe
 from gale.core.health.checks.check_plan import CheckedNode, CheckPlan, CheckPlanner
 from gale.core.health.checks.data_paths import OwnSources
 from gale.core.health.checks.fail_open import FailOpen
@@ -510,7 +510,9 @@ class HealthTracker:
                 is_denied = tally.failing and has_wrong_role(target.check, tally.reason)
                 if is_denied or (role == "master" and is_replaced(state, node, key)):
                     return True
-        return key == MACHINE and self.detector.reason(name).startswith(WRONG_ROLE)
+        reason = self.detector.reason(name) if key == MACHINE else ""
+        is_superseded = node and reason.startswith(ROLE_UNKNOWN) and is_replaced(state, node, key)
+        return bool(is_superseded) or reason.startswith(WRONG_ROLE)
 
     # Nodes that the configuration no longer lists (retirement.py).
 

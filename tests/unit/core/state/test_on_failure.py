@@ -271,6 +271,42 @@ def test_a_node_whose_agent_has_left_keeps_its_connections(rig: Rig, keys: str, 
         assert (rig.open_flows(), rig.lb.state.nodes[A].refusing, rig.lb.health.machines.watched) == ({B}, (), {})
 
 
+def test_a_primary_whose_agent_has_left_loses_its_connections_when_it_is_demoted(rig: Rig) -> None:
+    primaries = {A}
+    rig.answer = lambda address, check: UNAVAILABLE if check.http and address not in primaries else PASSING
+    rig.load(web('check = { http = "/primary", port = 8008 }'))
+    heartbeats(rig, 6, A, B)
+    rig.loop.run_until_complete(rig.lb.heartbeats.goodbye(NodeInfo(A, A)))
+    primaries.add(B)
+    heartbeats(rig, 8, B)
+    assert (rig.serving(), rig.open_flows()) == ({B}, {A, B})
+    primaries.remove(A)
+    heartbeats(rig, 7, B)
+    assert rig.open_flows() == {B}
+
+
+def test_a_primary_that_only_its_agent_checks_loses_its_connections_when_it_is_replaced(rig: Rig) -> None:
+    agent = Prober(Check(http="/primary", port=8008), 1, 1)
+    agent.record_result(REFUSED.problem)  # Patroni has died, and PostgreSQL keeps running.
+    rig.load(WEB)
+    heartbeats(rig, 3, A)
+    heartbeats(rig, 8, failing=agent.reason)
+    assert (rig.serving(), rig.open_flows()) == (set(), {A})
+    heartbeats(rig, 3, B, failing=agent.reason)
+    assert rig.serving() == rig.open_flows() == {B}
+
+
+def test_a_restart_of_gale_lb_does_not_end_the_idle_l2_connections_of_an_agent_that_has_left(rig: Rig) -> None:
+    rig.load(text := web('mode = "l2"'))
+    heartbeats(rig, 3, A, B)
+    rig.loop.run_until_complete(rig.lb.heartbeats.goodbye(NodeInfo(A, A)))
+    rig.stop()
+    rig.flows_ended = True  # Without the agent, idle connections do not show in the count.
+    rig.load(text, 0.1)
+    heartbeats(rig, 10, B)
+    assert rig.open_flows() == {A, B}
+
+
 def test_on_failure_reset_also_applies_to_an_agent_that_leaves(rig: Rig) -> None:
     rig.load(web('on_failure = "reset"'))
     heartbeats(rig, 3, A, B)
