@@ -14,7 +14,7 @@ from gale.lb.loop.local import LocalLoadBalancer
 from gale.net.probe import Result
 
 TIMEOUT_S = 0.5  # A live machine answers at once, and a check with `fall = 1` may wait for the search.
-SEARCHES_MAX = 128  # Each of those that run at once needs three sockets.
+SEARCHES_MAX = 128  # Each of those that run at once needs three to nine sockets.
 
 
 class LifeProber:

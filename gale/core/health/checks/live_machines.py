@@ -25,6 +25,7 @@ from gale.core.state.on_failure import ALL_PORTS, MACHINE, member_endpoints
 from gale.core.versions import LIVE_MACHINES_SINCE, ON_FAILURE_SINCE
 
 PORTS_MAX = 64  # A report names at most this many ports, while the log does not accept ALL_PORTS.
+PROBED_PORTS = 4  # A firewall may block the port of one service, and not that of another.
 COUNT_PAUSE_MAX_MS = 60_000
 SEARCHES_MIN = 2  # A live machine counts as dead only after so many searches, even if this process was suspended.
 
@@ -36,9 +37,13 @@ def life_probes(shared: SharedConfig, node: Node) -> Iterator[CheckTarget]:
     """
     policies = ("",) if node.info.agentless else ("", KEEP)  # "keep" does not cover an agent that has left.
     ports = (endpoint.port for endpoint in member_endpoints(shared, node) if endpoint.service.on_failure in policies)
-    for port in islice(ports, 1):
-        syn = CheckTarget(node.info.address, Check(tcp=port))
-        yield from (syn, syn._replace(only_ack=True), CheckTarget(node.info.address, PING))
+    probed = set[int]()
+    for port in islice(ports, PORTS_MAX):
+        if not probed:
+            yield CheckTarget(node.info.address, PING)
+        if port not in probed and len(probed) < PROBED_PORTS:
+            probed.add(port)
+            yield from (CheckTarget(node.info.address, Check(tcp=port), only_ack=ack) for ack in (False, True))
 
 
 def is_replaced(state: ClusterState, node: Node, key: str) -> bool:

@@ -55,6 +55,13 @@ def test_a_full_server_keeps_its_connections_until_its_machine_dies(rig: Rig, si
     assert until_s(rig, lambda: A not in rig.open_flows()) < 9
 
 
+def test_a_firewall_before_the_first_service_does_not_hide_the_life_of_a_machine(rig: Rig) -> None:
+    rig.load('service = [{ name = "blocked", port = 25 }, { name = "web", port = 80, check.http = "/" }]\n' + BOTH, 2)
+    rig.answer = lambda address, check: PASSING if address == B or check.tcp == 80 else SILENT
+    rig.wait(12)
+    assert (rig.serving(), rig.open_flows(), rig.cut) == ({B}, {A, B}, False)
+
+
 def test_a_packet_counts_even_if_it_comes_before_the_check_is_overdue(rig: Rig) -> None:
     rig.load(PAGE, 2)
     number, packets = rig.lb.state.nodes[A].number, count(1)
