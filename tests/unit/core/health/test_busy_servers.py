@@ -156,7 +156,7 @@ def check_in(rig: Rig, agent: Prober, result: Result | None, seconds: int) -> No
 @pytest.mark.parametrize("busy", [[SILENT] * 8, [FULL, FULL, SILENT, FULL, FULL]], ids=["silent", "full and once late"])
 @pytest.mark.parametrize("end", [(UNAVAILABLE, 2), (None, 6)], ids=["demoted", "dead"])
 def test_the_heartbeats_of_gale_node_show_that_its_machine_is_alive(rig: Rig, busy: list[Result], end: tuple) -> None:
-    agent = Prober(Check(http="/primary", port=8008), 1, 1)
+    agent = Prober(Check(http="/replica", port=8008), 1, 1)
     rig.load(WEB)
     answer(rig, SILENT, pings=False)
     check_in(rig, agent, PASSING, 3)
