@@ -233,9 +233,13 @@ class Balancer:
         self.reset()
 
     def reset(self) -> None:
-        """Remove all flows, and give every slot to NODE_A. NODE_A and NODE_B are reachable, and NODE_C is not."""
+        """Remove all flows, lists and bans, and give every slot to NODE_A.
+
+        NODE_A and NODE_B are reachable, and NODE_C is not.
+        """
         self.forget_flows()
         for name in (
+            "access_rules",
             "fragments",
             "strays",
             "handshakes",
@@ -249,6 +253,7 @@ class Balancer:
         wipe(self.program.maps, "cookie_filter")
         self.table("scratches").clear()
         clear_globals(self.program.maps, "takeover", "suspects", "address_arrived", "cluster", "client_links")
+        clear_globals(self.program.maps, "ban_filter", "turns", "followed", "sampled_syns")
         self.table("identification").update(0, 0)
         self.begin(self._first)
 

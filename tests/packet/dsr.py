@@ -31,7 +31,17 @@ from gale.dataplane.listening.listeners import assign_numbers
 from gale.dataplane.programs.program import Program, load
 from gale.dataplane.settings import IPV6_TABLES, PROTOCOLS, DataplaneSettings, Listener
 from gale.linux.bpf.test_run import run_program
-from tests.packet.balancer import ACTIONS, NAMES, UNSHIFTED, XDP_ACTIONS, Outcome, mac, seeded_secrets, wipe
+from tests.packet.balancer import (
+    ACTIONS,
+    NAMES,
+    UNSHIFTED,
+    XDP_ACTIONS,
+    Outcome,
+    clear_globals,
+    mac,
+    seeded_secrets,
+    wipe,
+)
 from tests.packet.oracle import slot
 from tests.packet.oracle.build import flow_label
 from tests.packet.oracle.parse import parse, quoted
@@ -158,6 +168,7 @@ class DsrBalancer:
         for name in ("fragments", "scratches", "strays"):
             self.maps[name].clear()
         wipe(self.maps, "flows", "returns")
+        clear_globals(self.maps, "empty_since")
 
     def public(self, packet: Packet | bytes) -> Outcome:
         before = self.counters()

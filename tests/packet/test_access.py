@@ -29,8 +29,6 @@ each_mode = pytest.mark.parametrize("mode", ["l2", "l3", "l4"])
 def lb(balancer: Balancer) -> Iterator[Balancer]:
     yield balancer
     set_macs(balancer.program.maps, (), ())
-    balancer.table("access_rules").clear()
-    clear_globals(balancer.program.maps, "ban_filter")
 
 
 def change(lb: Balancer, loads: bool = True, **keys: Any) -> None:

@@ -138,7 +138,6 @@ OPEN = {"is_accepted": True, "is_established": True}
     ],
 )
 def test_a_followed_connection_shows_who_has_sent_and_closed(balancer, counters, builder, segments, state) -> None:
-    clear_globals(balancer.program.maps, "followed")
     for sender, flags, seq, ack in segments:
         if sender == "client":
             balancer.public(builder.from_client(flags, seq=seq, ack=ack))
@@ -150,7 +149,6 @@ def test_a_followed_connection_shows_who_has_sent_and_closed(balancer, counters,
 
 
 def test_only_the_first_connections_of_each_member_are_followed(balancer, counters) -> None:
-    clear_globals(balancer.program.maps, "followed")
     ports = iter(range(SPORT, SPORT + 200))
     for node in (NODE_A, NODE_B):
         balancer.set_slots(node)

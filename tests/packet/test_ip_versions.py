@@ -8,7 +8,7 @@ from gale.core.forwarding.view import ipv6_table
 from gale.dataplane.counters import ConnectionCounts
 from gale.dataplane.encoding.links import NO_HOP, Hop
 from gale.dataplane.settings import IPV6_TABLES, ListenerOption
-from tests.packet.balancer import MTU, PRIVATE_LINK, SLOTS, Balancer, clear_globals
+from tests.packet.balancer import MTU, PRIVATE_LINK, SLOTS, Balancer
 from tests.packet.member_selection import open_flows, serve
 from tests.packet.packets import FrameBuilder
 
@@ -18,7 +18,6 @@ IPV4, IPV6, WEB6 = FrameBuilder(version=4), FrameBuilder(version=6), ipv6_table(
 def start(balancer: Balancer, options: ListenerOption = ListenerOption.NONE) -> dict[int, bytes]:
     """Give the service node 1 with only IPv4, node 2 with both versions, and nodes 3 and 4 with only IPv6."""
     serve(balancer, options=options)
-    clear_globals(balancer.program.maps, "turns")
     balancer.set_node(1, "10.0.0.71", "")
     for number in (3, 4):
         address = f"fd00::{number}"

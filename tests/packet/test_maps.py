@@ -25,11 +25,11 @@ HOP = Hop(bytes(range(12)), PUBLIC_LINK, 0x123, 1500, True)
 
 
 @pytest.fixture
-def maps(loaded: Balancer) -> Maps:
+def maps(balancer: Balancer) -> Maps:
     """Provide maps that hold nothing but what the settings say."""
     for name in ("nodes", "active", "links", "directory", "handovers"):
-        loaded.program.maps[name].clear()
-    return Maps(loaded.program, SETTINGS)
+        balancer.program.maps[name].clear()
+    return Maps(balancer.program, SETTINGS)
 
 
 @pytest.fixture

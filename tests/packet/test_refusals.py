@@ -146,10 +146,7 @@ def test_denied_and_banned_clients_learn_nothing(balancer: Balancer, builder: Fr
     fail(balancer)
     balancer.public(first).must_be("denied", first)
     balancer.maps.access.set_bans(0, set(networks))
-    try:
-        balancer.public(first).must_be("banned", first)
-    finally:
-        balancer.maps.access.set_bans(0, set())
+    balancer.public(first).must_be("banned", first)
 
 
 @every_builder

@@ -13,7 +13,7 @@ from gale.core.forwarding.slots import SlotTable, pack_weights, rebalance
 from gale.dataplane.inspection.explain import explainers
 from gale.dataplane.settings import ListenerOption
 from gale.linux.bpf.test_run import run_program
-from tests.packet.balancer import SLOTS, Balancer, clear_globals
+from tests.packet.balancer import SLOTS, Balancer
 from tests.packet.member_selection import eject, open_flows, serve
 from tests.packet.packets import BUILDER, BUILDERS, NODE_A, NODE_B, FrameBuilder, builder_id
 
@@ -23,7 +23,6 @@ def four_nodes(balancer: Balancer) -> None:
     serve(balancer, options=ListenerOption.ROUND_ROBIN)
     for number in (3, 4):
         balancer.set_node(number, f"10.0.0.7{number}")
-    clear_globals(balancer.program.maps, "turns")
 
 
 def weigh(balancer: Balancer, weights: dict[int, int]) -> None:

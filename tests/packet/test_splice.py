@@ -123,13 +123,12 @@ def programs(bpf: None) -> SplicingBalancer:
 def lb(programs: SplicingBalancer, own_namespace: str) -> Iterator[SplicingBalancer]:
     for name in ("server_names", "logged_flows", "finished", "uplink", "cached_splices"):
         programs.table(name).clear()
-    clear_globals(programs.program.maps, "turns", "unproved_segments", "spent_cookies")
+    clear_globals(programs.program.maps, "unproved_segments", "spent_cookies")
     for hello in programs.hellos:
         hello.word = 0
     programs.reset()
     with namespace(own_namespace):
         yield programs
-    programs.maps.access.set_bans(0, set())
 
 
 def stamps(own: int, echo: int) -> Options:
