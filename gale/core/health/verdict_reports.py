@@ -21,6 +21,7 @@ from gale.core.state.node_bans import fails_too_often
 from gale.core.state.outcome import Applied, Outcome, Rejected
 from gale.core.state.state_builder import StateBuilder
 from gale.core.steps import Steps
+from gale.core.versions import ADDRESS_CONFLICTS_SINCE
 
 QUORUM = "quorum"  # This is the subject of the events with which a time without a quorum begins and ends.
 
@@ -123,6 +124,7 @@ def apply_verdicts(draft: StateBuilder, report: c.ReportVerdicts) -> Steps[Outco
             node = replace(node, phase=Phase.DRAINING if node.wants_drain else Phase.ROUTING)
         adopted.add(draft.put(node).info.id)
         yield
+    _release_addresses(draft, adopted)
     _release_numbers(draft, adopted)
     if report.answers:
         apply_resolve(draft, c.Resolve(report.time_ms, report.answers))
@@ -137,6 +139,17 @@ def apply_verdicts(draft: StateBuilder, report: c.ReportVerdicts) -> Steps[Outco
 
 def _stays_banned(draft: StateBuilder, node: Node) -> bool:
     return node.phase is Phase.BANNED and (node.banned_until_ms is None or node.banned_until_ms > draft.clock_ms)
+
+
+def _release_addresses(draft: StateBuilder, adopted: set[str]) -> None:
+    """Take out the nodes that the log has meanwhile admitted at an address which one of these nodes is using."""
+    in_use = (
+        node for node in map(draft.nodes.__getitem__, adopted) if node.phase.forwards or any(node.checks.values())
+    )
+    rivals = {name for node in in_use for address in node.info.addresses for name in draft.addresses[address]} - adopted
+    for name in () if draft.state.why_unsupported(ADDRESS_CONFLICTS_SINCE) else sorted(rivals):
+        node = draft.nodes[name]
+        draft.set_phase(node, Phase.FAILED if node.phase.forwards else node.phase, "", checks={})
 
 
 def _release_numbers(draft: StateBuilder, adopted: set[str]) -> None:

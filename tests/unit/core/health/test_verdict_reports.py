@@ -101,6 +101,17 @@ def test_a_banned_node_does_not_hide_that_the_former_node_at_its_address_has_lef
     assert [reported(private, base, base, me).nodes[name].phase for name in "ab"] == [Phase.BANNED, Phase.LEFT]
 
 
+def test_an_address_that_both_sides_have_given_away_stays_with_the_survivors_node():
+    me, other = LOAD_BALANCERS[:2]
+    ours, theirs = (Passed(NodeInfo(name, "10.1.0.99"), 2) for name in ("ours", "theirs"))
+    private = alone(started(), Report(0, me, (ours,)), me=me)
+    log, _ = put(started(), Report(0, other, (theirs,)))
+    assert log.nodes["theirs"].phase is Phase.ROUTING
+    log = reported(private, started(), log, me)
+    assert (log.nodes["ours"].phase, log.nodes["theirs"].phase) == (Phase.ROUTING, Phase.FAILED)
+    assert not log.nodes["theirs"].checks, "its votes would lock the other node out"
+
+
 def test_the_new_addresses_of_a_host_name_keep_their_numbers_and_the_old_one_stays_gone():
     log, private = moved_twice()
     base = log.state
