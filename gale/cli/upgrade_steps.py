@@ -12,6 +12,7 @@ from http.client import HTTPConnection, HTTPException
 from gale.cli.reload_preview import PREVIEW_S, local_server
 from gale.codec.backup import unpack_backup
 from gale.config import LbConfig
+from gale.core.state.cluster_state import MemberState
 from gale.core.steps import at_once
 from gale.errors import GaleError
 from gale.lb.cluster.peer_file import awaits_upgrade
@@ -24,7 +25,7 @@ _REUSED = re.compile(r'^gale_service_ports_reused_total\{service="([^"]+)"\} [1-
 def upgrade_steps(config: LbConfig) -> Iterator[str]:
     """Yield a line for each step, until this version has run on the state directory."""
     if awaits_upgrade(config.state_directory):
-        yield from (*_access_steps(config), *_admission_steps(config), *_udp_steps(config))
+        yield from (*_access_steps(config), *_state_steps(config), *_udp_steps(config))
 
 
 def _access_steps(config: LbConfig) -> Iterator[str]:
@@ -45,7 +46,7 @@ def _access_steps(config: LbConfig) -> Iterator[str]:
             yield "after the upgrade, not every local user may give commands: add your operators to the group gale"
 
 
-def _admission_steps(config: LbConfig) -> Iterator[str]:
+def _state_steps(config: LbConfig) -> Iterator[str]:
     """Ask the running gale-lb for a backup, because nothing else shows whether the cluster has revoked a key."""
     try:
         backup = asyncio.run(ask(local_server(config), "GetBackup", pb.GetBackupRequest(local=True), PREVIEW_S))
@@ -65,6 +66,18 @@ def _admission_steps(config: LbConfig) -> Iterator[str]:
             "this cluster has removed a load balancer, so after the upgrade it refuses people's certificates until you"
             " record each with gale-ctl tls admit FILE"
         )
+    for service in state.shared.services:
+        if not service.on_failure and any(map(_may_choose_writer, state.members_of(service))):
+            yield (
+                f"after the upgrade, a server that fails the check of service {service.name} keeps its connections:"
+                ' if that check chooses the only writer of a database, set on_failure = "reset" first'
+            )
+
+
+def _may_choose_writer(member: MemberState) -> bool:
+    """Return whether a member's check asks another program than the server, for something that gale does not know."""
+    check = member.check
+    return bool(check and (check.http or check.command) and check.probed_port != member.port and not check.selects_role)
 
 
 def _udp_steps(config: LbConfig) -> Iterator[str]:
