@@ -172,21 +172,27 @@ async def retire_delisted_nodes(
     async def count_own_flows(name: str) -> Mapping[str, int | None]:
         return {lb.address: reconciler.flows_left(lb.state, name)}
 
+    async def dismiss_finished_nodes(count: CountFlows) -> None:
+        nodes = retiring_nodes(lb.state, health.plan) if lb.decides else []
+        # The order is random, so that every node gets its turn even if rounds are cut short.
+        for node in random.sample(nodes, len(nodes)):
+            flows_left = await count(node.info.id) if is_finishing_flows(node) else {}
+            if lb.decides and may_leave(lb.state, node, flows_left):
+                health.dismiss(node.info.id, lb.clock.monotonic_ms())
+                scheduler.wake()
+
+    async def stop_watching_finished_nodes(count: CountFlows) -> None:
+        for node, signs in health.machines.left_to_count(lb.state, lb.clock.monotonic_ms()):
+            if reconciler.draining.sockets_left(lb.state, node.info.id):
+                signs.count_at_ms = math.inf  # Only the agent could count idle connections of l2 and l3.
+            elif may_leave(lb.state, node, await count(node.info.id)):
+                health.machines.finished.add(node.info.id)
+
     while True:
         await scheduler.pause(REVIEW_S)
         health.drain_delisted_nodes(lb.state, lb.clock.monotonic_ms())
-        nodes = retiring_nodes(lb.state, health.plan)
         count = count_own_flows if lb.in_force.private else count_flows
         with suppress(TimeoutError, DataplaneError):
             async with asyncio.timeout(RETIREMENT_ROUND_S):
-                # The order is random, so that every node gets its turn even if rounds are cut short.
-                for node in random.sample(nodes, len(nodes)) if lb.decides else ():
-                    flows_left = await count(node.info.id) if is_finishing_flows(node) else {}
-                    if lb.decides and may_leave(lb.state, node, flows_left):
-                        health.dismiss(node.info.id, lb.clock.monotonic_ms())
-                        scheduler.wake()
-                for node, signs in health.machines.left_to_count(lb.state, lb.clock.monotonic_ms()):
-                    if reconciler.draining.sockets_left(lb.state, node.info.id):
-                        signs.count_at_ms = math.inf  # Only the agent could count idle connections of l2 and l3.
-                    elif may_leave(lb.state, node, await count(node.info.id)):
-                        health.machines.finished.add(node.info.id)
+                await dismiss_finished_nodes(count)
+                await stop_watching_finished_nodes(count)

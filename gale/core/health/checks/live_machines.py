@@ -46,12 +46,6 @@ def life_probes(shared: SharedConfig, node: Node) -> Iterator[CheckTarget]:
             yield from (CheckTarget(node.info.address, Check(tcp=port), only_ack=ack) for ack in (False, True))
 
 
-def is_replaced(state: ClusterState, node: Node, key: str) -> bool:
-    """Return whether another node gets the clients of a service in which this one is checked with this key."""
-    services = (endpoint.service.name for endpoint in member_endpoints(state.shared, node, key))
-    return any(state.slot_owners(service).difference(node.numbers) for service in services)
-
-
 @dataclass(slots=True)
 class Signs:
     """Signs are what is known about the life of one watched machine."""

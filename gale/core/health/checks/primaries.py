@@ -1,14 +1,15 @@
-"""Keeps a second primary out of a service whose check asks for `role = "master"`.
+"""Recognises a demoted database, and keeps a second primary out of a service whose check asks for `role = "master"`.
 
 A Redis that has been replaced in a failover comes back as a primary, until Sentinel or an operator makes it a replica.
 It then discards everything that clients have written to it. So the primary that is in use keeps the service for as long
 as it passes its check. Each load balancer decides this before it votes, and takes the primary in use from the log.
 """
 
-from gale.core.health.checks.causes import has_wrong_role
+from gale.core.health.checks.causes import ROLE_UNKNOWN, WRONG_ROLE, has_wrong_role
 from gale.core.health.checks.check_plan import CheckPlan
 from gale.core.health.checks.tally import CheckTarget, Subject, Tallies
 from gale.core.state.cluster_state import DOWN, UP, ClusterState, NodeInfo
+from gale.core.state.on_failure import MACHINE, member_endpoints
 
 
 class RivalPrimaries:
@@ -55,3 +56,21 @@ def _is_primary(target: CheckTarget, tallies: Tallies) -> bool:
     """Return whether a member in use still counts as the primary. One lost probe does not change that."""
     tally = tallies[target]
     return tally.verdict != DOWN and not (tally.failed and has_wrong_role(target.check, tally.reason))
+
+
+def is_demoted(state: ClusterState, plan: CheckPlan, tallies: Tallies, subject: Subject, node_reason: str) -> bool:
+    """Return whether a subject fails a role check because it has another role, or another primary is in use.
+
+    `node_reason` says why the whole node is not serving. It includes the result of an agent's role check.
+    """
+    name, key = subject
+    targets = plan.nodes[name].checks.get(key, ()) if name in plan.nodes else ()
+    reason = node_reason if key == MACHINE else ""
+    has_denied = (has_wrong_role(target.check, tallies[target].reason) for target in targets if tallies[target].failing)
+    if reason.startswith(WRONG_ROLE) or any(has_denied):
+        return True
+    is_primary = reason.startswith(ROLE_UNKNOWN) or any(target.check.selects_role == "master" for target in targets)
+    if not is_primary or not (node := state.nodes.get(name)):
+        return False
+    services = (endpoint.service.name for endpoint in member_endpoints(state.shared, node, key))
+    return any(state.slot_owners(service).difference(node.numbers) for service in services)

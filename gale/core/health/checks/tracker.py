@@ -38,16 +38,16 @@ from gale.core.admin.admin_commands import supports_agentless_nodes
 from gale.core.conditions import Condition
 from gale.core.config.shared_config import HealthPolicy, SharedConfig
 from gale.core.health.checks.blocked_paths import BlockedPaths, stays_out
-from gale.core.health.checks.causes import ROLE_UNKNOWN, WRONG_ROLE, has_wrong_role, is_from_probe
+from gale.core.health.checks.causes import is_from_probe
 from gale.core.health.checks.check_plan import CheckedNode, CheckPlan, CheckPlanner
 from gale.core.health.checks.data_paths import OwnSources
 from gale.core.health.checks.fail_open import FailOpen
 from gale.core.health.checks.failure_detector import FailureDetector
 from gale.core.health.checks.heartbeat_refusals import HeartbeatRefusals, HeartbeatRefused
-from gale.core.health.checks.live_machines import LiveMachines, is_replaced, life_probes
+from gale.core.health.checks.live_machines import LiveMachines, life_probes
 from gale.core.health.checks.outliers import Outliers
 from gale.core.health.checks.partitions import PartitionGrace
-from gale.core.health.checks.primaries import RivalPrimaries
+from gale.core.health.checks.primaries import RivalPrimaries, is_demoted
 from gale.core.health.checks.retirement import Retirement
 from gale.core.health.checks.self_doubt import SERVER_REACH, SelfDoubt
 from gale.core.health.checks.tally import MACHINE, CheckTally, CheckTarget, ProbeOutcome, Subject, Tallies
@@ -501,18 +501,7 @@ class HealthTracker:
         self.machines.vouch(state, name, keys)
 
     def is_demoted(self, state: ClusterState, subject: Subject) -> bool:
-        """Return whether a subject fails a role check because it has another role, or another primary is in use."""
-        name, key = subject
-        planned, node = self.plan.nodes.get(name), state.nodes.get(name)
-        for target in planned.checks.get(key, ()) if planned else ():
-            if node and (role := target.check.selects_role):
-                tally = self.tallies[target]
-                is_denied = tally.failing and has_wrong_role(target.check, tally.reason)
-                if is_denied or (role == "master" and is_replaced(state, node, key)):
-                    return True
-        reason = self.detector.reason(name) if key == MACHINE else ""
-        is_superseded = node and reason.startswith(ROLE_UNKNOWN) and is_replaced(state, node, key)
-        return bool(is_superseded) or reason.startswith(WRONG_ROLE)
+        return is_demoted(state, self.plan, self.tallies, subject, self.detector.reason(subject[0]))
 
     # Nodes that the configuration no longer lists (retirement.py).
 
