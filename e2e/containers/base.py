@@ -22,7 +22,7 @@ LAYERS = {
     ),
     "operator": (),
 }
-PREFETCHED = ("keepalived", "wireguard-go")
+PREFETCHED = ("keepalived", "nftables", "wireguard-go")
 """Tests install these packages where no mirror can be reached, so they are put into apt's cache in advance."""
 OPERATOR = ("ansible-core~=2.16.3", "pytest", "pytest-asyncio", "pytest-timeout")
 SETTINGS = ("/etc/pip.conf", "/etc/ssl/certs", "/etc/resolv.conf")

@@ -5,6 +5,7 @@ One load balancer and one node, which are all the cluster there is. The node's s
 
 import json
 import re
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -125,6 +126,23 @@ def test_a_stuck_process_is_started_again_while_packets_flow(lb: Machine) -> Non
     lb.await_output("systemctl is-active gale-lb", "^active")
     assert "Watchdog timeout" in lb.run("journalctl --no-pager -u gale-lb")
     assert unanswered() is None
+
+
+def test_a_restart_of_the_agent_keeps_the_node_in_service(lb: Machine, node: Machine) -> None:
+    """An upgrade of the package does this, on all servers at once if it is unattended."""
+
+    def node_events() -> list[str]:
+        return [line for line in lb.run("gale-ctl events --last 0 -o json").splitlines() if "node node-0" in line]
+
+    lb.await_output("gale-ctl node list -o json", '"routing"')
+    pid, before = shown(node, "gale-node", "MainPID"), node_events()
+    node.run("systemctl restart gale-node")
+    assert shown(node, "gale-node", "MainPID") not in ("0", pid)
+    for _ in range(8):  # This outlasts `checks_timeout`.
+        assert unanswered() is None
+        time.sleep(0.5)
+    assert before
+    assert node_events() == before
 
 
 def test_a_reload_takes_what_can_be_taken_and_names_the_rest(lb: Machine) -> None:
