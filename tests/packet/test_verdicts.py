@@ -30,6 +30,7 @@ from tests.packet.packets import (
     CLIENT,
     ETHERNET,
     HEADER,
+    NEIGHBOUR,
     NODE_A,
     NODE_B,
     NODE_C,
@@ -377,6 +378,19 @@ def test_a_flow_stays_with_its_node_when_the_slots_change(balancer: Balancer, bu
         balancer.public(builder.from_client()).must_be("forwarded", builder.to_node())
         balancer.public(syn(builder)).must_be("forwarded", builder.to_node("S"))
         balancer.private(builder.from_node()).must_be("returned", builder.to_client())
+
+
+@every_builder
+def test_two_nodes_at_one_address_never_share_a_port(balancer: Balancer, builder: FrameBuilder) -> None:
+    """This happens when an agent is renamed, while the node with its former name keeps its connections."""
+    balancer.public(syn(builder))
+    balancer.set_node(NUMBERS[NODE_B], NODE_A)
+    balancer.set_slots(NODE_B)
+    assert balancer.public(builder.from_client("S", client=NEIGHBOUR)).verdict == "opened"
+    ports = {entry.node: entry.source_port for entry in balancer.flows.entries()}
+    for node, client in ((NODE_A, CLIENT), (NODE_B, NEIGHBOUR)):
+        reply = builder.from_node("SA", dport=ports[NUMBERS[node]])
+        balancer.private(reply).must_be("returned", builder.to_client("SA", client=client))
 
 
 @every_tcp

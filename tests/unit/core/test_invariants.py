@@ -137,7 +137,8 @@ def test_the_address_index_matches_the_nodes_and_no_number_or_address_is_used_tw
     for state in run(log):
         numbers = [node.number for node in state.nodes.values()]
         assert len(numbers) == len(set(numbers))
-        given = [address for addresses in state.view().nodes.values() for address in addresses if address]
+        # A node that only keeps its connections may share its address with its successor.
+        given = [address for node in state.nodes.values() if node.phase.forwards for address in node.info.addresses]
         assert len(given) == len(set(given))
         index: dict[str, tuple[str, ...]] = {}
         for name, node in sorted(state.nodes.items()):
