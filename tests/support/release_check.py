@@ -145,7 +145,8 @@ def main(arguments: Sequence[str], steps: Mapping[str, Step] = STEPS) -> int:
     options = parser.parse_args(arguments)
     chosen: dict[str, Step] = {}
     for wanted in options.names or ["all" if options.since else "gate"]:
-        group = steps if wanted == "all" else {name: steps[name] for name in selected(wanted, steps)}
+        names = [wanted] if "-" in wanted and wanted in steps else selected(wanted, steps)
+        group = steps if wanted == "all" else {name: steps[name] for name in names}
         if not group:
             parser.exit(2, f"release-check: there is no step {wanted}; --list all shows the steps\n")
         chosen |= group
