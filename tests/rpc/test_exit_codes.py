@@ -2,9 +2,11 @@
 
 import asyncio
 import json
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from gale.cli.subcommands.config_changes import pending_load_balancers
 from gale.core.state.cluster_state import Phase
 from gale.core.state.commands import SetAlive
 from gale.errors import ConsensusError, ErrorKind, RefusedError
@@ -121,6 +123,18 @@ async def test_a_change_that_the_kernel_refuses_has_failed_also_when_it_is_repea
         assert done.returncode == 1
         assert first_line in done.stdout
         assert f"{ADDRESS}: not applied yet" in done.stdout
+
+
+async def test_a_change_does_not_wait_for_a_generation_that_was_counted_without_a_quorum() -> None:
+    """A load balancer is briefly alone if its new programs reset the link."""
+
+    def status(own: int) -> dict:
+        row = {"role": "follower", "alive": True, "problems": {}, "applied_index": 30}
+        rows = [row | {"address": ADDRESS, "generation": own}, row | {"address": OTHER, "generation": 3}]
+        return {"generation": own, "applied_index": 30, "load_balancers": rows}
+
+    session = Mock(cluster_status=AsyncMock(side_effect=[status(4), status(3)]), timeout_s=WAIT_S, patience_s=WAIT_S)
+    assert await pending_load_balancers(session) == {}
 
 
 async def announce_other(box: Box, shared, api: str, alive: bool) -> None:

@@ -376,7 +376,8 @@ async def pending_load_balancers(session: Session) -> dict[str, str]:
                 status = await session.cluster_status()
             except RemoteError as error:  # The change is committed nevertheless.
                 return {"the cluster": str(error)}
-            first = first or status
+            if not first or status["generation"] < first["generation"]:  # Without a quorum, it has counted its own.
+                first = status
             pending = {lb["address"]: reason for lb in status["load_balancers"] if (reason := _why_pending(lb, first))}
             if WRITING in pending.values():
                 writing_s = time.monotonic() - started_s
