@@ -12,6 +12,7 @@ neither ends the wait nor gets the slots.
 """
 
 from dataclasses import dataclass, field, replace
+from functools import cache
 
 from gale.core.forwarding.view import View, ipv6_table
 from gale.core.health.checks.causes import NO_ANSWER, cause_of
@@ -83,19 +84,21 @@ class SilentMembers:
         self._review_at_ms = now_ms + sum(map(len, awaited.values())) // REVIEWED_PER_MS
 
     def _add_failed_members(self, state: ClusterState, view: View, now_ms: int) -> None:
-        """Add the silent members whose flows the new view would end.
+        """Add the silent members whose flows the new view would end, or who were the last to own slots.
 
         After a start, add those of the services without a member, for which the previous gale-lb may have waited.
         """
         before = self._view
         lost = set[int]().union(*view.failed.values(), before.nodes.keys() - view.nodes.keys() if before else ())
-        for node in state.nodes.values() if lost or not before else ():
+        former_owners = cache(lambda name: _owners(before, {name, ipv6_table(name)}) if before else ())
+        for node in state.nodes.values():
             is_recent = not before and node.phase is Phase.FAILED and state.clock_ms - node.since_ms < WAIT_MS
-            if lost.isdisjoint(node.numbers) and not is_recent:
+            if lost.isdisjoint(node.numbers) and not (is_recent or node.refusing):
                 continue
             for service, number, _, key, _ in member_endpoints(state.shared, node):
                 name = service.name
-                if key is None or service.on_failure or view.has_flows(name, number):
+                was_last = not state.slot_owners(name) and number in former_owners(name)
+                if key is None or service.on_failure or (view.has_flows(name, number) and not was_last):
                     continue
                 had_flows = before.has_flows(name, number) if before else not state.slot_owners(name)
                 if had_flows and self._is_silent(node, key, now_ms):

@@ -114,7 +114,7 @@ def test_of_busy_servers_only_a_primary_loses_its_connections_by_a_wrong_answer(
     answer(rig, PASSING, UNAVAILABLE)
     rig.load(site, 8)
     answer(rig, busy, UNAVAILABLE)
-    rig.wait(8)
+    rig.wait(11)  # A silent last member gets new clients for one more `checks_timeout`.
     assert (rig.serving(), A in rig.open_flows()) == (set(), True)
     answer(rig, UNAVAILABLE, UNAVAILABLE)
     rig.wait(3.6)

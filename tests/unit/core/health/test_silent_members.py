@@ -44,6 +44,19 @@ def test_the_only_server_is_paused_and_later_dies(rig: Rig, site: str) -> None:
     assert not rig.open_flows()
 
 
+@pytest.mark.parametrize("site", [WEB + ONLY_A, HANGS], ids=["node", "member"])
+def test_the_only_server_keeps_its_new_clients_also_after_a_late_sign_of_life(rig: Rig, site: str) -> None:
+    rig.load(site, 5)
+    rig.resets_acks.add(A)
+    rig.answer = lambda _, check: PASSING if check.tcp == 22 else SILENT
+    rig.wait(2.5)
+    rig.resets_acks.clear()
+    for _ in range(55):
+        rig.wait(0.1)
+        assert rig.serving() == {A}
+    assert not rig.lb.state.slot_owners("web")
+
+
 @LONG
 @pytest.mark.parametrize("quorum", [True, False])
 def test_a_hung_program_outlasts_the_wait_because_its_machine_passes_another_check(rig: Rig, quorum: bool) -> None:
