@@ -4,7 +4,6 @@ Every load balancer announces the same address, and a router spreads connections
 """
 
 import re
-import select
 import socket
 import time
 from collections.abc import Iterator
@@ -30,6 +29,7 @@ from tests.support.faults import HostFaults
 from tests.support.floating import is_leader, wait_for_standbys
 from tests.support.labs import ROUTED, lab_prefix
 from tests.support.listed_nodes import await_programs, edit
+from tests.support.timeouts import readable
 from tests.support.waiting import STARTS_WITHIN_S, until, until_equal, until_shown
 
 pytestmark = [pytest.mark.release, needs("bird")]
@@ -181,11 +181,11 @@ def exchange(lab: Lab, to: tuple[str, int], servers: list[socket.socket], *fligh
             for size in flight:
                 client.send(bytes(size))
             for _ in flight:
-                readable = select.select(servers, [], [], client.gettimeout())[0]
-                assert readable, f"a datagram of {flights} to {to} is lost"
-                source = readable[0].recvfrom(LARGE)[1]
-                seen.add((servers.index(readable[0]), source))
-                readable[0].sendto(b"answer", source)
+                reached = readable(servers, client.gettimeout())
+                assert reached, f"a datagram of {flights} to {to} is lost"
+                source = reached[0].recvfrom(LARGE)[1]
+                seen.add((servers.index(reached[0]), source))
+                reached[0].sendto(b"answer", source)
                 client.recv(100)
     return seen
 

@@ -2,7 +2,6 @@
 
 import fcntl
 import os
-import select
 import socket
 import struct
 import subprocess
@@ -27,7 +26,7 @@ from tests.support.labs import COLOCATED
 from tests.support.listed_nodes import rewrite
 from tests.support.startup import restart
 from tests.support.threads import repeating
-from tests.support.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S, readable
 from tests.support.waiting import STARTS_WITHIN_S, until
 
 pytestmark = pytest.mark.thorough("it moves the address")
@@ -56,7 +55,7 @@ NO_ANNOUNCEMENTS = """table netdev quiet {
 
 def relay(one: int, other: int) -> None:
     """Wait briefly for packets at the two ends of a tunnel, and pass each to the opposite end."""
-    for end in select.select([one, other], [], [], 0.05)[0]:
+    for end in readable([one, other], 0.05):
         with suppress(OSError):
             os.write(other if end == one else one, os.read(end, SIZE))
 

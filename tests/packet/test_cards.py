@@ -1,6 +1,5 @@
 """Test gale on veths that imitate the drivers of real cards. `scripts/kernel-e2e cards` runs the emulated ones."""
 
-import select
 import socket
 import subprocess
 import time
@@ -254,9 +253,8 @@ GROWING = (
 def knock(net: Network, port: int) -> None:
     """Begin a connection, and give it up at once."""
     with namespace(net.client), socket.socket() as client:
-        client.setblocking(False)
+        client.settimeout(0.02)
         client.connect_ex((PUBLIC, port))
-        select.select([], [client], [], 0.02)
 
 
 async def test_an_unknown_driver_without_headroom_is_left_for_tc(net: Network, machine, imitate, resets) -> None:

@@ -44,7 +44,7 @@ BY_HTTP = 'node_health.check = { http = "/", port = 81 }\n'
 FAIL_OPEN = "node_health.fail_open = true\n"
 
 
-class Skipping(selectors.SelectSelector):
+class Skipping(selectors.PollSelector):
     """Skipping is a selector that sets the clock forward instead of waiting."""
 
     clock: ManualClock

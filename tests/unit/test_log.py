@@ -3,7 +3,6 @@
 import json
 import os
 import pty
-import select
 import subprocess
 import sys
 
@@ -18,7 +17,7 @@ from gale.lb.loop.event_log import CHANGES_MAX, EventLog
 from gale.runtime.log import LINES_MAX, LogRateLimiter
 from tests.support.control_loop import ControlLoop
 from tests.support.fakes import ManualClock, MemoryConsensus, MemoryDataplane
-from tests.support.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S, is_readable
 
 ME = "127.0.0.1:9090"
 SAY = """
@@ -160,7 +159,7 @@ with gale.runtime.log.logging_in_background():
     print("done", flush=True)
 """
     with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as child:
-        assert select.select([child.stdout], [], [], WAIT_S)[0], "it waits until somebody reads its log"
+        assert is_readable(child.stdout, WAIT_S), "it waits until somebody reads its log"
         lines = [json.loads(line) for line in child.communicate(timeout=WAIT_S)[1].splitlines()]
     numbers = [line["number"] for line in lines if "number" in line]
     assert numbers == sorted(numbers)

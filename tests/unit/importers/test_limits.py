@@ -4,7 +4,6 @@ import socket
 import tomllib
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from select import select
 
 import pytest
 
@@ -13,7 +12,7 @@ from gale.core.config.service import Service, read_service
 from gale.importers.lb_toml import lb_toml
 from gale.importers.plan import ImportPlan
 from tests.support import haproxy
-from tests.support.timeouts import WAIT_S
+from tests.support.timeouts import WAIT_S, readable
 from tests.unit.importing import different, lost, planned
 
 TABLE = "stick-table type ip size 1k expire 5m store conn_cur,conn_rate(1m)"
@@ -131,7 +130,7 @@ def test_haproxy_admits_as_many(rules: str, admitted: int, tmp_path: Path) -> No
         for _ in range(attempts):
             with suppress(ConnectionError):
                 client = stack.enter_context(socket.create_connection(front.getsockname()))
-                if server in select([client, server], [], [], WAIT_S)[0]:
+                if server in readable([client, server], WAIT_S):
                     stack.enter_context(server.accept()[0])
                     accepted += 1
     assert accepted == (admitted or attempts)
