@@ -219,7 +219,8 @@ async def test_every_name_reaches_the_same_server_as_through_haproxy(tmp_path: P
             server = await stack.enter_async_context(await asyncio.start_server(partial(greet, name), "127.0.0.1", 0))
             text += f"backend {name}\n server {name} 127.0.0.1:{server.sockets[0].getsockname()[1]}\n"
         descriptors = [front.fileno() for front in fronts]
-        stack.enter_context(haproxy.running(tmp_path, text, "-q", "-n", "50", pass_fds=descriptors))
+        connections = str(max(descriptors))  # HAProxy sizes its table of descriptors by this limit.
+        stack.enter_context(haproxy.running(tmp_path, text, "-q", "-n", connections, pass_fds=descriptors))
         for front, rules in zip(fronts, all_rules, strict=True):
             local = rules.replace(str(routes), "routes")
             services = planned("haproxy", f"frontend tls\n bind :443\n {local}\n{BACKENDS}", routes=ROUTES).services
