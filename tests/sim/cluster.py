@@ -139,7 +139,7 @@ def disasters(size: int, managed: bool, **weights: float) -> Setting:
 class Cluster:
     """A Cluster is one run, which has four phases.
 
-    1. The machines start, and commit what the workload needs.
+    1. The machines start, and commit their configuration and what the workload needs.
     2. The workload runs while faults happen.
     3. The faults end. Within 3 s, all machines must have the same log and follow one leader.
     4. Every machine commits once more. Then the history is checked, and the acknowledged commands are counted.
@@ -241,6 +241,7 @@ class Cluster:
                 machine.boot()
         prepared = self.outside.create_task(self.workload.prepare())
         self._until(prepared.done, PREPARE_S, "nothing is committed at the start")
+        self._until(lambda: self.checker.newest().config_in_log, PREPARE_S, "no configuration enters the log")
         if self.rosters:
             self._until(lambda: bool(self.checker.newest().roster.version), PREPARE_S, "no cluster is founded")
         if self.editors:
