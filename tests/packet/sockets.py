@@ -1,6 +1,5 @@
 """Open real connections through a data plane, and check how they end."""
 
-import select
 import socket
 import struct
 from collections.abc import Iterator
@@ -9,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from tests.packet.network import PUBLIC, Ends, Network
-from tests.support.timeouts import eventually
+from tests.support.timeouts import eventually, readable
 
 TCP_REPAIR = 19
 
@@ -42,8 +41,5 @@ def expect_reset(*ends: socket.socket) -> None:
 
 
 async def assert_reset(*ends: socket.socket) -> None:
-    readable = select.poll()
-    for end in ends:
-        readable.register(end, select.POLLIN)
-    await eventually(lambda: len(readable.poll(0)) == len(ends))
+    await eventually(lambda: len(readable(ends)) == len(ends))
     expect_reset(*ends)
